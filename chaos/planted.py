@@ -131,7 +131,7 @@ BUGS = {
     ),
     "read-trusts-process": Bug(
         summary="a process does not look for its own writes, on whichever server it reads",
-        file="tracking/looks.py",
+        file="tracking/marker_checks.py",
         right="rest = [one for one in wanted if one not in self.found]",
         wrong="rest = [one for one in wanted if not (one in self.found or ledger.server_of(one))]",
         shows_as=("stale read",),
@@ -140,7 +140,7 @@ BUGS = {
     ),
     "outage-skips-markers": Bug(
         summary="a read that no node answers ignores the markers in its context",
-        file="tracking/needs.py",
+        file="tracking/required_writes.py",
         right="        wanted.update(self._named)\n",
         wrong="        wanted.update({} if self.error else self._named)\n",
         shows_as=("stale read",),

@@ -13,7 +13,7 @@ from rendezvous_raft.admin.scaling.metrics import ScalerMetrics
 from rendezvous_raft.client.evidence import prometheus_counter
 from rendezvous_raft.monitor.metrics import MonitorMetrics
 from rendezvous_raft.observability.metrics import MetricsRegistry, ReplicaMetrics
-from rendezvous_raft.propagation.drops import dropped_contexts
+from rendezvous_raft.propagation.dropped_contexts import dropped_contexts
 from rendezvous_raft.server.build import Metrics
 from rendezvous_raft.server.gateway.process import Gateway
 from rendezvous_raft.server.gateway.settings import GatewayConfig

@@ -8,7 +8,8 @@ from importlib import metadata
 from pathlib import Path
 
 from rendezvous_raft.admin.findings import Finding
-from rendezvous_raft.instrument import automatic, queues
+from rendezvous_raft.instrument import automatic
+from rendezvous_raft.instrument.warnings import unsupported_queues
 from rendezvous_raft.protocol.markers import MARKER_TABLE
 
 ALEMBIC_WITH_PLUGINS = (1, 18)
@@ -26,11 +27,15 @@ def check_adapters(rules: Path) -> Iterator[Finding]:
 
 def check_queues(clients: set[str]) -> Iterator[Finding]:
     """Warns of task queues that get no context. `clients` are those of the rules."""
-    if names := [one for one in queues.installed(queues.COVERED) if one not in clients]:
+    if names := [
+        one
+        for one in unsupported_queues.installed(unsupported_queues.COVERED)
+        if one not in clients
+    ]:
         detail = f"tasks of {', '.join(names)} get no context, so their reads do not wait"
         advice = "add each queue that the application uses to `clients` in [[propagate]]"
         yield Finding("warning", "queues", detail, advice)
-    if names := queues.installed(queues.NOT_COVERED):
+    if names := unsupported_queues.installed(unsupported_queues.NOT_COVERED):
         detail = f"tasks of {', '.join(names)} are not covered, so their reads do not wait"
         yield Finding("warning", "queues", detail, "pass the context yourself; see docs/workers.md")
 

@@ -146,7 +146,7 @@ def entered_session() -> Session | None:
 
 
 def outside_session() -> Session | None:
-    """Returns the session of code outside of all blocks. See `instrument/outside.py`."""
+    """Returns the session of code outside of all blocks. See `instrument/outside_requests.py`."""
     return None if _outside is None else _outside()
 
 

@@ -165,7 +165,7 @@ class _Progress:
         self.is_damaged = False
         self.reads: Any = None
         self.owner: Callable[[], Any] | None = None
-        """A weak reference to the hook that owns its HTTP request. See `propagation/nesting.py`."""
+        """A weak reference to the hook that owns its HTTP request. See `propagation/nested_applications.py`."""
         self.weak_sessions: dict[str | None, Any] | None = None
         """What stands for each zone in the queues of the background. See
         `client/queue_budget.py`."""
@@ -180,7 +180,7 @@ class Session:
 
     __slots__ = ("__weakref__", "_progress", "fresh_block", "request_id", "zone")
     is_lasting = False
-    """Whether it stands for code outside of a request. See `tracking/lasting.py`."""
+    """Whether it stands for code outside of a request. See `tracking/script_session.py`."""
     unprotected = ""
     """Why its reads of replicas are counted, even if they find all its writes. Empty: never."""
 

@@ -13,13 +13,13 @@ import importlib
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from rendezvous_raft.instrument.arrivals import receiving
-    from rendezvous_raft.instrument.freshness import fresh
-    from rendezvous_raft.instrument.holds import hold, hold_async
     from rendezvous_raft.instrument.instrumentor import NotSupported
     from rendezvous_raft.instrument.ordered import checkpoint, checkpoint_async
+    from rendezvous_raft.instrument.request.fresh_block import fresh
+    from rendezvous_raft.instrument.request.holds import hold, hold_async
+    from rendezvous_raft.instrument.request.incoming import receiving
+    from rendezvous_raft.instrument.request.work import Work
     from rendezvous_raft.instrument.rule import Rule
-    from rendezvous_raft.instrument.work import Work
     from rendezvous_raft.tracking.blocks import confirm_writes, suppress
     from rendezvous_raft.tracking.reads import moved_reads
     from rendezvous_raft.tracking.sources import StaleSnapshot
@@ -46,16 +46,16 @@ _MODULES = {
     "NotSupported": "rendezvous_raft.instrument.instrumentor",
     "Rule": "rendezvous_raft.instrument.rule",
     "StaleSnapshot": "rendezvous_raft.tracking.sources",
-    "Work": "rendezvous_raft.instrument.work",
+    "Work": "rendezvous_raft.instrument.request.work",
     "checkpoint": "rendezvous_raft.instrument.ordered",
     "checkpoint_async": "rendezvous_raft.instrument.ordered",
     "confirm_writes": "rendezvous_raft.tracking.blocks",
     "failed_markers": "rendezvous_raft.tracking.writes",
-    "fresh": "rendezvous_raft.instrument.freshness",
-    "hold": "rendezvous_raft.instrument.holds",
-    "hold_async": "rendezvous_raft.instrument.holds",
+    "fresh": "rendezvous_raft.instrument.request.fresh_block",
+    "hold": "rendezvous_raft.instrument.request.holds",
+    "hold_async": "rendezvous_raft.instrument.request.holds",
     "moved_reads": "rendezvous_raft.tracking.reads",
-    "receiving": "rendezvous_raft.instrument.arrivals",
+    "receiving": "rendezvous_raft.instrument.request.incoming",
     "suppress": "rendezvous_raft.tracking.blocks",
 }
 

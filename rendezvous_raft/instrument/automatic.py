@@ -28,14 +28,15 @@ from threading import Lock
 from typing import TYPE_CHECKING, Any, get_type_hints
 
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument import queues, uncovered, versions
-from rendezvous_raft.instrument.imports import after_import, watch_package
+from rendezvous_raft.instrument.patching import versions
+from rendezvous_raft.instrument.patching.imports import after_import, watch_package
+from rendezvous_raft.instrument.warnings import unsupported_libraries, unsupported_queues
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.settings.datastores import DATASTORES
 from rendezvous_raft.system import Logger
 
 if TYPE_CHECKING:  # it loads the client, which most processes do not need
-    from rendezvous_raft.instrument.patcher import Patcher
+    from rendezvous_raft.instrument.patching.patcher import Patcher
 
 GROUP = "rendezvous_instrumentor"
 """The group of entry points that name the instrumentors of other packages."""
@@ -46,7 +47,7 @@ RULES_FILE = "rendezvous-rules.toml"
 DEFAULTS: dict[str, Any] = {"receive": [{}]}
 """The tables that a file has unless it has others of their names."""
 # Not "celery": its command imports that before it lets gevent or eventlet patch the process.
-_QUEUES = ("aiokafka", "confluent_kafka.cimpl", "kombu", *queues.MODULES)
+_QUEUES = ("aiokafka", "confluent_kafka.cimpl", "kombu", *unsupported_queues.MODULES)
 INSTRUMENTORS = {
     **{
         kind: (one.instrumentor, list(one.instrumented))
@@ -151,13 +152,13 @@ def instrument_process(environ: Mapping[str, str] = os.environ) -> None:
         for module in INSTRUMENTORS[name][1]:
             after_import(module, instrument)
     if inputs.is_switched_on(inputs.PREFIX + "OUTSIDE_REQUESTS", os.environ):
-        after_import("rendezvous_raft.instrument.patcher", _track_outside)
-    uncovered.warn_after_import(tables)
-    queues.warn_after_import(tables)
+        after_import("rendezvous_raft.instrument.patching.patcher", _track_outside)
+    unsupported_libraries.warn_after_import(tables)
+    unsupported_queues.warn_after_import(tables)
 
 
 def _track_outside() -> None:
-    resolve_name("rendezvous_raft.instrument.outside:OutsideInstrumentor")(()).instrument()
+    resolve_name("rendezvous_raft.instrument.outside_requests:OutsideInstrumentor")(()).instrument()
 
 
 def _instrument_once(file: Path, name: str, entries: Any) -> Callable[[], None]:

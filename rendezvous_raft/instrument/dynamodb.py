@@ -24,7 +24,7 @@ from botocore.exceptions import ClientError
 from rendezvous_raft.client import evidence
 from rendezvous_raft.context import entered_session
 from rendezvous_raft.instrument.instrumentor import Instrumentor
-from rendezvous_raft.instrument.patcher import Hook
+from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.limits import LOCATOR_BYTES_MAX
 from rendezvous_raft.protocol.markers import (

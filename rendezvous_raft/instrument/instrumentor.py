@@ -1,9 +1,9 @@
 """The base of the instrumentors for datastores: their hooks track writes, and let reads wait.
 
-`rule.py` selects the data, and `patcher.py` replaces the functions of the driver.
+`rule.py` selects the data, and `patching/patcher.py` replaces the functions of the driver.
 
 To support another datastore, write a subclass of `Instrumentor` that returns its hooks. If it
-applies changes in order, start from `ordered.py`, as `redis.py` does.
+applies changes in order, start from `ordered.py`, as `redis/instrumentor.py` does.
 `docs/instrumentation.md` shows how `rendezvous run` finds it.
 """
 
@@ -21,16 +21,26 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument.arrivals import use_shards_of
-from rendezvous_raft.instrument.cluster import NEEDS_CLUSTER, is_standalone, use_clients
-from rendezvous_raft.instrument.patcher import Always, Hook, Library, LibraryPatcher, Patcher
+from rendezvous_raft.instrument.patching.patcher import (
+    Always,
+    Hook,
+    Library,
+    LibraryPatcher,
+    Patcher,
+)
+from rendezvous_raft.instrument.request.cluster_client import (
+    NEEDS_CLUSTER,
+    is_standalone,
+    use_clients,
+)
+from rendezvous_raft.instrument.request.incoming import use_shards_of
 from rendezvous_raft.instrument.rule import NO_REGIONS, Rule
-from rendezvous_raft.instrument.unmatched import Unmatched
+from rendezvous_raft.instrument.warnings.unmatched_patterns import Unmatched
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.blocks import is_tracked, suppress
-from rendezvous_raft.tracking.flavors import run_now
 from rendezvous_raft.tracking.reads import Reader
+from rendezvous_raft.tracking.sync_async import run_now
 
 if TYPE_CHECKING:  # they load gRPC
     from rendezvous_raft.client import AsyncClient, Client

@@ -13,10 +13,10 @@ from typing import Any, Self
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.instrumentor import Instrumentor, NotSupported
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.unmatched import Unmatched
+from rendezvous_raft.instrument.warnings.unmatched_patterns import Unmatched
 from rendezvous_raft.tracking.blocks import is_suppressed, is_tracked, tracks_any
-from rendezvous_raft.tracking.flavors import resolved, run_now
 from rendezvous_raft.tracking.sources import Snapshot, Source, StaleSnapshot
+from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.writes import Write
 
 __all__ = [

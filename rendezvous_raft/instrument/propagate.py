@@ -2,13 +2,13 @@
 
 | client | sends it with |
 |---|---|
-| those in `http_clients.py`, `grpcio` | calls to the rule's hosts. Responses update the context |
+| those in `transports/http_clients.py`, `grpcio` | calls to the rule's hosts. Responses update the context |
 | `boto3` | messages to SNS and SQS |
 | `aio-pika` | messages to RabbitMQ |
 | `stomp.py` | messages to ActiveMQ and others |
 | task queues | tasks. See `tasks/` |
 | `confluent-kafka`, `aiokafka` | messages to Kafka |
-| `threads` | functions that a `ThreadPoolExecutor` runs, and greenlets. See `threads.py` |
+| `threads` | functions that a `ThreadPoolExecutor` runs, and greenlets. See `transports/threads.py` |
 
 The channels of gRPC get the interceptors of `propagation/grpc.py`.
 """
@@ -29,10 +29,12 @@ from rendezvous_raft.context import (
     use_context,
 )
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument import holds, http_clients, kafka, tasks, threads
-from rendezvous_raft.instrument.cluster import is_standalone
-from rendezvous_raft.instrument.patcher import Always, Hook, Library, LibraryPatcher
-from rendezvous_raft.instrument.versions import OLDEST
+from rendezvous_raft.instrument import tasks
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library, LibraryPatcher
+from rendezvous_raft.instrument.patching.versions import OLDEST
+from rendezvous_raft.instrument.request import holds
+from rendezvous_raft.instrument.request.cluster_client import is_standalone
+from rendezvous_raft.instrument.transports import http_clients, kafka, threads
 from rendezvous_raft.propagation import (
     context_fields,
     context_headers,

@@ -7,7 +7,7 @@
 | `aio-pika` | a message in its callback, and in its `process()` block |
 | `stomp.py` | a message in the listeners |
 | task queues | each task. See `tasks/` |
-| `confluent-kafka`, `aiokafka` | a message until the next one. See `kafka.py` |
+| `confluent-kafka`, `aiokafka` | a message until the next one. See `transports/kafka.py` |
 | `boto3` | nothing, but messages of SQS arrive with their context |
 
 A batch of SQS has messages of several requests, and boto3 does not notice when the application has
@@ -36,11 +36,13 @@ from rendezvous_raft.client.arguments import OnMissing, OnTimeout
 from rendezvous_raft.client.checks import check_policy, check_timeout
 from rendezvous_raft.context import CONTEXT_HEADER, entered_session, serving
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument import holds, kafka, tasks
-from rendezvous_raft.instrument.arrivals import Arrivals
-from rendezvous_raft.instrument.cluster import is_standalone
-from rendezvous_raft.instrument.patcher import Always, Hook, Library, LibraryPatcher
-from rendezvous_raft.instrument.versions import OLDEST
+from rendezvous_raft.instrument import tasks
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library, LibraryPatcher
+from rendezvous_raft.instrument.patching.versions import OLDEST
+from rendezvous_raft.instrument.request import holds
+from rendezvous_raft.instrument.request.cluster_client import is_standalone
+from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.instrument.transports import kafka
 from rendezvous_raft.propagation import asgi, wsgi
 from rendezvous_raft.propagation.cookie import BrowserCookie
 from rendezvous_raft.propagation.edge import Callers

@@ -108,7 +108,7 @@ class Rule:
         return any(fnmatchcase(name, pattern) for pattern in self.servers for name in names)
 
     def is_fresh_for(self, session: Session) -> bool:
-        """Returns whether `fresh` applies to a request. For commands, see `tracking/starts.py`."""
+        """Returns whether `fresh` applies to a request. For commands, see `tracking/startup_reads.py`."""
         if not self.fresh or session.is_lasting:
             return False
         if self.fresh_paths is None and self.fresh_tasks is None:

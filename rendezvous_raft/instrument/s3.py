@@ -25,7 +25,7 @@ from botocore.exceptions import ClientError
 from s3transfer.manager import TransferManager
 
 from rendezvous_raft.instrument.instrumentor import Instrumentor
-from rendezvous_raft.instrument.patcher import Hook
+from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.markers import S3_MARKER_PREFIX
 from rendezvous_raft.shims.branch_list import Pruner, new_entry

@@ -16,15 +16,11 @@ from sqlalchemy import Connection
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from rendezvous_raft.errors import RendezvousError
-from rendezvous_raft.instrument.patcher import Always, Hook
-from rendezvous_raft.instrument.sql import statements
+from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.sql.adapters.mysql import MysqlLink
 from rendezvous_raft.instrument.sql.call import Call
-from rendezvous_raft.instrument.sql.catalog import Rows
-from rendezvous_raft.instrument.sql.dialects import MYSQL, POSTGRES
-from rendezvous_raft.instrument.sql.factories import DRIVERS
-from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
-from rendezvous_raft.instrument.sql.link import (
+from rendezvous_raft.instrument.sql.connection.factories import DRIVERS
+from rendezvous_raft.instrument.sql.connection.link import (
     Address,
     Clone,
     Link,
@@ -33,11 +29,15 @@ from rendezvous_raft.instrument.sql.link import (
     Status,
     as_rows,
 )
-from rendezvous_raft.instrument.sql.moved_cursor import MovedCursor
-from rendezvous_raft.instrument.sql.statements import Statement, Step
+from rendezvous_raft.instrument.sql.fallback.cursor import MovedCursor
+from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
+from rendezvous_raft.instrument.sql.language import statements
+from rendezvous_raft.instrument.sql.language.catalog import Rows
+from rendezvous_raft.instrument.sql.language.dialects import MYSQL, POSTGRES
+from rendezvous_raft.instrument.sql.language.statements import Statement, Step
 from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS
 from rendezvous_raft.tracking.blocks import suppress as uninstrumented
-from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking.sync_async import run_now
 
 
 class SqlAlchemyInstrumentor(SqlInstrumentor):

@@ -21,9 +21,10 @@ import redis
 from rendezvous_raft.admin.load import drive
 from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument import Rule, confirm_writes
-from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.redis import RedisInstrumentor
-from rendezvous_raft.instrument.sql import PostgresInstrumentor, catalog
+from rendezvous_raft.instrument.request.incoming import new_request
+from rendezvous_raft.instrument.sql import PostgresInstrumentor
+from rendezvous_raft.instrument.sql.language import catalog
 from rendezvous_raft.lab.capacity import Announce
 from rendezvous_raft.lab.local_cluster import SERVICE
 from rendezvous_raft.lab.report import Panel, Report

@@ -34,8 +34,8 @@ from rendezvous_raft.context import RendezvousContext, use_context, use_session
 from rendezvous_raft.devcluster.cluster import MonitorSettings
 from rendezvous_raft.devcluster.shards import running_shards
 from rendezvous_raft.devcluster.topology import LOOPBACK
-from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule
+from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.etcd import OPERATIONS_MAX, EtcdClient, etcd_cluster
 from rendezvous_raft.lab.local_cluster import (
     PATIENCE_S,

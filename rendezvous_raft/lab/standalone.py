@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, cast
 
 from rendezvous_raft.context import RendezvousContext, use_context, use_session
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
-from rendezvous_raft.instrument.arrivals import new_request
+from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.stores.geo import GeoStore, GeoStoreError
 from rendezvous_raft.lab.stores.redis import RedisStore, post_key
 from rendezvous_raft.lab.workload import Coordination, ReaderWait, Reading, Request, first_answer

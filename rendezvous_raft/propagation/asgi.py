@@ -8,10 +8,10 @@ from typing import Any
 from rendezvous_raft.context import DropHook, serving
 from rendezvous_raft.propagation.calls import Admission, IncomingCall, RequestStarter
 from rendezvous_raft.propagation.cookie import TOKEN_HEADER
-from rendezvous_raft.propagation.drops import counting_drops
+from rendezvous_raft.propagation.dropped_contexts import counting_drops
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
-from rendezvous_raft.propagation.headers import RequestSize, combined, uwsgi_buffer_bytes
-from rendezvous_raft.propagation.nesting import Owner, enclosing_call, is_marked
+from rendezvous_raft.propagation.header_limits import RequestSize, combined, uwsgi_buffer_bytes
+from rendezvous_raft.propagation.nested_applications import Owner, enclosing_call, is_marked
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from urllib.parse import quote
 
 from rendezvous_raft.context import LOST, RendezvousContext, baggage
-from rendezvous_raft.propagation.drops import report_drop
+from rendezvous_raft.propagation.dropped_contexts import report_drop
 
 Metadata = tuple[tuple[str, str | bytes], ...]
 

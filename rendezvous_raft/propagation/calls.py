@@ -27,13 +27,13 @@ from rendezvous_raft.context import (
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.context.session import hurry_hooks
 from rendezvous_raft.context.value import Headers
-from rendezvous_raft.propagation.drops import counting_drops, report_drop
+from rendezvous_raft.propagation.dropped_contexts import counting_drops, report_drop
 from rendezvous_raft.system import Logger
 from rendezvous_raft.system.clock import monotonic
 
 if TYPE_CHECKING:
     from rendezvous_raft.propagation.cookie import BrowserCookie
-    from rendezvous_raft.propagation.headers import RequestSize
+    from rendezvous_raft.propagation.header_limits import RequestSize
 
 RequestStarter = Callable[[], AbstractContextManager[object]]
 """Returns a block in which a new request is the current one, as `client.request` does."""

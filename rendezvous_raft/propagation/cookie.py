@@ -9,7 +9,7 @@ A line that ends with `;s=1` has all writes of its request, so no node is asked 
 line `<time> cut` says that a recent request with writes had to make room.
 
 The signature keeps strangers from making a server wait for writes that do not exist. For callers
-that keep no cookies, the header `rendezvous-token` has such a value too. `stamps.py` detects that
+that keep no cookies, the header `rendezvous-token` has such a value too. `cookie_stamps.py` detects that
 parallel responses have overwritten each other's cookie.
 
 Every release reads and writes the cookie `rendezvous`. So does a *neighbour*, which is an
@@ -34,11 +34,11 @@ from operator import attrgetter
 
 from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.context.lineage import Lineage
-from rendezvous_raft.propagation import stamps
+from rendezvous_raft.propagation import cookie_stamps
 from rendezvous_raft.propagation.caching import Sharing, sharing_of
-from rendezvous_raft.propagation.drops import count_drop, report_drop
-from rendezvous_raft.propagation.headers import RequestSize, room_beside, size_of
-from rendezvous_raft.propagation.receipts import Receipts
+from rendezvous_raft.propagation.cookie_delivery import Receipts
+from rendezvous_raft.propagation.dropped_contexts import count_drop, report_drop
+from rendezvous_raft.propagation.header_limits import RequestSize, room_beside, size_of
 from rendezvous_raft.system.clock import time
 
 NAME = "rendezvous"
@@ -103,7 +103,7 @@ class BrowserCookie:
             session.follow((), patience_s=self.timeout_s)
 
     def _with_lost(self, header: str) -> str:
-        """Returns a `Cookie` header with the values that have not arrived. See `receipts.py`."""
+        """Returns a `Cookie` header with the values that have not arrived. See `cookie_delivery.py`."""
         for token in self._receipts.lost(header, self._is_missing):
             if self._receipts.is_repeated(token, self._is_missing):
                 report_drop("cookie", LOST_ON_THE_WAY)
@@ -115,7 +115,7 @@ class BrowserCookie:
         lines, _, has_neighbour = self._read(header)
         newest_s = lines[0].expires_s if lines else time()
         is_newer = any(one.expires_s > newest_s for one in _verified(self.secret, token).lines)
-        return is_newer and not stamps.lost_until_s(
+        return is_newer and not cookie_stamps.lost_until_s(
             header, self.secret, has_neighbour=has_neighbour
         )
 
@@ -138,7 +138,7 @@ class BrowserCookie:
             Session.finished(line.context) if line.is_finished else Session(line.context)
             for line in lines
         ]
-        lost_until_s = stamps.lost_until_s(header, self.secret, has_neighbour=has_neighbour)
+        lost_until_s = cookie_stamps.lost_until_s(header, self.secret, has_neighbour=has_neighbour)
         if cut_until_s > (now_s := time()) and not sessions:  # a backup without room for any
             session.follow_unknown()
         session.follow(sessions, patience_s=self.timeout_s)
@@ -240,9 +240,9 @@ class BrowserCookie:
         The backup shrinks first, and then the cookie drops requests. The list of stamps reports
         that loss until the requests expire, in a way that the middleware of other languages reads.
         """
-        budget = min(jar_room - GROWTH_BYTES, COOKIES_BYTES_MAX) - stamps.BYTES_MAX
-        framing = (stamps.COPIES + 3) * len(f"set-cookie: {attributes}\r\n")
-        for_values = min(budget, room - framing - stamps.NEW_BYTES_MAX) - _NAMES_BYTES
+        budget = min(jar_room - GROWTH_BYTES, COOKIES_BYTES_MAX) - cookie_stamps.BYTES_MAX
+        framing = (cookie_stamps.COPIES + 3) * len(f"set-cookie: {attributes}\r\n")
+        for_values = min(budget, room - framing - cookie_stamps.NEW_BYTES_MAX) - _NAMES_BYTES
         value, dropped_until_s = self._shortened(token, for_values - BACKUP_BYTES_MIN)
         if not value:
             report_drop("cookie", NO_ROOM)
@@ -255,7 +255,7 @@ class BrowserCookie:
             if value := self._shortened(token, alone, cut_s=ceil(self.max_age_s))[0]:
                 return [("set-cookie", f"{NAME}={value}{attributes}")]
             return self._only_cut(attributes, received, room=room, jar_room=jar_room)
-        pairs = stamps.new_stamps(
+        pairs = cookie_stamps.new_stamps(
             received,
             self.secret,
             now_s=(now_s := time()),
@@ -471,7 +471,7 @@ def _backup_name(secret: str) -> str:
 @lru_cache(maxsize=16)
 def _names(secret: str) -> tuple[str, ...]:
     """Returns the names of all cookies of an application, the most important one first."""
-    return _backup_name(secret), NAME, *stamps.NAMES
+    return _backup_name(secret), NAME, *cookie_stamps.NAMES
 
 
 @lru_cache(maxsize=16)

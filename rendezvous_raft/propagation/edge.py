@@ -15,8 +15,8 @@ from typing import Literal
 
 from rendezvous_raft.context import RendezvousContext
 from rendezvous_raft.propagation.calls import IncomingCall
-from rendezvous_raft.propagation.drops import report_drop
-from rendezvous_raft.propagation.headers import RequestSize, room_beside, size_of
+from rendezvous_raft.propagation.dropped_contexts import report_drop
+from rendezvous_raft.propagation.header_limits import RequestSize, room_beside, size_of
 
 Callers = Literal["anybody", "private", "nobody"]
 """Whose contexts count, from the widest choice to the narrowest."""

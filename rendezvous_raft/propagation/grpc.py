@@ -34,7 +34,7 @@ from rendezvous_raft.propagation.calls import (
     context_to_send_async,
     learn,
 )
-from rendezvous_raft.propagation.drops import counting_drops
+from rendezvous_raft.propagation.dropped_contexts import counting_drops
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS
 
 ResultT = TypeVar("ResultT")

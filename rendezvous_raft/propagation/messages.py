@@ -28,7 +28,7 @@ from rendezvous_raft.context import (
 from rendezvous_raft.context.value import header_pairs
 from rendezvous_raft.errors import DeadlineExceeded, InvalidArgument
 from rendezvous_raft.propagation.calls import context_with_room, wait_until
-from rendezvous_raft.propagation.drops import counting_drops
+from rendezvous_raft.propagation.dropped_contexts import counting_drops
 
 ATTRIBUTES_MAX = 10
 """Attributes of a message in SQS. SNS passes no more than these on to a queue."""

@@ -19,15 +19,15 @@ from rendezvous_raft.context import (
     _detached,
 )
 from rendezvous_raft.propagation.calls import Admission, Hold, IncomingCall, RequestStarter
-from rendezvous_raft.propagation.drops import counting_drops
+from rendezvous_raft.propagation.dropped_contexts import counting_drops
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
-from rendezvous_raft.propagation.headers import (
+from rendezvous_raft.propagation.header_limits import (
     REQUEST_BUFFER_BYTES,
     RequestSize,
     combined,
     uwsgi_buffer_bytes,
 )
-from rendezvous_raft.propagation.nesting import Owner, enclosing_call, is_marked
+from rendezvous_raft.propagation.nested_applications import Owner, enclosing_call, is_marked
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sized

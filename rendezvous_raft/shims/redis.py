@@ -39,7 +39,7 @@ from rendezvous_raft.protocol.markers import (
 from rendezvous_raft.shims.branch_list import advise
 from rendezvous_raft.shims.tracking import AsyncWriteTracker, WriteTracker, confirm, confirm_async
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking.flavors import resolved, run_now
+from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 STREAM_ENTRIES_MAX = 10_000
 """Length of a stream, roughly. A monitor that misses entries finds the markers themselves."""
@@ -96,7 +96,7 @@ def _is_first_attempt(error: Exception) -> bool:
 
 
 class _Writer:
-    """Executes the writes of either shim. See `tracking/flavors.py` for its coroutines."""
+    """Executes the writes of either shim. See `tracking/sync_async.py` for its coroutines."""
 
     def __init__(
         self, tracker: WriteTracker | AsyncWriteTracker, store: Any, prefix: str, ttl_s: float

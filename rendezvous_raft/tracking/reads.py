@@ -7,7 +7,7 @@
 4. They are missing: name the gap, and do what `decision.py` says: wait, move, proceed or fail.
 
 A fresh read, and one whose context is full or unreadable, also needs a marker that no context
-names. Before step 3, it gets the checkpoint that `demands.py` chooses.
+names. Before step 3, it gets the checkpoint that `required_checkpoints.py` chooses.
 
 The time for waiting and moving is one budget for the whole request.
 """
@@ -29,17 +29,22 @@ from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.system import clock
 from rendezvous_raft.system.callers import place_in_application
-from rendezvous_raft.tracking import observations, problems, starts, unprotected
+from rendezvous_raft.tracking import missing_evidence, observations, startup_reads, unprotected
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.budgets import Budget, Memory, memory_of
 from rendezvous_raft.tracking.checkpoints import GRACE_S, Checkpoint, Checkpoints, Line
 from rendezvous_raft.tracking.decision import Action, Evidence, Gap, Policy, Timing, decide
-from rendezvous_raft.tracking.demands import Cause, Choice, Demand, Situation, choose, demand_of
-from rendezvous_raft.tracking.flavors import resolved, run_now
-from rendezvous_raft.tracking.lasting import LastingSession
-from rendezvous_raft.tracking.looks import Looks
-from rendezvous_raft.tracking.needs import Asked, CheckpointNeeds, Cluster, Needs
+from rendezvous_raft.tracking.marker_checks import Looks
 from rendezvous_raft.tracking.observations import Finding
+from rendezvous_raft.tracking.required_checkpoints import (
+    Cause,
+    Choice,
+    Demand,
+    Situation,
+    choose,
+    demand_of,
+)
+from rendezvous_raft.tracking.required_writes import Asked, CheckpointNeeds, Cluster, Needs
+from rendezvous_raft.tracking.script_session import LastingSession
 from rendezvous_raft.tracking.sources import (
     Absence,
     MissingTable,
@@ -49,6 +54,8 @@ from rendezvous_raft.tracking.sources import (
     Witness,
     policy_of,
 )
+from rendezvous_raft.tracking.sync_async import resolved, run_now
+from rendezvous_raft.tracking.wait_budget import Budget, Memory, memory_of
 from rendezvous_raft.tracking.writes import ledger
 
 if TYPE_CHECKING:
@@ -73,7 +80,7 @@ _NO_TIME = Timing(limit_s=0.0, left_s=0.0, has_paused=True)
 _IMPOSSIBLE = Checkpoint(0.0, 0.0, failure=NoCheckpoint("this read cannot look for markers"))
 _UNCOMMITTED = "no replica has an uncommitted write. Send such reads to the primary"
 _moves: Counter[str] = Counter()
-_overdue = problems.Recent()
+_overdue = missing_evidence.Recent()
 """A hash of each server and markers of a cookie for which a page has waited in vain."""
 
 
@@ -135,7 +142,7 @@ class Reader:
             rules, start = tuple(rules), None
             if source is not None and (lasting := self._starting(session)):
                 is_replica = await resolved(source.is_replica())
-                start = starts.StartingRead(lasting, source, is_replica=is_replica)
+                start = startup_reads.StartingRead(lasting, source, is_replica=is_replica)
             has_moved = await self._wait(
                 session, rules, source, start, is_async=is_async, decides=decides
             )
@@ -200,7 +207,7 @@ class Reader:
         session: Session,
         rules: Sequence[Rule],
         source: Source | None,
-        start: starts.StartingRead | None,
+        start: startup_reads.StartingRead | None,
         *,
         is_async: bool,
         decides: bool,
@@ -239,7 +246,7 @@ class Reader:
         absent = await looks.absent(wanted)
         doubt = next(filter(None, (one.doubt() for one in all_needs)), None)
         if doubt is None and _fresh_since_s(session, rule) is not None:
-            doubt = problems.no_checkpoint(source.server, "an observer writes none")
+            doubt = missing_evidence.no_checkpoint(source.server, "an observer writes none")
         if late := [one for one in absent if absent[one] in {Absence.LATE, Absence.UNCLEAR}]:
             cause = f"{source.server} lacks the write {late[0]}"
             finding = Finding.STALE
@@ -291,7 +298,7 @@ class _Read:
         session: Session,
         rule: Rule,
         cluster: Cluster | None,
-        start: starts.StartingRead | None,
+        start: startup_reads.StartingRead | None,
         *,
         is_async: bool,
         decides: bool,
@@ -392,19 +399,19 @@ class _Read:
         """Raises the first problem that the policy does not accept, or else counts the read."""
         for needs, gap, error in self.problems:
             if decide(self._evidence(needs, gap), self._policy(), _NO_TIME) is Action.FAIL:
-                if gap in problems.REMEDIES:
-                    error.add_note(problems.REMEDIES[gap])
+                if gap in missing_evidence.REMEDIES:
+                    error.add_note(missing_evidence.REMEDIES[gap])
                 raise error
         needs, gap, error = next(
             (one for one in self.problems if not _is_optional(one.needs)), self.problems[0]
         )
         warning = str(error).removeprefix("nothing was read: ")
-        remedy = f". {problems.REMEDIES[gap]}" if gap in problems.REMEDIES else ""
+        remedy = f". {missing_evidence.REMEDIES[gap]}" if gap in missing_evidence.REMEDIES else ""
         if self._start is not None:
             self._start.is_counted = True
         if remedy:
             remedy += ". Further such reads are only counted"
-            is_news = problems.reported.add((gap, self._rule.service))
+            is_news = missing_evidence.reported.add((gap, self._rule.service))
         else:
             is_news = not self._memory.has_warned
         warning = f"at {place_in_application()}, {warning}{remedy}" if is_news else ""
@@ -496,7 +503,7 @@ class _Read:
             added.line.note_use(has_moved=has_moved)
 
     def _note_no_checkpoint(self, server: str, needs: CheckpointNeeds) -> None:
-        error = problems.no_checkpoint(server, needs.checkpoint.failure)
+        error = missing_evidence.no_checkpoint(server, needs.checkpoint.failure)
         self.problems.append(_Problem(needs, Gap.NO_CHECKPOINT, error))
 
     async def _round(
@@ -518,7 +525,7 @@ class _Read:
         for needs, own in by_request.items():
             lacking = {one: absent[one] for one in own if one in absent}
             if looks.in_snapshot and (stale := list(filter(needs.has_marker, lacking))):
-                error = problems.stale(source.server, stale[0])
+                error = missing_evidence.stale(source.server, stale[0])
                 self.problems.append(_Problem(needs, Gap.OLD_SNAPSHOT, error))
             elif (blockers := needs.blockers(lacking)) or needs.needs_wait:
                 blocked[needs] = {one: lacking[one] for one in blockers}
@@ -637,7 +644,9 @@ class _Read:
             error = needs.error
         elif is_blind and (not needs.has_node or (looks.failure and has_time)):
             reason = Reason.UNAVAILABLE if needs.error else Reason.CANNOT_KNOW
-            error = problems.unseen(source.server, first, needs.error or looks.failure, reason)
+            error = missing_evidence.unseen(
+                source.server, first, needs.error or looks.failure, reason
+            )
         else:
             detail = (
                 ""
@@ -648,8 +657,8 @@ class _Read:
                 )
             )
             if gap is not Gap.LOST and needs.is_closed(first):
-                detail += f". {problems.UNWATCHED}"
-            error = problems.missing(source.server, first, detail)
+                detail += f". {missing_evidence.UNWATCHED}"
+            error = missing_evidence.missing(source.server, first, detail)
         if isinstance(needs, CheckpointNeeds):
             has_waited = gap is Gap.LATE and clock.monotonic() - self._began_s >= limit_s
             if needs.line and (has_waited or gap is Gap.OVERDUE):
@@ -666,14 +675,14 @@ class _Read:
         """Reports a server that lacks a write, but may hold other data."""
         if nameless := [one for one in lacking if lacking[one] is Absence.PROBABLY_FOREIGN]:
             cause = "it holds other data, or it lags and its primary was flushed"
-            error = problems.unseen(source.server, nameless[0], cause, Reason.CANNOT_KNOW)
+            error = missing_evidence.unseen(source.server, nameless[0], cause, Reason.CANNOT_KNOW)
             self.problems.append(_Problem(needs, Gap.NAMELESS, error))
             if self._decides:
                 looks.witness.foreign.update(nameless)
         if unclear := [one for one in lacking if lacking[one] is Absence.UNCLEAR]:
             if self._decides:  # or the wait that follows would not count the read
                 looks.witness.foreign.update(unclear)
-            error = problems.unwatched(source.server, unclear[0])
+            error = missing_evidence.unwatched(source.server, unclear[0])
             self.problems.append(_Problem(needs, Gap.UNWATCHED, error))
 
     def _evidence(self, needs: Needs, gap: Gap, *, has_monitors: bool = False) -> Evidence:
@@ -709,7 +718,7 @@ class _Read:
 
     def _limit_s(self, needs: Needs) -> float:
         if _is_optional(needs):
-            return min(self._rule.timeout, starts.PATIENCE_S)
+            return min(self._rule.timeout, startup_reads.PATIENCE_S)
         patience_s = self._earlier.patience_s if self._earlier and self._is_cookie(needs) else None
         return self._rule.timeout if patience_s is None else patience_s
 

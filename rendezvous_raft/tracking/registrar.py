@@ -26,7 +26,7 @@ from rendezvous_raft.errors import LimitExceeded, RendezvousError, UnknownName
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.markers import WITHDRAWN
 from rendezvous_raft.system import Logger, clock
-from rendezvous_raft.tracking.flavors import resolved, run_now
+from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 RECORD_BYTES = 1_000
 """The memory of a queued registration without its texts, if it is the only one of its request."""

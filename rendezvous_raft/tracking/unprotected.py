@@ -13,7 +13,7 @@ from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session, claim_missing_context, current_session
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations
-from rendezvous_raft.tracking.lasting import LastingSession
+from rendezvous_raft.tracking.script_session import LastingSession
 from rendezvous_raft.tracking.sources import Rule
 
 PLACES_MAX = 20

@@ -32,12 +32,12 @@ from rendezvous_raft.protocol.limits import LOCATOR_BYTES_MAX
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.protocol.shard_map import with_hint
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import problems
+from rendezvous_raft.tracking import missing_evidence
 from rendezvous_raft.tracking.blocks import is_confirming, suppress
 from rendezvous_raft.tracking.decision import Gap
-from rendezvous_raft.tracking.flavors import resolved
-from rendezvous_raft.tracking.retries import retries
+from rendezvous_raft.tracking.marker_retries import retries
 from rendezvous_raft.tracking.sources import LOOK_MAX, Look, MissingTable, Rule, Witness
+from rendezvous_raft.tracking.sync_async import resolved
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client
@@ -250,7 +250,7 @@ class Write:
         with ignore(RuntimeError):  # Without a loop, the attempts fail, and are logged.
             loop = asyncio.get_running_loop() if self.is_async else None
         if isinstance(error, MissingTable):  # `retries` logs the remedy, so readers need not.
-            problems.reported.add((Gap.NO_TABLE, self.markers[0][0].service))
+            missing_evidence.reported.add((Gap.NO_TABLE, self.markers[0][0].service))
         retries.add((self.server, loop), self.markers[0][1], error, retry)
 
     def confirm(self) -> None:

@@ -22,7 +22,7 @@ from rendezvous_raft.admin.rehearsal import report
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.errors import Unavailable
-from rendezvous_raft.instrument import versions
+from rendezvous_raft.instrument.patching import versions
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.lab.stores.redis import connect
 from rendezvous_raft.monitor.checkpoints import CheckpointWriter

@@ -12,7 +12,7 @@ from rendezvous_raft import RendezvousContext
 from rendezvous_raft.context import lineage as lineages
 from rendezvous_raft.context import value
 from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, Lineage
-from rendezvous_raft.instrument.arrivals import Arrivals
+from rendezvous_raft.instrument.request.incoming import Arrivals
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation.calls import IncomingCall
 

@@ -13,8 +13,9 @@ SCRIPT = """
 import gc, multiprocessing, os, subprocess, threading, weakref
 from concurrent.futures import ProcessPoolExecutor
 from rendezvous_raft.context import current_session, use_session
-from rendezvous_raft.instrument import arrivals, fresh
-from rendezvous_raft.instrument.outside import OutsideInstrumentor
+from rendezvous_raft.instrument import fresh
+from rendezvous_raft.instrument.request import incoming
+from rendezvous_raft.instrument.outside_requests import OutsideInstrumentor
 
 def write(name):
     current_session().name_marker(name, "origin", is_registered=False)
@@ -95,7 +96,7 @@ subprocess.run("echo $ADDED ${REMOVED-gone} ${RENDEZVOUS_PARENT_MARKERS#*!}", sh
 def test_the_thread_of_a_request_is_freed_without_a_collection():
     code = """
 gc.disable()
-with use_session(arrivals.new_request()):
+with use_session(incoming.new_request()):
     thread = threading.Thread()
     thread.start()
     thread.join()

@@ -23,11 +23,11 @@ from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
 from rendezvous_raft.instrument import Rule, checkpoint_async, fresh, suppress
-from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.mongodb import MongoDbInstrumentor
 from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule
+from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.stores.redis import RedisServer
-from rendezvous_raft.tracking.flavors import resolved
+from rendezvous_raft.tracking.sync_async import resolved
 
 pytestmark = [
     pytest.mark.slow,

@@ -38,11 +38,12 @@ from rendezvous_raft import (
 )
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import current_session
-from rendezvous_raft.instrument import Rule, cluster, hold, hold_async
+from rendezvous_raft.instrument import Rule, hold, hold_async
 from rendezvous_raft.instrument.automatic import load_rules
 from rendezvous_raft.instrument.propagate import HTTP_CLIENTS, ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
 from rendezvous_raft.instrument.redis import RedisInstrumentor
+from rendezvous_raft.instrument.request import cluster_client
 from rendezvous_raft.lab.stores.redis import RedisStore
 from rendezvous_raft.monitor import close_visible_branches
 from rendezvous_raft.protocol.ids import IdFactory
@@ -58,7 +59,7 @@ class World:
     def __init__(self, server):
         self.server, self.client = server, server.client("eu")
         self._counted = Counter(reads_without_evidence())
-        cluster.use_clients(self.client, server.async_client("eu"))
+        cluster_client.use_clients(self.client, server.async_client("eu"))
 
     def begin(self):
         write = Write(self.client, current_session(), "primary", "origin", is_async=False)

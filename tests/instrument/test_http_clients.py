@@ -19,8 +19,8 @@ from botocore.httpsession import URLLib3Session
 
 from rendezvous_raft import RendezvousContext, current_context, use_context
 from rendezvous_raft.context import CONTEXT_HEADER
-from rendezvous_raft.instrument.holds import Hold
 from rendezvous_raft.instrument.propagate import HTTP_CLIENTS, ContextInstrumentor, Propagation
+from rendezvous_raft.instrument.request.holds import Hold
 
 pytestmark = pytest.mark.slow
 

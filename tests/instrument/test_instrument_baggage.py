@@ -21,7 +21,7 @@ from rendezvous_raft import InvalidArgument, RendezvousContext, use_context
 from rendezvous_raft.context import LOST
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagation
-from rendezvous_raft.propagation.drops import dropped_contexts
+from rendezvous_raft.propagation.dropped_contexts import dropped_contexts
 
 pytestmark = pytest.mark.slow
 

@@ -30,7 +30,6 @@ from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import current_session, use_session
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.instrument import NotSupported, Rule, confirm_writes, suppress
-from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.automatic import GROUP, load_rules
 from rendezvous_raft.instrument.redis import (
     BLOCKING,
@@ -40,7 +39,8 @@ from rendezvous_raft.instrument.redis import (
     RedisInstrumentor,
     RedisRule,
 )
-from rendezvous_raft.instrument.redis_commands import NEUTRAL, READS, keys_of
+from rendezvous_raft.instrument.redis.commands import NEUTRAL, READS, keys_of
+from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.stores.redis import RedisServer
 from rendezvous_raft.shims.redis import AsyncRedisShim, RedisShim
 from rendezvous_raft.shims.tracking import WRITTEN, WriteTracker

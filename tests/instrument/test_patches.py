@@ -17,8 +17,8 @@ from types import SimpleNamespace
 import pytest
 
 from rendezvous_raft import RendezvousContext, current_context, use_context
-from rendezvous_raft.instrument import versions
-from rendezvous_raft.instrument.patcher import Always, Library, LibraryPatcher
+from rendezvous_raft.instrument.patching import versions
+from rendezvous_raft.instrument.patching.patcher import Always, Library, LibraryPatcher
 from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagation
 from rendezvous_raft.propagation import asgi, wsgi
 

@@ -9,7 +9,8 @@ import sys
 import pytest
 
 from rendezvous_raft.admin.standalone import read_rules
-from rendezvous_raft.instrument import queues, tasks
+from rendezvous_raft.instrument import tasks
+from rendezvous_raft.instrument.warnings import unsupported_queues
 
 RULES = "standalone = true\n[[receive]]\nstart_requests = true\n"
 
@@ -53,21 +54,23 @@ def test_doctor_names_installed_queues_without_a_context(tmp_path, monkeypatch):
     install(tmp_path, "huey", "huey")
     install(tmp_path, "saq", "saq")
     monkeypatch.syspath_prepend(tmp_path)
-    others = [name for name in queues.COVERED if name != "huey"]
+    others = [name for name in unsupported_queues.COVERED if name != "huey"]
     (file := tmp_path / "rules.toml").write_text(f"{RULES}[[propagate]]\nclients = {others}\n")
     details = [one.detail.partition(",")[0] for one in read_rules(file)[0]]
     assert details == ["tasks of huey get no context", "tasks of saq are not covered"]
 
 
 def test_the_light_tables_match_the_hooks():
-    assert queues.COVERED.keys() == tasks.SENDERS.keys() == tasks.RECEIVERS.keys()
+    assert unsupported_queues.COVERED.keys() == tasks.SENDERS.keys() == tasks.RECEIVERS.keys()
     hooked = {
         place.partition(":")[0]
         for table in (tasks.SENDERS, tasks.RECEIVERS)
         for name in table.keys() - {"celery"}
         for place in table[name].hooks
     }
-    assert hooked - {"redis.client"} == set(queues.MODULES)  # RQ imports that one before its own
+    assert hooked - {"redis.client"} == set(
+        unsupported_queues.MODULES
+    )  # RQ imports that one before its own
 
 
 def test_other_drivers_and_frameworks_warn_too(tmp_path):

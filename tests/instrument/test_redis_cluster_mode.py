@@ -16,9 +16,9 @@ from support.waiting import until
 from rendezvous_raft import DeadlineExceeded
 from rendezvous_raft.context import use_session
 from rendezvous_raft.devcluster.topology import free_ports
-from rendezvous_raft.instrument import redis_markers
-from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule
+from rendezvous_raft.instrument.redis import markers as redis_markers
+from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.stores.redis import RedisServer
 from rendezvous_raft.protocol import counters
 from rendezvous_raft.tracking import observations

@@ -41,18 +41,18 @@ from rendezvous_raft.instrument import (
     checkpoint_async,
     failed_markers,
     fresh,
-    redis_markers,
     suppress,
 )
-from rendezvous_raft.instrument.arrivals import new_request
-from rendezvous_raft.instrument.outside import OutsideInstrumentor
+from rendezvous_raft.instrument.outside_requests import OutsideInstrumentor
 from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule
+from rendezvous_raft.instrument.redis import markers as redis_markers
+from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.stores.redis import RedisServer
 from rendezvous_raft.protocol import counters, horizon
-from rendezvous_raft.tracking import checkpoints, starts
-from rendezvous_raft.tracking.flavors import resolved
-from rendezvous_raft.tracking.lasting import LastingSession
-from rendezvous_raft.tracking.origins import Origin
+from rendezvous_raft.tracking import checkpoints, startup_reads
+from rendezvous_raft.tracking.data_identity import Origin
+from rendezvous_raft.tracking.script_session import LastingSession
+from rendezvous_raft.tracking.sync_async import resolved
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("redis-replica")]
 
@@ -574,10 +574,10 @@ def test_a_flush_leaves_the_markers_of_its_request(servers, connect, instrument,
 def test_a_replica_is_still_late_after_a_flush_without_info(
     servers, connect, instrument, monkeypatch, request, flush, reconnects
 ):
-    monkeypatch.setattr("rendezvous_raft.instrument.redis_markers.NOTES_S", 0.0)
+    monkeypatch.setattr("rendezvous_raft.instrument.redis.markers.NOTES_S", 0.0)
     # A replica that only lags does not report a broken link, as the paused one does.
     monkeypatch.setattr(
-        "rendezvous_raft.instrument.redis_markers.Origin",
+        "rendezvous_raft.instrument.redis.markers.Origin",
         lambda **fields: Origin(**fields | {"is_copy": False}),
     )
     rights = ["on", ">secret", "~*", "+@all", "-info"]
@@ -766,7 +766,7 @@ def test_a_command_takes_checkpoints_only_for_a_replica(
     servers, instrument, connect, monkeypatch, caplog
 ):
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
-    monkeypatch.setattr(starts, "PATIENCE_S", 60.0)
+    monkeypatch.setattr(startup_reads, "PATIENCE_S", 60.0)
     instrument(timeout=60)
     servers.primary.set("order", "placed")
     costs, size = Costs(monkeypatch, caplog), servers.primary.dbsize()

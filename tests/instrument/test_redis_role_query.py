@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import redis
 
-from rendezvous_raft.instrument.redis_connection import Guest
-from rendezvous_raft.instrument.redis_markers import RoleQuery
+from rendezvous_raft.instrument.redis.borrowed_connection import Guest
+from rendezvous_raft.instrument.redis.markers import RoleQuery
 
 INFO, PONG, LOST, SILENT = b"role:slave", b"PONG", redis.ConnectionError, redis.TimeoutError
 

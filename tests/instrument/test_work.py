@@ -20,9 +20,10 @@ from rendezvous_raft import (
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.client.mistakes import unknown_names
 from rendezvous_raft.context import current_session
-from rendezvous_raft.instrument import Rule, Work, work
+from rendezvous_raft.instrument import Rule, Work
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
+from rendezvous_raft.instrument.request import work
 from rendezvous_raft.propagation import cookie
 from rendezvous_raft.tracking import observations
 

@@ -19,11 +19,11 @@ import django
 from django.conf import settings
 
 from rendezvous_raft import AsyncClient, Client
-from rendezvous_raft.instrument import patcher
 from rendezvous_raft.instrument.automatic import INSTRUMENTORS
+from rendezvous_raft.instrument.patching import patcher
+from rendezvous_raft.instrument.patching.signatures import required_names
 from rendezvous_raft.instrument.propagate import CLIENTS
 from rendezvous_raft.instrument.receive import RECEIVERS
-from rendezvous_raft.instrument.signatures import required_names
 from rendezvous_raft.instrument.sql.instrumentors import ADAPTERS
 
 VIEWS = {

@@ -25,7 +25,8 @@ from web_servers import gunicorn_server, uvicorn_server
 
 from rendezvous_raft import Client, InvalidArgument, RendezvousContext, current_context, use_context
 from rendezvous_raft.context import fold_revision
-from rendezvous_raft.instrument import startup, versions
+from rendezvous_raft.instrument import startup
+from rendezvous_raft.instrument.patching import versions
 from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
 from rendezvous_raft.propagation import wsgi

@@ -6,8 +6,8 @@ import pytest
 
 from rendezvous_raft import InvalidArgument, RendezvousContext, current_context
 from rendezvous_raft.context import LOST, Session
-from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.receive import Reception
+from rendezvous_raft.instrument.request.incoming import Arrivals
 from rendezvous_raft.propagation import asgi, cookie, wsgi
 from rendezvous_raft.propagation.calls import IncomingCall, learn
 from rendezvous_raft.propagation.edge import http_headers

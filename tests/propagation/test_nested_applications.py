@@ -19,10 +19,10 @@ from uvicorn.middleware.wsgi import _WSGIMiddleware
 from werkzeug.middleware.proxy_fix import ProxyFix
 
 from rendezvous_raft.context import borrow, current_session
-from rendezvous_raft.instrument.arrivals import Arrivals
-from rendezvous_raft.instrument.holds import Hold
 from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
+from rendezvous_raft.instrument.request.holds import Hold
+from rendezvous_raft.instrument.request.incoming import Arrivals
 from rendezvous_raft.propagation import asgi, wsgi
 from rendezvous_raft.protocol.ids import IdFactory
 

@@ -9,8 +9,8 @@ import pytest
 from support.cookies import backup_name
 
 from rendezvous_raft.context import RendezvousContext, Session
-from rendezvous_raft.instrument.arrivals import Arrivals
-from rendezvous_raft.propagation import cookie, receipts, stamps
+from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.propagation import cookie, cookie_delivery, cookie_stamps
 from rendezvous_raft.propagation.calls import IncomingCall
 from rendezvous_raft.propagation.edge import http_headers
 from rendezvous_raft.protocol.ids import IdFactory
@@ -132,7 +132,7 @@ def test_a_shared_cookie_that_a_stranger_brings_first_causes_no_warning(monkeypa
 
 
 def test_a_process_remembers_only_so_many_cookies_of_requests(monkeypatch):
-    monkeypatch.setattr(receipts, "SEEN_MAX", 2)
+    monkeypatch.setattr(cookie_delivery, "SEEN_MAX", 2)
     site = replace(COOKIE)
     for own in ("a" * 16, "b", "c", "d"):
         visit({"session": own}, site)
@@ -142,7 +142,7 @@ def test_a_process_remembers_only_so_many_cookies_of_requests(monkeypatch):
 
 def test_a_receipt_expires_and_gives_way(monkeypatch):
     site, now_s = replace(COOKIE), cookie.time()
-    monkeypatch.setattr(receipts, "RECEIPTS_MAX", 2)
+    monkeypatch.setattr(cookie_delivery, "RECEIPTS_MAX", 2)
     monkeypatch.setattr(cookie, "report_drop", lambda *_: None)
     markers = {own: write({}, site, own=own)[0] for own in ("a" * 16, "b" * 16, "c" * 16)}
     found = [markers[own] in known_to(site, {"session": own})[0] for own in markers]
@@ -228,4 +228,4 @@ def test_a_server_without_stamps_takes_turns_with_one_that_has_them():
 
 @pytest.mark.parametrize("value", ["", "ü", "9" * 5_000, f"{'9' * 12}.{'9' * 12}..{'0' * 16}"])
 def test_a_damaged_or_unsigned_list_causes_no_checkpoint(value):
-    assert not visit(write({})[1] | {stamps.SEEN: value}).session.earlier.is_cut
+    assert not visit(write({})[1] | {cookie_stamps.SEEN: value}).session.earlier.is_cut

@@ -24,7 +24,7 @@ from web_servers import (
 from rendezvous_raft import Client, RendezvousContext, current_context, use_context
 from rendezvous_raft.context import fold_revision
 from rendezvous_raft.propagation import context_headers, update_context
-from rendezvous_raft.propagation.drops import dropped_contexts
+from rendezvous_raft.propagation.dropped_contexts import dropped_contexts
 from rendezvous_raft.propagation.wsgi import ContextMiddleware
 
 pytestmark = pytest.mark.slow

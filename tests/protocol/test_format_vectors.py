@@ -12,8 +12,8 @@ from rendezvous_raft.instrument import Rule
 from rendezvous_raft.propagation import cookie
 from rendezvous_raft.propagation.calls import learn
 from rendezvous_raft.protocol import horizon
-from rendezvous_raft.tracking.needs import Asked, Needs
-from rendezvous_raft.tracking.origins import Origin
+from rendezvous_raft.tracking.data_identity import Origin
+from rendezvous_raft.tracking.required_writes import Asked, Needs
 
 VECTORS = json.loads((Path(__file__).parents[2] / "docs" / "format-vectors.json").read_bytes())
 

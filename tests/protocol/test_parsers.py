@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.context import RendezvousContext, Session, baggage
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument.sql.statements import describe
+from rendezvous_raft.instrument.sql.language.statements import describe
 from rendezvous_raft.propagation.caching import sharing_of
 from rendezvous_raft.propagation.cookie import BrowserCookie
 from rendezvous_raft.propagation.messages import find_context

@@ -49,17 +49,17 @@ from rendezvous_raft.instrument import (
     moved_reads,
     suppress,
 )
-from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.mongodb import MongoDbInstrumentor
-from rendezvous_raft.instrument.mongodb_markers import Markers
-from rendezvous_raft.instrument.outside import OutsideInstrumentor
+from rendezvous_raft.instrument.mongodb.markers import Markers
+from rendezvous_raft.instrument.outside_requests import OutsideInstrumentor
+from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.monitor.probes.mongodb import MongoDbProbe, create_index
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BRANCHES_PER_ITEM_MAX, MARKER_TABLE
 from rendezvous_raft.shims.mongodb import MongoDbShim
 from rendezvous_raft.shims.tracking import WRITTEN
 from rendezvous_raft.tracking import checkpoints
-from rendezvous_raft.tracking.flavors import resolved
+from rendezvous_raft.tracking.sync_async import resolved
 
 POSTS = Rule(service="posts", patterns=["blog.items"], regions=["eu", "us"], timeout=0.02)
 IGNORING_CASE = {"locale": "en", "strength": 2}
@@ -375,7 +375,7 @@ class InstrumentationContract:
             status = members.run(members.admins[0].admin.command("serverStatus"))
             return status["metrics"]["commands"].get("ping", {}).get("total", 0)
 
-        monkeypatch.setattr("rendezvous_raft.instrument.mongodb.ATTEMPT_S_MIN", 60.0)
+        monkeypatch.setattr("rendezvous_raft.instrument.mongodb.instrumentor.ATTEMPT_S_MIN", 60.0)
         rule = replace(POSTS, when_late="primary")
         both = type(members.clients[0])(servers.uri("eu"), readPreference="secondary")
         patches = MongoDbInstrumentor([rule], standalone=True).instrument()
@@ -433,7 +433,9 @@ class InstrumentationContract:
         items = members.primary.with_options(read_concern=ReadConcern("majority"))
         with client.request():
             with monkeypatch.context() as patch:
-                patch.setattr("rendezvous_raft.instrument.mongodb.Markers.look", lambda *_: [])
+                patch.setattr(
+                    "rendezvous_raft.instrument.mongodb.instrumentor.Markers.look", lambda *_: []
+                )
                 items.with_options(write_concern=WriteConcern("majority")).insert_one({"_id": 5})
                 assert items.find_one(5)
                 items.insert_one({"_id": 6})  # with an arbiter, the default is w=1
@@ -447,7 +449,9 @@ class InstrumentationContract:
     @in_thread
     def test_a_router_speaks_only_for_its_primaries(self, members, client, monkeypatch):
         routers = {SERVER_TYPE.RSPrimary}
-        monkeypatch.setattr("rendezvous_raft.instrument.mongodb._ROUTERS", routers, raising=False)
+        monkeypatch.setattr(
+            "rendezvous_raft.instrument.mongodb.instrumentor._ROUTERS", routers, raising=False
+        )
         with client.request():
             members.primary.insert_one({"_id": 5})
             assert members.primary.find_one(5)

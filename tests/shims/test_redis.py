@@ -29,7 +29,7 @@ from rendezvous_raft.shims.branch_list import UNKNOWN
 from rendezvous_raft.shims.redis import AsyncRedisShim, RedisShim
 from rendezvous_raft.system import clock
 from rendezvous_raft.testing import TestServer
-from rendezvous_raft.tracking.flavors import resolved
+from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.types import Service
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("redis_server")]

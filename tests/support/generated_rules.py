@@ -10,7 +10,7 @@ from rendezvous_raft.admin.rules import plan_rules
 from rendezvous_raft.admin.servers import parse_server
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import backoff, problems, reads
+from rendezvous_raft.tracking import backoff, missing_evidence, reads
 
 
 def generated():
@@ -40,7 +40,7 @@ class Costs:
             return pause(*arguments)
 
         monkeypatch.setattr(reads._Read, "_pause", count)
-        problems.reported.clear()
+        missing_evidence.reported.clear()
 
     @property
     def counted(self):

@@ -11,12 +11,12 @@ from types import SimpleNamespace
 import pytest
 from tracking_bench import LENIENT, MOVING, STRICT, answering, request
 
-from rendezvous_raft.tracking import checkpoints, problems
+from rendezvous_raft.tracking import checkpoints, missing_evidence
 from rendezvous_raft.tracking.blocks import is_suppressed
-from rendezvous_raft.tracking.budgets import Budget
 from rendezvous_raft.tracking.checkpoints import Line
-from rendezvous_raft.tracking.flavors import run_now
 from rendezvous_raft.tracking.sources import LOOK_MAX, NoCheckpoint, Witness
+from rendezvous_raft.tracking.sync_async import run_now
+from rendezvous_raft.tracking.wait_budget import Budget
 
 
 def take(line, server, since_s, rule=STRICT, *, proceeds=False):
@@ -203,8 +203,8 @@ def test_a_budget_counts_overlaps_once_and_is_renewed(waits, now_s, spent_s):
 
 
 def test_a_cause_is_news_again_after_an_hour_or_after_many_others(world, monkeypatch):
-    monkeypatch.setattr(problems, "REMEMBERED_MAX", 2)
-    recent = problems.Recent()
+    monkeypatch.setattr(missing_evidence, "REMEMBERED_MAX", 2)
+    recent = missing_evidence.Recent()
     assert list(map(recent.add, "abaca")) == [True, True, False, True, True]
     for pause_s, is_known in (3599.5, True), (0.5, False):
         world.sleep(pause_s)

@@ -15,13 +15,13 @@ from rendezvous_raft.client import evidence
 from rendezvous_raft.context import use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import Rule, fresh
-from rendezvous_raft.instrument.arrivals import Arrivals, new_request
+from rendezvous_raft.instrument.request.incoming import Arrivals, new_request
 from rendezvous_raft.propagation.calls import IncomingCall
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import checkpoints, reads, script_budget, starts, unprotected
-from rendezvous_raft.tracking.flavors import run_now
-from rendezvous_raft.tracking.lasting import LastingSession
+from rendezvous_raft.tracking import checkpoints, reads, script_budget, startup_reads, unprotected
+from rendezvous_raft.tracking.script_session import LastingSession
 from rendezvous_raft.tracking.sources import Absence, NoCheckpoint, Source
+from rendezvous_raft.tracking.sync_async import run_now
 
 
 class Replica:
@@ -281,7 +281,7 @@ def test_each_read_of_a_script_has_all_earlier_commits_or_is_counted(
             is_protected = (
                 replica.read(rule) >= lag_s and len(replica.committed_s) > checkpoint_count
             )
-            is_in_time = lag_s < starts.PATIENCE_S
+            is_in_time = lag_s < startup_reads.PATIENCE_S
             assert (
                 (not is_protected)
                 <= costs.counted.total() - counted

@@ -22,11 +22,11 @@ from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation import calls
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.shard_map import request_id_in
-from rendezvous_raft.tracking import backoff, outages
-from rendezvous_raft.tracking.closes import Closes
-from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking import backoff, cluster_outages
+from rendezvous_raft.tracking.close_waits import Closes
 from rendezvous_raft.tracking.reads import Reader
 from rendezvous_raft.tracking.sources import Source
+from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.tracking.writes import Write
 
 STRICT = Rule(service="shop", regions=["us"], timeout=0.01)
@@ -79,7 +79,7 @@ def test_only_the_first_read_of_an_outage_asks(unreachable, monkeypatch, caplog)
 
 @pytest.mark.slow
 def test_no_task_or_message_waits_for_registrations_in_an_outage(unreachable, monkeypatch):
-    monkeypatch.setattr(jobs, "_outage", outages.Outage())
+    monkeypatch.setattr(jobs, "_outage", cluster_outages.Outage())
     monkeypatch.setattr(calls, "time", SimpleNamespace(sleep=lambda _: pytest.fail("it waits")))
     with use_context(RendezvousContext("task")) as session:
         for number in range(17):
@@ -125,11 +125,11 @@ def test_a_refusal_fails_no_task_with_generated_rules(
 
 def test_an_outage_concerns_one_shard_and_is_tried_again_briefly(monkeypatch):
     now = SimpleNamespace(s=1.0, monotonic=lambda: now.s)
-    monkeypatch.setattr(outages, "clock", now)
+    monkeypatch.setattr(cluster_outages, "clock", now)
     home, far = (
         Session.private(one) for one in ("r", request_id_in("b", IdFactory().request_id()))
     )
-    outage, timeouts = outages.Outage(), []
+    outage, timeouts = cluster_outages.Outage(), []
     for _ in range(12):
         assert not outage.is_known(far)
         timeouts.append(outage.patience_s(far))
@@ -144,10 +144,10 @@ def test_an_outage_concerns_one_shard_and_is_tried_again_briefly(monkeypatch):
 @pytest.mark.parametrize("is_repeated", [False, True])
 def test_no_jitter_of_the_retries_hides_an_outage(is_repeated, monkeypatch):
     now = SimpleNamespace(s=1.0, monotonic=lambda: now.s)
-    monkeypatch.setattr(outages, "clock", now)
+    monkeypatch.setattr(cluster_outages, "clock", now)
     session, refused = Session.private("r"), errors.Unreachable("connection refused")
     for chances in itertools.product((0, 1), repeat=7):
-        outage = outages.Outage()
+        outage = cluster_outages.Outage()
         if is_repeated:
             outage.begin(session)
             now.s += backoff.PAUSE_S_MAX

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from rendezvous_raft.client import evidence, queue_budget
-from rendezvous_raft.tracking import problems, retries
+from rendezvous_raft.tracking import marker_retries, missing_evidence
 
 
 @pytest.fixture
@@ -22,18 +22,18 @@ def threads(world, monkeypatch):
         return SimpleNamespace(start=lambda: started.append(SimpleNamespace(**options)))
 
     started = []
-    monkeypatch.setattr(retries, "threading", SimpleNamespace(Thread=thread, RLock=RLock))
-    monkeypatch.setattr(retries, "time", world)
-    monkeypatch.setattr(retries, "reported", problems.Recent())
-    monkeypatch.setattr(retries, "budget", queue_budget.QueueBudget())
+    monkeypatch.setattr(marker_retries, "threading", SimpleNamespace(Thread=thread, RLock=RLock))
+    monkeypatch.setattr(marker_retries, "time", world)
+    monkeypatch.setattr(marker_retries, "reported", missing_evidence.Recent())
+    monkeypatch.setattr(marker_retries, "budget", queue_budget.QueueBudget())
     return started
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
 async def test_markers_take_room_and_losses_are_counted(monkeypatch, is_cancelled):
-    monkeypatch.setattr(queue_budget, "BYTES_MAX", 3 * retries.RETRY_BYTES)
-    monkeypatch.setattr(retries, "budget", budget := queue_budget.QueueBudget())
-    queue, before = retries.Retries(), evidence.dropped_branches().get("marker", 0)
+    monkeypatch.setattr(queue_budget, "BYTES_MAX", 3 * marker_retries.RETRY_BYTES)
+    monkeypatch.setattr(marker_retries, "budget", budget := queue_budget.QueueBudget())
+    queue, before = marker_retries.Retries(), evidence.dropped_branches().get("marker", 0)
 
     def view():
         ContextVar("request").set(body := {"of the application"})
@@ -52,11 +52,13 @@ async def test_markers_take_room_and_losses_are_counted(monkeypatch, is_cancelle
 
 
 def test_each_server_has_one_thread_that_never_delays_the_exit(threads, caplog):
-    queue, written = retries.Retries(), []
+    queue, written = marker_retries.Retries(), []
     for server, name in "xa", "yb", "xc":
         queue.add((server, None), name, OSError("denied"), lambda name=name: written.append(name))
     assert [one.daemon for one in threads] == [True, True]
-    assert caplog.messages == [retries.MARKER_FAILED % (*one, "denied") for one in ("ax", "by")]
+    assert caplog.messages == [
+        marker_retries.MARKER_FAILED % (*one, "denied") for one in ("ax", "by")
+    ]
     threads[0].target()
     assert written == ["a", "c"]
     queue.add(("x", None), "d", None, bool)
@@ -69,12 +71,12 @@ def test_markers_that_fail_take_turns(threads):
         if attempts.count(name) == 1:
             raise OSError
 
-    queue, attempts = retries.Retries(), []
+    queue, attempts = marker_retries.Retries(), []
     for name in "abcd":
         queue.add(("db", None), name, None, lambda name=name: retry(name))
     threads[0].target()
     assert "".join(attempts) == "abcdabcd"
-    assert retries.budget.taken_bytes == 0
+    assert marker_retries.budget.taken_bytes == 0
 
 
 @pytest.mark.parametrize(("failed_after_s", "attempts"), [(3_599.5, 2), (3_600, 1)])
@@ -86,7 +88,7 @@ def test_a_marker_is_retried_for_an_hour(threads, world, failed_after_s, attempt
             raise OSError
 
     began_s, attempts_s = world.now_s, []
-    retries.Retries().add(("db", None), "a", None, retry)
+    marker_retries.Retries().add(("db", None), "a", None, retry)
     threads[0].target()
     assert len(attempts_s) == attempts
 
@@ -95,23 +97,28 @@ def test_each_server_logs_only_the_first_marker_that_it_loses(threads, monkeypat
     def retry():
         raise OSError("denied")
 
-    monkeypatch.setattr(retries, "RETRY_S", 0)
-    queue = retries.Retries()
+    monkeypatch.setattr(marker_retries, "RETRY_S", 0)
+    queue = marker_retries.Retries()
     for server, name in "xa", "xb", "yc":
         queue.add((server, None), name, None, retry)
     for thread in threads:
         thread.target()
-    assert caplog.messages == [retries.MARKER_LOST % (name, "denied") for name in "ac"]
+    assert caplog.messages == [marker_retries.MARKER_LOST % (name, "denied") for name in "ac"]
 
 
 def test_a_marker_is_lost_if_no_thread_can_start(threads, monkeypatch, caplog):
     def refuse():
         raise RuntimeError("can't start new thread")
 
-    monkeypatch.setattr(retries.threading, "Thread", lambda **_: SimpleNamespace(start=refuse))
-    queue, before = retries.Retries(), evidence.dropped_branches().get("marker", 0)
+    monkeypatch.setattr(
+        marker_retries.threading, "Thread", lambda **_: SimpleNamespace(start=refuse)
+    )
+    queue, before = marker_retries.Retries(), evidence.dropped_branches().get("marker", 0)
     for name in "ab":
         queue.add(("db", None), name, None, bool)
     cause = "its event loop or thread has ended"
-    assert caplog.messages == [retries.MARKER_LOST % (name, cause) for name in "ab"]
-    assert (evidence.dropped_branches()["marker"] - before, retries.budget.taken_bytes) == (2, 0)
+    assert caplog.messages == [marker_retries.MARKER_LOST % (name, cause) for name in "ab"]
+    assert (evidence.dropped_branches()["marker"] - before, marker_retries.budget.taken_bytes) == (
+        2,
+        0,
+    )

@@ -24,10 +24,9 @@ from tracking_bench import (
 
 from rendezvous_raft.context import LOST, UNCONFIRMED, Session, use_session
 from rendezvous_raft.protocol.markers import MARKER_TTL_S_MIN
-from rendezvous_raft.tracking import problems, reads
+from rendezvous_raft.tracking import missing_evidence, reads
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.decision import Gap
-from rendezvous_raft.tracking.flavors import run_now
 from rendezvous_raft.tracking.sources import (
     LOOK_MAX,
     Absence,
@@ -36,6 +35,7 @@ from rendezvous_raft.tracking.sources import (
     Snapshot,
     Witness,
 )
+from rendezvous_raft.tracking.sync_async import run_now
 
 AT_ONCE, TOO_LATE = ("read", 0), ("DeadlineExceeded", 1)
 YES, NO = answering(True), answering(False)
@@ -129,7 +129,10 @@ def test_a_look_fails(server, caplog, rule, errors, outcome, warnings):
 
 
 def test_a_lasting_cause_is_logged_once_and_an_error_names_its_remedy(server, caplog):
-    server.errors, remedy = [MissingTable("no table")] * 1000, problems.REMEDIES[Gap.NO_TABLE]
+    server.errors, remedy = (
+        [MissingTable("no table")] * 1000,
+        missing_evidence.REMEDIES[Gap.NO_TABLE],
+    )
     for rule in (LENIENT, LENIENT, STRICT):
         server.read(request(marker := new_id()), rule)
     (warning,) = caplog.messages

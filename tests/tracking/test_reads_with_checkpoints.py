@@ -23,7 +23,7 @@ from tracking_bench import (
 from rendezvous_raft.context import LOST, Session
 from rendezvous_raft.tracking import script_budget
 from rendezvous_raft.tracking.blocks import is_suppressed
-from rendezvous_raft.tracking.lasting import LastingSession
+from rendezvous_raft.tracking.script_session import LastingSession
 from rendezvous_raft.tracking.sources import Absence, NoCheckpoint, Snapshot
 
 YES, NO = answering(True), answering(False)

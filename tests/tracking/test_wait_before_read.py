@@ -10,7 +10,7 @@ from tracking_bench import both_flavors, request
 from rendezvous_raft import errors
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session, use_session
-from rendezvous_raft.tracking.flavors import resolved, run_now
+from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.waits import WaitBeforeRead
 
 STRICT, LENIENT = WaitBeforeRead(["shop"]), WaitBeforeRead(["shop"], "proceed", "proceed", "us")

@@ -16,12 +16,12 @@ from rendezvous_raft.context import Session
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import problems, registrar, retries, writes
+from rendezvous_raft.tracking import marker_retries, missing_evidence, registrar, writes
 from rendezvous_raft.tracking.blocks import confirm_writes, is_suppressed
 from rendezvous_raft.tracking.decision import Gap
-from rendezvous_raft.tracking.flavors import run_now
-from rendezvous_raft.tracking.lasting import LastingSession
+from rendezvous_raft.tracking.script_session import LastingSession
 from rendezvous_raft.tracking.sources import LOOK_MAX, MissingTable, Witness
+from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.tracking.writes import ServerClock, Write, ledger
 
 CLIENT = object()
@@ -183,7 +183,7 @@ async def test_a_failed_marker_is_counted_and_retried_in_its_loop(world, retried
     write.marker_failed(error, bool)
     assert counts() == [one + bool(error) for one in before]
     assert retried == [(("db:1", asyncio.get_running_loop()), marker, error, bool)]
-    assert ((Gap.NO_TABLE, "shop") in problems.reported) == isinstance(error, MissingTable)
+    assert ((Gap.NO_TABLE, "shop") in missing_evidence.reported) == isinstance(error, MissingTable)
 
 
 def test_an_open_transaction_concerns_its_own_request_and_service():
@@ -348,15 +348,20 @@ async def test_a_retry_backs_off_and_lets_other_markers_pass(
             raise OSError
 
     monkeypatch.setattr(clock, "sleep_async", pause)
-    monkeypatch.setattr(retries, "RETRY_S", 10)
-    monkeypatch.setattr(retries, "reported", problems.Recent())
-    monkeypatch.setattr(retries, "budget", budget := queue_budget.QueueBudget())
-    queue, place, pauses, written = retries.Retries(), ("db", asyncio.get_running_loop()), [], []
+    monkeypatch.setattr(marker_retries, "RETRY_S", 10)
+    monkeypatch.setattr(marker_retries, "reported", missing_evidence.Recent())
+    monkeypatch.setattr(marker_retries, "budget", budget := queue_budget.QueueBudget())
+    queue, place, pauses, written = (
+        marker_retries.Retries(),
+        ("db", asyncio.get_running_loop()),
+        [],
+        [],
+    )
     before = evidence.dropped_branches().get("marker", 0)
     worker = new_task(queue.add, place, "a", OSError(), retry)
     queue.add(place, "b", OSError(), lambda: written.append(is_suppressed()))
     await worker
     assert (pauses, written, budget.taken_bytes) == (pauses_s, [True], 0)
     assert evidence.dropped_branches().get("marker", 0) - before == lost
-    expected = [retries.MARKER_FAILED % ("a", "db", "OSError")]
-    assert caplog.messages == expected + [retries.MARKER_LOST % ("a", "")] * lost
+    expected = [marker_retries.MARKER_FAILED % ("a", "db", "OSError")]
+    assert caplog.messages == expected + [marker_retries.MARKER_LOST % ("a", "")] * lost

@@ -19,9 +19,9 @@ from rendezvous_raft.errors import DeadlineExceeded, RendezvousError
 from rendezvous_raft.instrument import Rule
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import problems, reads, unprotected, writes
-from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking import missing_evidence, reads, unprotected, writes
 from rendezvous_raft.tracking.sources import Source, Witness
+from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.types import Status, Verdict
 
 HERE = "cluster/shop"
@@ -46,7 +46,7 @@ class World:
         monkeypatch.setattr(reads, "time", None if is_async else self)  # nothing may block a loop
         if is_async:
             monkeypatch.setattr(clock, "sleep_async", self.in_flavor(self.sleep))
-        monkeypatch.setattr(problems, "reported", problems.Recent())
+        monkeypatch.setattr(missing_evidence, "reported", missing_evidence.Recent())
         forget(unprotected, set)
 
     def sleep(self, seconds):

@@ -15,7 +15,7 @@ from uuid import uuid4
 
 from rendezvous_raft.instrument.ordered import checkpoint
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql.dialects import MYSQL, POSTGRES
+from rendezvous_raft.instrument.sql.language.dialects import MYSQL, POSTGRES
 from rendezvous_raft.monitor.driver_options import connect_arguments
 from rendezvous_raft.monitor.primaries import TIMEOUT_S, is_replica_set, marker_table, redis_client
 from rendezvous_raft.protocol.markers import DOCTOR_PREFIX, MARKER_PREFIX, MARKER_TABLE

@@ -24,12 +24,12 @@ from rendezvous_raft.client.evidence import Reason, reads_without_evidence
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.instrument import failed_markers, moved_reads, suppress
-from rendezvous_raft.instrument.arrivals import new_request
+from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.monitor.primaries import is_replica_set, one_line
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.settings.datastores import Server
-from rendezvous_raft.tracking.budgets import memory_of
+from rendezvous_raft.tracking.wait_budget import memory_of
 
 HELD_S = 0.05
 """How long a read waits for a write that does not exist, to show that reads wait at all."""

@@ -21,23 +21,24 @@ from functools import partial
 
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql import aliases, notes, prepared, statements
-from rendezvous_raft.instrument.sql.aside import ALREADY_FAILED, Aside
-from rendezvous_raft.instrument.sql.dialects import READ_ONLY
-from rendezvous_raft.instrument.sql.factories import reopener
-from rendezvous_raft.instrument.sql.link import Link, Peer, Status
-from rendezvous_raft.instrument.sql.lookout import Lookout
-from rendezvous_raft.instrument.sql.prepared import Prepared
-from rendezvous_raft.instrument.sql.privileges import Doubt
-from rendezvous_raft.instrument.sql.state import Outcome
-from rendezvous_raft.instrument.sql.statements import DATA_STEPS, Statement, Step
-from rendezvous_raft.instrument.sql.tracked import Owner
+from rendezvous_raft.instrument.sql.connection import database_aliases, marker_table, two_phase
+from rendezvous_raft.instrument.sql.connection.factories import reopener
+from rendezvous_raft.instrument.sql.connection.internal_statements import ALREADY_FAILED, Aside
+from rendezvous_raft.instrument.sql.connection.link import Link, Peer, Status
+from rendezvous_raft.instrument.sql.connection.privileges import Doubt
+from rendezvous_raft.instrument.sql.connection.tracked import Owner
+from rendezvous_raft.instrument.sql.connection.transaction import Outcome
+from rendezvous_raft.instrument.sql.connection.two_phase import Prepared
+from rendezvous_raft.instrument.sql.language import statements
+from rendezvous_raft.instrument.sql.language.dialects import READ_ONLY
+from rendezvous_raft.instrument.sql.language.statements import DATA_STEPS, Statement, Step
+from rendezvous_raft.instrument.sql.marker_check import Lookout
 from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.blocks import is_suppressed
-from rendezvous_raft.tracking.flavors import run_now
 from rendezvous_raft.tracking.sources import Snapshot
+from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.tracking.writes import Write, look_back
 
 VARIABLES_MAX = 100
@@ -110,7 +111,7 @@ class Call:
             self._link.is_preparing = True
             try:
                 if self.tracked.may_be_alias:
-                    await aliases.resolve(self._owner, self.tracked, self._aside)
+                    await database_aliases.resolve(self._owner, self.tracked, self._aside)
                 if self._owner.reader.observes:
                     observations.name_data(statements.first_table(self._text))
                 if self._session is not None:
@@ -131,7 +132,7 @@ class Call:
             if self._aside.is_free():
                 await self._mark_transaction()
                 if statement.steps[0] is Step.PREPARE:
-                    self._transaction_id = await prepared.transaction_id(self._aside)
+                    self._transaction_id = await two_phase.transaction_id(self._aside)
         if self._aside.fatal is not None:
             await self._give_up()
             if self._link.has_own_errors or self._link.status() is not Status.LOST:
@@ -188,7 +189,7 @@ class Call:
         """Makes a write without data. Returns False if no rule is for the connection."""
         server = self.tracked.address.server
         async with self:
-            await aliases.resolve(self._owner, self.tracked, self._aside)
+            await database_aliases.resolve(self._owner, self.tracked, self._aside)
             if self._session is not None and (rules := self._owner.select(server)):
                 write = await self._new_write(rules)
                 write.add(rules)
@@ -313,7 +314,7 @@ class Call:
     async def _new_write(self, rules: Sequence[Rule]) -> Write:
         assert self._session is not None  # noqa: S101 - only a request writes
         facts, witness = await self._aside.facts(), await self._lookout.identify()
-        origin = await notes.origin_of_write(self._aside, rules[0])
+        origin = await marker_table.origin_of_write(self._aside, rules[0])
         for rule in rules:
             await look_back(self._session, rule, origin, witness, self._lookout.look)
         return self._owner.begin_write(
@@ -376,7 +377,7 @@ class Call:
             writes,
             identity=(self._aside.catalog.known_facts or await self._aside.facts()).identity,
             name=name,
-            number=number or await prepared.transaction_id(self._aside, name[1:-1]),
+            number=number or await two_phase.transaction_id(self._aside, name[1:-1]),
             is_marked=self._is_marked,
             is_partial=is_partial,
         )
@@ -387,7 +388,7 @@ class Call:
         if own is None or own.name != statement.subject:
             own = None
             if session is not None or not is_commit:
-                await prepared.catch_up(
+                await two_phase.catch_up(
                     session if is_commit else None, is_async=self._link.is_async
                 )
         else:
@@ -409,7 +410,7 @@ class Call:
         """Lets a write pay for the deletion of old markers, once it is committed."""
         if not (self._state.is_open or self.tracked.due) and self._aside.is_free():
             for rule, _ in write.markers:
-                await notes.tidy(self._aside, rule)
+                await marker_table.tidy(self._aside, rule)
 
     async def _settle(self) -> None:
         """Writes the markers that are due, if the connection is idle."""

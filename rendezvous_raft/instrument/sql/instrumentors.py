@@ -14,19 +14,19 @@ from functools import cache, partial
 from importlib import import_module
 from typing import Any, ClassVar, Self
 
-from rendezvous_raft.instrument import versions
-from rendezvous_raft.instrument.imports import after_import, forget
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source
-from rendezvous_raft.instrument.patcher import Always, Hook, check_hooks
+from rendezvous_raft.instrument.patching import versions
+from rendezvous_raft.instrument.patching.imports import after_import, forget
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, check_hooks
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.call import Call
-from rendezvous_raft.instrument.sql.catalog import Catalog, SqlRule
-from rendezvous_raft.instrument.sql.dialects import Dialect
-from rendezvous_raft.instrument.sql.factories import Factory
-from rendezvous_raft.instrument.sql.link import Address, Link
-from rendezvous_raft.instrument.sql.primaries import Primaries, Route
-from rendezvous_raft.instrument.sql.tracked import Tracked
-from rendezvous_raft.instrument.sql.twins import twins
+from rendezvous_raft.instrument.sql.connection.factories import Factory
+from rendezvous_raft.instrument.sql.connection.known_primaries import Primaries, Route
+from rendezvous_raft.instrument.sql.connection.link import Address, Link
+from rendezvous_raft.instrument.sql.connection.tracked import Tracked
+from rendezvous_raft.instrument.sql.language.catalog import Catalog, SqlRule
+from rendezvous_raft.instrument.sql.language.dialects import Dialect
+from rendezvous_raft.instrument.sql.pool.primary_pool import twins
 from rendezvous_raft.shims.sql_drivers import of_this_thread, packages_of, unwrapped
 from rendezvous_raft.system import clock
 

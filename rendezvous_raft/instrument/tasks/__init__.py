@@ -5,12 +5,12 @@ depends on its end learns of its writes: the caller, the callback of a chord, or
 
 `jobs.py` has the steps that all queues share. Each other module says where one queue keeps the
 context, and at which of its functions the steps happen. The context always travels where a process
-without Rendezvous ignores it. `../queues.py` names the queues, and warns of others.
+without Rendezvous ignores it. `../warnings/unsupported_queues.py` names the queues, and warns of others.
 """
 
 from __future__ import annotations
 
-from rendezvous_raft.instrument.patcher import Library
+from rendezvous_raft.instrument.patching.patcher import Library
 from rendezvous_raft.instrument.tasks import arq, celery, django, dramatiq, huey, rq
 from rendezvous_raft.instrument.tasks.jobs import RESULT_DELAY_S_MAX
 

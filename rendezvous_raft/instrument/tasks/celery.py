@@ -13,10 +13,10 @@ from inspect import signature
 from typing import Any
 
 from rendezvous_raft.context import entered_session
-from rendezvous_raft.instrument.arrivals import Arrivals
-from rendezvous_raft.instrument.patcher import Always, Hook, Library
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
+from rendezvous_raft.instrument.patching.versions import OLDEST
+from rendezvous_raft.instrument.request.incoming import Arrivals
 from rendezvous_raft.instrument.tasks import jobs
-from rendezvous_raft.instrument.versions import OLDEST
 
 
 def _publish(

@@ -15,11 +15,11 @@ from importlib import import_module
 from typing import Any
 
 from rendezvous_raft.context import current_session
-from rendezvous_raft.instrument.arrivals import Arrivals
-from rendezvous_raft.instrument.patcher import Always, Hook, Library
-from rendezvous_raft.instrument.queues import warn_not_covered
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
+from rendezvous_raft.instrument.patching.versions import OLDEST
+from rendezvous_raft.instrument.request.incoming import Arrivals
 from rendezvous_raft.instrument.tasks import jobs
-from rendezvous_raft.instrument.versions import OLDEST
+from rendezvous_raft.instrument.warnings.unsupported_queues import warn_not_covered
 
 _KNOWN_BACKENDS = (
     "django.tasks.backends.dummy",

@@ -15,10 +15,10 @@ from typing import Any
 from uuid import NAMESPACE_URL, uuid5
 
 from rendezvous_raft.context import entered_session
-from rendezvous_raft.instrument.arrivals import Arrivals
-from rendezvous_raft.instrument.patcher import Always, Hook, Library
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
+from rendezvous_raft.instrument.patching.versions import OLDEST
+from rendezvous_raft.instrument.request.incoming import Arrivals
 from rendezvous_raft.instrument.tasks import jobs
-from rendezvous_raft.instrument.versions import OLDEST
 
 _SETTLED = ("ack", "nack")
 """The signals that end the work on a message."""

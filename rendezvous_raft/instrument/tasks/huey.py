@@ -14,11 +14,11 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
-from rendezvous_raft.instrument.arrivals import Arrivals
-from rendezvous_raft.instrument.patcher import Always, Hook, Library
-from rendezvous_raft.instrument.queues import warn_not_covered
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
+from rendezvous_raft.instrument.patching.versions import OLDEST
+from rendezvous_raft.instrument.request.incoming import Arrivals
 from rendezvous_raft.instrument.tasks import jobs
-from rendezvous_raft.instrument.versions import OLDEST
+from rendezvous_raft.instrument.warnings.unsupported_queues import warn_not_covered
 from rendezvous_raft.propagation.messages import parse_json
 
 _SEPARATOR = b"\nrendezvous:"

@@ -37,13 +37,13 @@ from rendezvous_raft.context import (
 from rendezvous_raft.context.lineage import UNREPORTED, Lineage
 from rendezvous_raft.context.session import EARLIER_PATIENCE_S
 from rendezvous_raft.context.value import has_writes
-from rendezvous_raft.instrument.arrivals import Arrivals
-from rendezvous_raft.instrument.cluster import is_standalone
-from rendezvous_raft.instrument.patcher import Hook
+from rendezvous_raft.instrument.patching.patcher import Hook
+from rendezvous_raft.instrument.request.cluster_client import is_standalone
+from rendezvous_raft.instrument.request.incoming import Arrivals
 from rendezvous_raft.propagation.calls import context_to_send, wait_until
-from rendezvous_raft.propagation.drops import report_drop
+from rendezvous_raft.propagation.dropped_contexts import report_drop
 from rendezvous_raft.tracking.blocks import is_suppressed, suppress, suppressed
-from rendezvous_raft.tracking.outages import RETRY_S, Outage
+from rendezvous_raft.tracking.cluster_outages import RETRY_S, Outage
 
 RESULT_DELAY_S_MAX = 2.0
 """How long a task waits for its registrations before it reports its end."""

@@ -13,10 +13,10 @@ from itertools import chain
 from typing import Any
 
 from rendezvous_raft.context import current_session, use_session
-from rendezvous_raft.instrument.arrivals import Arrivals
-from rendezvous_raft.instrument.patcher import Always, Hook, Library
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
+from rendezvous_raft.instrument.patching.versions import OLDEST
+from rendezvous_raft.instrument.request.incoming import Arrivals
 from rendezvous_raft.instrument.tasks import jobs
-from rendezvous_raft.instrument.versions import OLDEST
 
 _AFTER = "rendezvous_after:"
 """Followed by the id of a dependency: the field of a job with the context at the end of that."""

@@ -24,7 +24,7 @@ from support.waiting import WaitedInVain, until_sync
 
 from rendezvous_raft import RendezvousError
 from rendezvous_raft.context import current_session, use_session
-from rendezvous_raft.instrument.arrivals import new_request
+from rendezvous_raft.instrument.request.incoming import new_request
 
 WAITED, READ, REFUSED = "DeadlineExceeded", "read", "VisibilityUnknown"
 BROKER, NOTES = os.environ["BROKER"], Path(os.environ["NOTES"])

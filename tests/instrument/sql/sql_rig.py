@@ -36,13 +36,9 @@ from support.waiting import until_sync
 
 from rendezvous_raft import DeadlineExceeded
 from rendezvous_raft.instrument import suppress
-from rendezvous_raft.instrument.sql import (
-    MysqlInstrumentor,
-    PostgresInstrumentor,
-    SqlRule,
-    pool_policy,
-)
+from rendezvous_raft.instrument.sql import MysqlInstrumentor, PostgresInstrumentor, SqlRule
 from rendezvous_raft.instrument.sql.instrumentors import adapter
+from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sqlalchemy import SqlAlchemyInstrumentor
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.lab.stores.sql import MysqlStore, PostgresStore

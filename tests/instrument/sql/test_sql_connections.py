@@ -32,10 +32,13 @@ from support.waiting import until_sync
 
 from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.instrument import fresh
-from rendezvous_raft.instrument.sql import factories, logins, pool_policy, primary
+from rendezvous_raft.instrument.sql.connection import factories
+from rendezvous_raft.instrument.sql.fallback import read as primary
+from rendezvous_raft.instrument.sql.pool import application_logins
+from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.lab.stores.sql import _without_root
-from rendezvous_raft.tracking import backoff, checkpoints, silence
-from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking import backoff, checkpoints, primary_liveness
+from rendezvous_raft.tracking.sync_async import run_now
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
@@ -72,7 +75,7 @@ class Account:
 @pytest.fixture
 def account(rig, monkeypatch):
     Application(rig, monkeypatch)  # forgets the engines of earlier tests
-    forget_warnings(primary), forget_warnings(logins)
+    forget_warnings(primary), forget_warnings(application_logins)
     return Account(rig)
 
 
@@ -127,7 +130,8 @@ OTHER_PROCESS = """
 import sys, sqlalchemy
 from rendezvous_raft.instrument import fresh
 from rendezvous_raft.instrument.sql import *
-from rendezvous_raft.instrument.sql import pool_policy, primary
+from rendezvous_raft.instrument.sql.fallback import read as primary
+from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.tracking import checkpoints
 
 pool_policy.IDLE_S = primary.ATTEMPT_S_MIN = checkpoints.ANSWER_S = 240.0
@@ -400,7 +404,7 @@ def test_a_login_that_ends_late_serves_the_next_request(
 
     rig.callback(may_connect.set)
     monkeypatch.setattr(factories.MapperFactory, "_connect_anew", connect_late)
-    monkeypatch.setattr(silence, "EXTENSION_S_MAX", 0.0)
+    monkeypatch.setattr(primary_liveness, "EXTENSION_S_MAX", 0.0)
     fix_backoffs(monkeypatch, 240)
     instrument(rig, **{"fresh": True, "when_late": "wait", "timeout": 60} if is_fresh else {})
     app = rig.enter_context(Application(rig, monkeypatch))

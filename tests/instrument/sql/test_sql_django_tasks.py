@@ -23,7 +23,7 @@ import os, django, psycopg
 from django import conf, db
 from django.core.management import call_command
 from rendezvous_raft.context import use_session
-from rendezvous_raft.instrument.arrivals import new_request
+from rendezvous_raft.instrument.request.incoming import new_request
 
 address = psycopg.conninfo.conninfo_to_dict(os.environ["PRIMARY"])
 conf.settings.configure(

@@ -37,11 +37,14 @@ from rendezvous_raft import RendezvousContext, VisibilityUnknown, use_context
 from rendezvous_raft.context import use_session
 from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.instrument import StaleSnapshot, fresh, receiving
-from rendezvous_raft.instrument.arrivals import Arrivals, new_request
-from rendezvous_raft.instrument.outside import OutsideInstrumentor
-from rendezvous_raft.instrument.sql import following, instrumentors, pool_policy, primary, upstream
-from rendezvous_raft.instrument.sql import twin as twin_module
+from rendezvous_raft.instrument.outside_requests import OutsideInstrumentor
+from rendezvous_raft.instrument.request.incoming import Arrivals, new_request
+from rendezvous_raft.instrument.sql import checkpoint_writer, instrumentors
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
+from rendezvous_raft.instrument.sql.connection import replication_proof
+from rendezvous_raft.instrument.sql.fallback import read as primary
+from rendezvous_raft.instrument.sql.pool import policy as pool_policy
+from rendezvous_raft.instrument.sql.pool import primary_connection as twin_module
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.backoff import Backoff
@@ -220,7 +223,7 @@ def test_a_named_replica_that_takes_writes_and_hides_its_role_is_no_primary(
     rig, costs, monkeypatch
 ):
     # Oracle's MySQL lacks this variable.
-    replace_constant(monkeypatch, following, "Slaves_running", "SHOW STATUS LIKE 'nothing'")
+    replace_constant(monkeypatch, replication_proof, "Slaves_running", "SHOW STATUS LIKE 'nothing'")
     rig.sql("SET GLOBAL read_only = 0", region="us")
     rig.callback(rig.sql, "SET GLOBAL read_only = 1", region="us")
     rig.instrument(standalone=True, fresh=True, pairs=[rig.servers.pair])
@@ -238,7 +241,7 @@ def test_a_named_replica_that_takes_writes_and_hides_its_role_is_no_primary(
 def test_reads_of_a_promoted_replica_are_counted_while_its_primary_takes_writes(
     rig, tmp_path, costs, monkeypatch
 ):
-    monkeypatch.setattr(upstream, "CHOICE_S", 0.0)
+    monkeypatch.setattr(checkpoint_writer, "CHOICE_S", 0.0)
     servers = Servers(rig, tmp_path, rig.servers.kind)
     servers.replicate()
     promotion = ["STOP REPLICA", "RESET REPLICA ALL", "SET GLOBAL read_only = 0"]
@@ -335,7 +338,7 @@ def test_a_process_asks_a_quiet_primary_only_for_its_position(rig):
 @using(["psycopg", "psycopg_async", "psycopg2"])
 def test_the_primary_plans_checkpoints_once_unless_it_has_a_pooler(rig, monkeypatch, is_pooled):
     proxy = rig.enter_context(Proxy(rig.servers.urls["eu"], sent := []))
-    monkeypatch.setattr(upstream, "NAME_MS", 2**42)
+    monkeypatch.setattr(checkpoint_writer, "NAME_MS", 2**42)
     keep_idle_twins(monkeypatch)
     monkeypatch.setattr(pool_policy, "LIFE_S", 300.0)
     if is_pooled:  # a stand-in: the handshake has another id

@@ -13,7 +13,7 @@ from rendezvous_raft import RendezvousContext, current_context
 from rendezvous_raft.context import serving
 from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.instrument import receiving
-from rendezvous_raft.instrument.arrivals import Arrivals
+from rendezvous_raft.instrument.request.incoming import Arrivals
 from rendezvous_raft.propagation import context_headers, update_context
 from rendezvous_raft.propagation.calls import IncomingCall
 from rendezvous_raft.propagation.cookie import BrowserCookie

@@ -37,11 +37,14 @@ from support.process_state import forget_warnings, replace_constant
 from support.waiting import until_sync
 
 from rendezvous_raft.instrument import checkpoint, fresh
-from rendezvous_raft.instrument.sql import catalog, following, lookout, primary, upstream
+from rendezvous_raft.instrument.sql import checkpoint_writer, marker_check
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.instrument.sql.adapters.pymysql import PymysqlLink
-from rendezvous_raft.instrument.sql.twins import twins
-from rendezvous_raft.tracking import checkpoints, problems
+from rendezvous_raft.instrument.sql.connection import replication_proof
+from rendezvous_raft.instrument.sql.fallback import read as primary
+from rendezvous_raft.instrument.sql.language import catalog
+from rendezvous_raft.instrument.sql.pool.primary_pool import twins
+from rendezvous_raft.tracking import checkpoints, missing_evidence
 from rendezvous_raft.tracking.sources import NoCheckpoint
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
@@ -58,8 +61,8 @@ def start(rig, monkeypatch):
     """Returns a function that instruments with a rule like that of `init`, and gives the `add`."""
     monkeypatch.setattr(primary, "ATTEMPT_S_MIN", 60.0)
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
-    monkeypatch.setattr(following, "SHARED_S", 0.0)
-    monkeypatch.setattr(following, "PROOF_S", 0.0)
+    monkeypatch.setattr(replication_proof, "SHARED_S", 0.0)
+    monkeypatch.setattr(replication_proof, "PROOF_S", 0.0)
     forget_warnings(primary)
     rig.sql(ORIGIN, INSERT)
     rig.servers.replicate()
@@ -81,7 +84,7 @@ def visit(writer, reader):
 @pytest.fixture
 def hidden(rig, monkeypatch):
     """Hides the replication, as Aurora does. MariaDB then shows as little as Oracle's MySQL."""
-    replace_constant(monkeypatch, following, "Slaves_running", "SHOW STATUS LIKE 'nothing'")
+    replace_constant(monkeypatch, replication_proof, "Slaves_running", "SHOW STATUS LIKE 'nothing'")
     if not rig.servers.is_mysql:
         rig.sql(f"REVOKE EXECUTE ON {POSITIONS} FROM PUBLIC")
         rig.callback(rig.sql, f"GRANT EXECUTE ON {POSITIONS} TO PUBLIC")
@@ -214,7 +217,7 @@ def test_reads_fall_back_although_the_primary_has_another_connection_limit(rig, 
 )
 @using([DJANGO])
 def test_a_read_that_cannot_move_says_once_why(rig, start, caplog, setting, query, remedy):
-    forget_warnings(lookout)
+    forget_warnings(marker_check)
     reader = start(fresh=True, primary=rig.servers.pair[0], servers=rig.servers.pair[1:])(
         rig.servers.urls["us"]
     )
@@ -226,7 +229,7 @@ def test_a_read_that_cannot_move_says_once_why(rig, start, caplog, setting, quer
 
 @using([DJANGO])
 def test_no_warning_recommends_the_isolation_level_that_a_read_already_has(rig, start, caplog):
-    forget_warnings(lookout)
+    forget_warnings(marker_check)
     writer, reader = map(start(), rig.servers.urls.values())
     with request() as counts:
         writer(BUMP)
@@ -238,7 +241,7 @@ def test_no_warning_recommends_the_isolation_level_that_a_read_already_has(rig, 
 @pytest.mark.parametrize("has_swapped", [False, True])
 @using([DJANGO])
 def test_a_named_replica_that_is_a_primary_causes_one_warning(rig, start, caplog, has_swapped):
-    forget_warnings(upstream)
+    forget_warnings(checkpoint_writer)
     pair = rig.servers.pair[::-1] if has_swapped else rig.servers.pair
     reader = start(fresh=True, pairs=[pair])(rig.servers.urls["eu"])
     for _ in range(2):
@@ -258,9 +261,9 @@ def test_a_promoted_replica_rarely_waits_for_a_former_primary_that_is_silent(
         raise NoCheckpoint("unreachable", is_silent=is_silent)
 
     fix_backoffs(monkeypatch, 0)
-    monkeypatch.setattr(upstream.SqlUpstream, "_on", unreachable)
+    monkeypatch.setattr(checkpoint_writer.SqlUpstream, "_on", unreachable)
     own, apart = threading.get_ident(), []
-    forget_warnings(upstream)
+    forget_warnings(checkpoint_writer)
     pair, asked, rounds = rig.servers.pair[::-1], [], []
     reader = start(fresh=True, pairs=[pair], primary=pair[0])(rig.servers.urls["eu"])
     for _ in range(3):
@@ -386,7 +389,7 @@ def test_an_expired_token_of_a_bare_driver_is_counted_and_named_once(
             reader.execute(READ)
         return counts
 
-    problems.reported.clear()
+    missing_evidence.reported.clear()
     fix_backoffs(monkeypatch, 0)
     tokens, patches = Tokens(rig), rig.instrument(standalone=True, on_timeout="proceed", timeout=60)
     monkeypatch.setattr(patches.primaries, "configured", tuple)

@@ -20,17 +20,25 @@ from rendezvous_raft.admin.rules import plan_rules
 from rendezvous_raft.admin.servers import parse_server
 from rendezvous_raft.context import current_session, serving, use_session
 from rendezvous_raft.context.lineage import Lineage
-from rendezvous_raft.instrument import arrivals, checkpoint, suppress, uncovered
-from rendezvous_raft.instrument.outside import OutsideInstrumentor
+from rendezvous_raft.instrument import checkpoint, suppress
+from rendezvous_raft.instrument.outside_requests import OutsideInstrumentor
+from rendezvous_raft.instrument.request import incoming
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.instrument.tasks import jobs
+from rendezvous_raft.instrument.warnings import unsupported_libraries
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import checkpoints, lasting, script_budget, starts, unprotected
+from rendezvous_raft.tracking import (
+    checkpoints,
+    script_budget,
+    script_session,
+    startup_reads,
+    unprotected,
+)
 from rendezvous_raft.tracking.sources import LOOK_MAX, Witness
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
-EDGE = arrivals.Arrivals(start_requests=True)
+EDGE = incoming.Arrivals(start_requests=True)
 MOVING = ["postgresql+psycopg"]
 
 
@@ -43,8 +51,8 @@ def costs(monkeypatch, caplog):
 @pytest.fixture
 def script(monkeypatch):
     """Returns a function that turns this process into a script with `outside_requests`."""
-    monkeypatch.setattr(arrivals, "_has_received", False)
-    monkeypatch.setattr(uncovered, "has_server", bool)
+    monkeypatch.setattr(incoming, "_has_received", False)
+    monkeypatch.setattr(unsupported_libraries, "has_server", bool)
     patches = OutsideInstrumentor(())
     yield patches.instrument
     patches.uninstrument()
@@ -59,7 +67,7 @@ def protect(rig, script, *, standalone=True):
 def test_each_read_of_a_replica_is_counted_and_its_place_is_named_once(rig, costs):
     rig.instrument(standalone=True, **generated())
     primary, replica = rig.connect(), rig.connect("us")
-    with serving(arrivals.new_request()):
+    with serving(incoming.new_request()):
         replica.execute(READ)
     primary.execute(INSERT)
     primary.execute(READ)
@@ -111,7 +119,7 @@ def test_a_script_and_its_tasks_see_its_writes(rig, costs, script, standalone):
 
 @using(MOVING)
 def test_a_checkpoint_covers_the_writes_of_others(rig, costs, script, monkeypatch):
-    monkeypatch.setattr(starts, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(startup_reads, "PATIENCE_S", 0.01)
     rig.sql(INSERT)
     protect(rig, script)
     assert rig.connect("us").execute(READ) == []
@@ -123,10 +131,10 @@ def test_a_checkpoint_covers_the_writes_of_others(rig, costs, script, monkeypatc
 @pytest.mark.parametrize("autocommit", [True, False])
 @using([*BOTH, "asyncpg", *MOVING])
 def test_a_healthy_start_is_quiet_and_right(rig, costs, script, monkeypatch, autocommit):
-    monkeypatch.setattr(uncovered, "has_server", lambda: True)
+    monkeypatch.setattr(unsupported_libraries, "has_server", lambda: True)
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
     for name in ("PATIENCE_S", "SAME_READ_S"):
-        monkeypatch.setattr(starts, name, 180.0)
+        monkeypatch.setattr(startup_reads, name, 180.0)
     for name in ("SERVER_WAIT_S", "PERIOD_S"):
         monkeypatch.setattr(script_budget, name, 180.0)
     rig.instrument(standalone=True, is_in_driver=True, **generated() | {"timeout": 60})
@@ -175,7 +183,7 @@ def test_a_fresh_command_sees_earlier_commits(rig, costs, script, monkeypatch):
 @using([*BOTH, "psycopg2", "asyncpg", *MOVING])
 def test_a_read_of_a_replica_within_the_own_transaction_is_counted(rig, costs):
     rig.instrument(standalone=True, is_in_driver=True)
-    with serving(arrivals.new_request()):
+    with serving(incoming.new_request()):
         primary, replica = rig.connect(autocommit=False), rig.connect("us")
         replica.execute(READ)
         primary.execute(INSERT)
@@ -190,7 +198,7 @@ def test_a_read_of_a_replica_within_the_own_transaction_is_counted(rig, costs):
 
 @using(["psycopg"])
 def test_a_poller_is_counted_although_it_has_just_written(rig, costs, script, monkeypatch):
-    monkeypatch.setattr(starts, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(startup_reads, "PATIENCE_S", 0.01)
     protect(rig, script)
     (primary := rig.connect()).execute(INSERT)
     checkpoint(primary.raw)
@@ -211,7 +219,7 @@ def test_a_thread_keeps_the_writes_of_its_request_but_not_the_request(rig, scrip
             answers.put((current_context().request_id, replica.execute(READ)))
 
     thread = threading.Thread(target=work)
-    with block(request := arrivals.new_request()):
+    with block(request := incoming.new_request()):
         rig.connect().execute(INSERT)
         thread.start()
         rig.callback(thread.join)
@@ -275,7 +283,7 @@ def test_a_process_that_lives_for_weeks_keeps_little(script, monkeypatch):
     assert (session.earlier, session.unprotected) == (None, "no_request")
     assert marker in jobs.fields_to_send()[jobs.CONTEXT]
     for _ in range(2):
-        later_s = clock.monotonic() + lasting.LIFETIME_S
+        later_s = clock.monotonic() + script_session.LIFETIME_S
         monkeypatch.setattr(clock, "monotonic", lambda now_s=later_s: now_s)
         current_session()
     assert current_context().lineage is None
@@ -288,7 +296,7 @@ def test_the_alias_of_a_pooler_gets_the_rule_of_its_database(rig, monkeypatch):
     monkeypatch.setattr(PsycopgLink, "address", lambda link: real(link)._replace(database="alias"))
     for pattern, is_covered in (("*/another", False), (f"*{database}", True)):
         patches = rig.instrument(standalone=True, servers=[pattern])
-        with serving(arrivals.new_request()):
+        with serving(incoming.new_request()):
             rig.connect().execute(BUMP)
             assert is_held(rig.connect("us")) == is_covered
         patches.uninstrument()
@@ -343,8 +351,8 @@ elif __name__ == "__main__":
 
 REPORT = """
 import os, psycopg
-from rendezvous_raft.tracking import checkpoints, script_budget, starts
-checkpoints.ANSWER_S = starts.PATIENCE_S = script_budget.SCRIPT_WAIT_S = 60.0
+from rendezvous_raft.tracking import checkpoints, script_budget, startup_reads
+checkpoints.ANSWER_S = startup_reads.PATIENCE_S = script_budget.SCRIPT_WAIT_S = 60.0
 with psycopg.connect(os.environ["URLS"].split()[1], autocommit=True) as replica:
     print({len(replica.execute("SELECT * FROM items").fetchall()) for _ in range(990)})
 """

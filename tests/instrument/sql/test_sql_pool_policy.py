@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rendezvous_raft.instrument.sql import pool_policy as policy
-from rendezvous_raft.instrument.sql.pool_policy import Choice, Slot
-from rendezvous_raft.instrument.sql.room import Room
-from rendezvous_raft.instrument.sql.twins import SWEEP_S
+from rendezvous_raft.instrument.sql.pool import policy
+from rendezvous_raft.instrument.sql.pool.connection_budget import Room
+from rendezvous_raft.instrument.sql.pool.policy import Choice, Slot
+from rendezvous_raft.instrument.sql.pool.primary_pool import SWEEP_S
 
 NOW_S = 100.0
 percents = st.integers(0, 100)

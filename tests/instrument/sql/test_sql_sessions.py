@@ -18,7 +18,7 @@ from rendezvous_raft import RendezvousContext, current_context, use_context
 from rendezvous_raft.context import use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import checkpoint_async
-from rendezvous_raft.instrument.arrivals import new_request
+from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sql.adapters import sqlalchemy_orm
 from rendezvous_raft.shims.sql import AsyncSqlShim, SqlShim
 from rendezvous_raft.tracking.writes import ledger

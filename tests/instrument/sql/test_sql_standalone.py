@@ -29,8 +29,8 @@ from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import moved_reads
-from rendezvous_raft.instrument.arrivals import new_request
-from rendezvous_raft.instrument.sql import dialects
+from rendezvous_raft.instrument.request.incoming import new_request
+from rendezvous_raft.instrument.sql.language import dialects
 from rendezvous_raft.monitor.probes.mysql import MysqlServer
 from rendezvous_raft.monitor.probes.postgres import PostgresServer
 from rendezvous_raft.protocol import horizon

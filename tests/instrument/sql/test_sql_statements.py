@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rendezvous_raft.instrument.sql.statements import describe
+from rendezvous_raft.instrument.sql.language.statements import describe
 
 POSTGRES = {
     "SELECT 'x; DELETE FROM t', $a$;COMMIT$a$, E'\\';END' -- ;DROP": "QUERY",

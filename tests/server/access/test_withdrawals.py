@@ -21,7 +21,7 @@ from rendezvous_raft.protocol.markers import BESIDE, WITHDRAWN
 from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.tls.authority import CertificateSpec
 from rendezvous_raft.tls.identity import ClientRole
-from rendezvous_raft.tracking.needs import Asked, Cluster, Needs
+from rendezvous_raft.tracking.required_writes import Asked, Cluster, Needs
 
 
 def register(client, branch_id="b", **options):

@@ -30,7 +30,7 @@ from rendezvous_raft.client._policy import CallKind
 from rendezvous_raft.client.relay import OneRound
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.errors import WrongShard
-from rendezvous_raft.instrument import arrivals
+from rendezvous_raft.instrument.request import incoming
 from rendezvous_raft.protocol.shard_map import is_generated, shard_of
 from rendezvous_raft.types import identity_text
 
@@ -76,11 +76,11 @@ async def test_the_sdk_spreads_requests_and_calls_their_shards_itself(world, pip
 async def test_the_synchronous_client_and_instrumented_code_spread_requests(world, pipeline):
     home, _ = await world.shards("s2")
     with Client(home.grpc_address, pipeline=pipeline) as client:
-        arrivals.use_shards_of(client)
-        world.stack.callback(arrivals._routers.clear)
+        incoming.use_shards_of(client)
+        world.stack.callback(incoming._routers.clear)
         await asyncio.to_thread(client.register_request)
         assert shards_of_new_requests(client).keys() == {"home", "s2"}
-        assert {shard_of(arrivals.new_request().request_id) for _ in range(99)} == {"home", "s2"}
+        assert {shard_of(incoming.new_request().request_id) for _ in range(99)} == {"home", "s2"}
 
 
 async def test_every_node_and_a_gateway_answer_for_every_shard(world):

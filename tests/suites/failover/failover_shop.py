@@ -22,7 +22,7 @@ import sqlalchemy
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.instrument import fresh, suppress
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import checkpoints, starts
+from rendezvous_raft.tracking import checkpoints, startup_reads
 
 
 class SqlOrders:
@@ -114,6 +114,6 @@ def main(library, *servers):
 
 
 if __name__ == "__main__":
-    checkpoints.ANSWER_S = starts.PATIENCE_S = 60.0  # A busy machine is no fault.
+    checkpoints.ANSWER_S = startup_reads.PATIENCE_S = 60.0  # A busy machine is no fault.
     time.sleep, clock.sleep_async = announced(time.sleep), announced(clock.sleep_async)
     main(*sys.argv[1:])

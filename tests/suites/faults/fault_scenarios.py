@@ -21,7 +21,7 @@ from rendezvous_raft.admin.servers import parse_server
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.instrument import fresh, suppress
-from rendezvous_raft.instrument.arrivals import new_request
+from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.monitor import prober
 from rendezvous_raft.monitor.monitor import Monitor
 from rendezvous_raft.monitor.sdk import SdkMetadataService

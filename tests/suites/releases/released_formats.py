@@ -15,7 +15,7 @@ import sys
 from pathlib import Path
 from unittest.mock import patch
 
-from rendezvous_raft.propagation import stamps
+from rendezvous_raft.propagation import stamps  # the path that every release has
 from rendezvous_raft.replication.raft.log import payloads
 from rendezvous_raft.replication.raft.log.durable_log import DurableLog
 from rendezvous_raft.replication.raft.log.files import RealFiles

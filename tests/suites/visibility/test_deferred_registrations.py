@@ -12,8 +12,9 @@ from chaos.benches.virtual_time import run_virtual
 from rendezvous_raft.client.checks import find_request
 from rendezvous_raft.context import current_context, late, session
 from rendezvous_raft.errors import Unavailable
-from rendezvous_raft.instrument import cluster, hold_async, holds
-from rendezvous_raft.tracking import closes
+from rendezvous_raft.instrument import hold_async
+from rendezvous_raft.instrument.request import cluster_client, holds
+from rendezvous_raft.tracking import close_waits
 
 SHOP = replace(RULES["shop"], timeout=60)
 
@@ -31,7 +32,7 @@ def story(monkeypatch):
             await world.stop()
 
     onlookers = set()  # Other tests may have left a server running.
-    for module in (session, cluster):
+    for module in (session, cluster_client):
         monkeypatch.setattr(module, "onlookers", onlookers)
     return lambda function: run_virtual(tell(function))
 
@@ -148,16 +149,16 @@ def test_a_reader_that_cannot_look_gives_the_node_its_whole_timeout(story, monke
 
 def test_a_hold_covers_the_write_of_the_page_before_it(story, monkeypatch):
     async def browse(world, form):
-        for module in (closes, holds):
+        for module in (close_waits, holds):
             monkeypatch.setattr(module, "clock", world)
-        cluster.use_clients(form.process.client, form.process.client)
+        cluster_client.use_clients(form.process.client, form.process.client)
         await write(world, form)
         for is_visible in (False, True):
             with world.within(world.visit(form.process, world.cookie_of(form))):
                 assert await hold_async(60 if is_visible else 2) is is_visible
             world.shards[0].replicate()
 
-    monkeypatch.setattr(cluster, "_closes", {})
+    monkeypatch.setattr(cluster_client, "_closes", {})
     story(browse)
 
 
@@ -173,11 +174,11 @@ def test_a_rule_that_relies_on_the_cluster_registers_at_once(story, monkeypatch,
 def test_register_all_registers_the_writes_of_a_page(story, monkeypatch):
     async def serve(world, work):
         # An instrumentor starts at the import of its driver, which may be within a request.
-        cluster.use_clients(work.process.client, work.process.client)
+        cluster_client.use_clients(work.process.client, work.process.client)
         assert [await write(world, work)] == await registered(world)
 
     monkeypatch.setenv("RENDEZVOUS_REGISTER_ALL", "true")
-    monkeypatch.setattr(cluster, "_closes", {})
+    monkeypatch.setattr(cluster_client, "_closes", {})
     story(serve)
 
 

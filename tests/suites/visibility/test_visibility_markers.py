@@ -30,7 +30,7 @@ from visibility_deployment import CHECKPOINT_S, RULES, Deployment, Work, release
 from chaos.benches.virtual_time import VirtualLoop, advance, run_virtual
 from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.protocol.limits import CONTEXT_BRANCHES_MAX
-from rendezvous_raft.tracking import checkpoints, needs, origins, reads, writes
+from rendezvous_raft.tracking import checkpoints, data_identity, reads, required_writes, writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -395,11 +395,11 @@ FAULTS = {
     "an id has the time of its writer": (
         STALE, writes.ServerClock, "now_ms", "if self._offset_ms is None", "if True"),
     "a reader ignores the horizon": (
-        BLOCKED, origins.Origin, "explain", "(missing, latest_horizon)", "(missing, '')"),
+        BLOCKED, data_identity.Origin, "explain", "(missing, latest_horizon)", "(missing, '')"),
     "a late replica is taken for another shard": (
-        STALE, origins.Origin, "_compare", "if kind != self.kind", "if True"),
+        STALE, data_identity.Origin, "_compare", "if kind != self.kind", "if True"),
     "the ids from a released SDK are ignored": (
-        STALE, needs.Needs, "wanted", "elif self._has_unnamed", "elif False"),
+        STALE, required_writes.Needs, "wanted", "elif self._has_unnamed", "elif False"),
     "a read that gives up is not counted": (
         STALE, reads._Read, "_give_up", "self.problems.append(", "list("),
     "a response is ignored": (

@@ -19,20 +19,28 @@ from chaos.benches.fake_clock import WALL_BEGIN_MS
 from rendezvous_raft import RendezvousError, Unavailable
 from rendezvous_raft.client import evidence, reports
 from rendezvous_raft.context import session, use_session
-from rendezvous_raft.instrument import arrivals
 from rendezvous_raft.instrument.instrumentor import Rule
+from rendezvous_raft.instrument.request import incoming
 from rendezvous_raft.propagation import calls, cookie
 from rendezvous_raft.propagation.edge import http_headers
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BESIDE
-from rendezvous_raft.tracking import checkpoints, looks, needs, outages, reads, registrar, writes
-from rendezvous_raft.tracking.origins import Origin
+from rendezvous_raft.tracking import (
+    checkpoints,
+    cluster_outages,
+    marker_checks,
+    reads,
+    registrar,
+    required_writes,
+    writes,
+)
+from rendezvous_raft.tracking.data_identity import Origin
 from rendezvous_raft.tracking.sources import NoCheckpoint, Source, Witness
 
 SERVICES = ("shop", "media")
 RULES = {name: Rule(service=name, regions=["us"]) for name in SERVICES}
 COOKIE = cookie.BrowserCookie(secret="s" * 16, timeout_s=0.05, max_age_s=100 * DAY)
-EDGE = arrivals.Arrivals(start_requests=True, cookie=COOKIE)
+EDGE = incoming.Arrivals(start_requests=True, cookie=COOKIE)
 CHECKPOINT_S = 0.004
 _numbers = itertools.count()
 
@@ -175,12 +183,20 @@ class Deployment(World):
         self.process = Process(None)
         self.has_cluster = False
         self.takes_checkpoints = True
-        for module in (reads, looks, needs, outages, writes, checkpoints, session):
+        for module in (
+            reads,
+            marker_checks,
+            required_writes,
+            cluster_outages,
+            writes,
+            checkpoints,
+            session,
+        ):
             patch.setattr(module, "clock", self)
         patch.setattr(cookie, "time", self.time)
         # The model expects the cookie to list as much as a token. See `test_cookie_sizes.py`.
         patch.setattr(cookie, "COOKIES_BYTES_MAX", cookie.VALUE_BYTES_MAX)
-        patch.setattr(arrivals, "_ids", self.us._ids)
+        patch.setattr(incoming, "_ids", self.us._ids)
         patch.setattr(registrar, "_submit", lambda branch, **_: self.queued.append(branch))
         patch.setattr(reports, "offer_summaries", lambda *_: None)  # they need a thread
         for name in vars(writes.ledger):
@@ -344,7 +360,7 @@ class Deployment(World):
             return Source("db:5432/app", of.look, lambda: origin, None, witness, of.explain, **more)
 
         async def move(rule, left_s):
-            # A stand-in for the proof of replication, which `test_sql_moved_reads.py` tests.
+            # A stand-in for the proof of replication, which `test_sql_fallback.py` tests.
             chosen.append(server.shard.primary)
             return True
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from alembic.autogenerate.api import AutogenContext
 
-from rendezvous_raft.instrument.patcher import Hook
+from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.system.alembic_plugin import is_compared
 
 

@@ -18,14 +18,10 @@ from asyncpg import connect_utils
 from asyncpg.cursor import Cursor, CursorIterator
 from asyncpg.prepared_stmt import PreparedStatement
 
-from rendezvous_raft.instrument.patcher import Hook
-from rendezvous_raft.instrument.sql import statements
+from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters import asyncpg_codecs
 from rendezvous_raft.instrument.sql.call import Call
-from rendezvous_raft.instrument.sql.catalog import Rows
-from rendezvous_raft.instrument.sql.dialects import POSTGRES
-from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
-from rendezvous_raft.instrument.sql.link import (
+from rendezvous_raft.instrument.sql.connection.link import (
     Address,
     Clone,
     Link,
@@ -33,8 +29,12 @@ from rendezvous_raft.instrument.sql.link import (
     as_rows,
     as_text,
 )
-from rendezvous_raft.instrument.sql.logins import log_in, named_in
-from rendezvous_raft.instrument.sql.statements import Statement, Step
+from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
+from rendezvous_raft.instrument.sql.language import statements
+from rendezvous_raft.instrument.sql.language.catalog import Rows
+from rendezvous_raft.instrument.sql.language.dialects import POSTGRES
+from rendezvous_raft.instrument.sql.language.statements import Statement, Step
+from rendezvous_raft.instrument.sql.pool.application_logins import log_in, named_in
 from rendezvous_raft.shims.sql_drivers import unwrapped
 
 

@@ -1,6 +1,6 @@
 """Records the codecs of each connection of asyncpg, which the driver cannot list.
 
-A moved read has to decode its rows as the application's connection would. See `primary.py`.
+A moved read has to decode its rows as the application's connection would. See `fallback/read.py`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from asyncpg.connection import Connection
 
-from rendezvous_raft.instrument.patcher import Hook
+from rendezvous_raft.instrument.patching.patcher import Hook
 
 _calls: WeakKeyDictionary[Any, dict[tuple[str, str], tuple[str, Any]]] = WeakKeyDictionary()
 """For each connection and type: the method that has last changed its codec, and the options."""

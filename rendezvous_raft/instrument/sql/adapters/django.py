@@ -1,4 +1,4 @@
-"""Sends a query of Django to the primary while its replica is late. See `primary.py`.
+"""Sends a query of Django to the primary while its replica is late. See `fallback/read.py`.
 
 The hook is in the cursor, so it serves routers, `using()` and raw SQL alike. The cursor of the
 application stays the same object, and only the cursor of the driver within it changes.
@@ -16,13 +16,18 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.utils import CursorWrapper
 
-from rendezvous_raft.instrument.patcher import Hook
-from rendezvous_raft.instrument.sql import primary
-from rendezvous_raft.instrument.sql.factories import DRIVERS, MapperFactory, made_by, time_limits
+from rendezvous_raft.instrument.patching.patcher import Hook
+from rendezvous_raft.instrument.sql.connection.factories import (
+    DRIVERS,
+    MapperFactory,
+    made_by,
+    time_limits,
+)
+from rendezvous_raft.instrument.sql.connection.link import Address, Link, redirected
+from rendezvous_raft.instrument.sql.fallback import read as primary
+from rendezvous_raft.instrument.sql.fallback.cursor import MovedCursor, Result, fetch
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
-from rendezvous_raft.instrument.sql.link import Address, Link, redirected
-from rendezvous_raft.instrument.sql.moved_cursor import MovedCursor, Result, fetch
-from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking.sync_async import run_now
 
 _VENDORS = {"mysql", "postgresql"}
 _factories: dict[str, tuple[object, _Database | None]] = {}

@@ -13,18 +13,18 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from rendezvous_raft.instrument.patcher import Hook
-from rendezvous_raft.instrument.sql import statements
+from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.call import outermost
-from rendezvous_raft.instrument.sql.catalog import Rows
-from rendezvous_raft.instrument.sql.diagnostics import Diagnostics, Result
-from rendezvous_raft.instrument.sql.dialects import MYSQL
-from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
-from rendezvous_raft.instrument.sql.link import (
+from rendezvous_raft.instrument.sql.connection.link import (
     Address,
     Link,
     as_text,
 )
+from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
+from rendezvous_raft.instrument.sql.language import statements
+from rendezvous_raft.instrument.sql.language.catalog import Rows
+from rendezvous_raft.instrument.sql.language.dialects import MYSQL
+from rendezvous_raft.instrument.sql.language.mysql_diagnostics import Diagnostics, Result
 
 diagnostics_of: WeakKeyDictionary[Any, Diagnostics] = WeakKeyDictionary()
 

@@ -13,8 +13,7 @@ from MySQLdb import _mysql
 from MySQLdb.connections import Connection
 from MySQLdb.cursors import BaseCursor, CursorUseResultMixIn
 
-from rendezvous_raft.instrument.patcher import Hook
-from rendezvous_raft.instrument.sql import statements
+from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters.mysql import (
     MysqlLink,
     connection_hooks,
@@ -22,10 +21,7 @@ from rendezvous_raft.instrument.sql.adapters.mysql import (
     redirected_mysql,
 )
 from rendezvous_raft.instrument.sql.call import outermost
-from rendezvous_raft.instrument.sql.catalog import Rows
-from rendezvous_raft.instrument.sql.diagnostics import Result
-from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
-from rendezvous_raft.instrument.sql.link import (
+from rendezvous_raft.instrument.sql.connection.link import (
     CONNECT_S_MAX,
     Address,
     Clone,
@@ -34,9 +30,13 @@ from rendezvous_raft.instrument.sql.link import (
     as_rows,
     as_text,
 )
-from rendezvous_raft.instrument.sql.logins import log_in, named_in
-from rendezvous_raft.instrument.sql.statements import Step
-from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
+from rendezvous_raft.instrument.sql.language import statements
+from rendezvous_raft.instrument.sql.language.catalog import Rows
+from rendezvous_raft.instrument.sql.language.mysql_diagnostics import Result
+from rendezvous_raft.instrument.sql.language.statements import Step
+from rendezvous_raft.instrument.sql.pool.application_logins import log_in, named_in
+from rendezvous_raft.tracking.sync_async import run_now
 
 LOST = {2006, 2013}
 """The errors of a connection that has ended."""

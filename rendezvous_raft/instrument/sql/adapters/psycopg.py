@@ -16,13 +16,9 @@ from typing import Any
 import psycopg
 from psycopg import conninfo, errors, generators, pq, sql
 
-from rendezvous_raft.instrument.patcher import Hook
-from rendezvous_raft.instrument.sql import statements
+from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.call import Call
-from rendezvous_raft.instrument.sql.catalog import Rows
-from rendezvous_raft.instrument.sql.dialects import POSTGRES
-from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
-from rendezvous_raft.instrument.sql.link import (
+from rendezvous_raft.instrument.sql.connection.link import (
     LIBPQ_STATUS,
     Address,
     Clone,
@@ -31,10 +27,14 @@ from rendezvous_raft.instrument.sql.link import (
     as_text,
     redirected,
 )
-from rendezvous_raft.instrument.sql.logins import Servers, log_in, named_in
-from rendezvous_raft.instrument.sql.statements import Statement
+from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
+from rendezvous_raft.instrument.sql.language import statements
+from rendezvous_raft.instrument.sql.language.catalog import Rows
+from rendezvous_raft.instrument.sql.language.dialects import POSTGRES
+from rendezvous_raft.instrument.sql.language.statements import Statement
+from rendezvous_raft.instrument.sql.pool.application_logins import Servers, log_in, named_in
 from rendezvous_raft.shims.sql_drivers import unwrapped
-from rendezvous_raft.tracking.flavors import resolved, run_now
+from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 _IDLE = int(pq.TransactionStatus.IDLE)
 _ENDS_WITH_SYNC = "_rendezvous_ends_with_sync"

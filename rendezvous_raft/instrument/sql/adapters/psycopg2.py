@@ -17,14 +17,10 @@ from weakref import WeakValueDictionary
 import psycopg2
 from psycopg2 import extensions, sql
 
-from rendezvous_raft.instrument.patcher import Hook
-from rendezvous_raft.instrument.signatures import by_position, looking_like, required_names
-from rendezvous_raft.instrument.sql import statements
+from rendezvous_raft.instrument.patching.patcher import Hook
+from rendezvous_raft.instrument.patching.signatures import by_position, looking_like, required_names
 from rendezvous_raft.instrument.sql.call import outermost
-from rendezvous_raft.instrument.sql.catalog import Rows
-from rendezvous_raft.instrument.sql.dialects import POSTGRES
-from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
-from rendezvous_raft.instrument.sql.link import (
+from rendezvous_raft.instrument.sql.connection.link import (
     LIBPQ_STATUS,
     Address,
     Clone,
@@ -34,10 +30,14 @@ from rendezvous_raft.instrument.sql.link import (
     as_text,
     redirected,
 )
-from rendezvous_raft.instrument.sql.logins import log_in, named_in
-from rendezvous_raft.instrument.sql.statements import Statement
+from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
+from rendezvous_raft.instrument.sql.language import statements
+from rendezvous_raft.instrument.sql.language.catalog import Rows
+from rendezvous_raft.instrument.sql.language.dialects import POSTGRES
+from rendezvous_raft.instrument.sql.language.statements import Statement
+from rendezvous_raft.instrument.sql.pool.application_logins import log_in, named_in
 from rendezvous_raft.system import Logger
-from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking.sync_async import run_now
 
 _log = Logger(__name__)
 

@@ -12,7 +12,7 @@ from pymysql.connections import Connection
 from pymysql.constants import CLIENT, COMMAND, SERVER_STATUS
 from pymysql.cursors import SSCursor
 
-from rendezvous_raft.instrument.patcher import Hook
+from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters.mysql import (
     MysqlLink,
     connection_hooks,
@@ -20,10 +20,7 @@ from rendezvous_raft.instrument.sql.adapters.mysql import (
     place_of,
 )
 from rendezvous_raft.instrument.sql.call import outermost
-from rendezvous_raft.instrument.sql.catalog import Rows
-from rendezvous_raft.instrument.sql.diagnostics import Result
-from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
-from rendezvous_raft.instrument.sql.link import (
+from rendezvous_raft.instrument.sql.connection.link import (
     CONNECT_S_MAX,
     Address,
     Clone,
@@ -32,8 +29,11 @@ from rendezvous_raft.instrument.sql.link import (
     as_rows,
     as_text,
 )
-from rendezvous_raft.instrument.sql.logins import log_in
-from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
+from rendezvous_raft.instrument.sql.language.catalog import Rows
+from rendezvous_raft.instrument.sql.language.mysql_diagnostics import Result
+from rendezvous_raft.instrument.sql.pool.application_logins import log_in
+from rendezvous_raft.tracking.sync_async import run_now
 
 
 class PymysqlLink(MysqlLink):

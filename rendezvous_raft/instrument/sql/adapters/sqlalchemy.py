@@ -1,4 +1,4 @@
-"""Sends a query of SQLAlchemy to the primary while its replica is late. See `primary.py`.
+"""Sends a query of SQLAlchemy to the primary while its replica is late. See `fallback/read.py`.
 
 A late query gets a `MovedCursor`. All else happens on the application's own `Connection`, with the
 events, options and log of its engine. A result that streams stays on its replica, and waits.
@@ -20,19 +20,19 @@ from sqlalchemy.engine.default import DefaultExecutionContext
 from sqlalchemy.pool import Pool, StaticPool
 from sqlalchemy.pool.base import _ConnectionRecord
 
-from rendezvous_raft.instrument.patcher import Hook
-from rendezvous_raft.instrument.sql import primary
+from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters.mysql import redirected_mysql
 from rendezvous_raft.instrument.sql.call import Call
-from rendezvous_raft.instrument.sql.factories import DRIVERS, MapperFactory, time_limits
+from rendezvous_raft.instrument.sql.connection.factories import DRIVERS, MapperFactory, time_limits
+from rendezvous_raft.instrument.sql.connection.link import Address, Link, redirected
+from rendezvous_raft.instrument.sql.fallback import read as primary
+from rendezvous_raft.instrument.sql.fallback.cursor import MovedCursor, Result, fetch
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
-from rendezvous_raft.instrument.sql.link import Address, Link, redirected
-from rendezvous_raft.instrument.sql.logins import log_in
-from rendezvous_raft.instrument.sql.moved_cursor import MovedCursor, Result, fetch
+from rendezvous_raft.instrument.sql.pool.application_logins import log_in
 from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS, unwrapped
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking.sync_async import run_now
 
 _engines: WeakKeyDictionary[Engine, None] = WeakKeyDictionary()
 """All engines of the application, the oldest first."""

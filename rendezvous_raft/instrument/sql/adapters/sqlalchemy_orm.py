@@ -15,7 +15,7 @@ from typing import Any
 from sqlalchemy.orm import InstanceState, Session
 
 from rendezvous_raft.context import current_session
-from rendezvous_raft.instrument.patcher import Hook, Patcher
+from rendezvous_raft.instrument.patching.patcher import Hook, Patcher
 from rendezvous_raft.system import Logger
 
 NOT_FLUSHED = (

@@ -1,0 +1,587 @@
+"""Instruments pymongo, synchronous and asyncio.
+
+The names of data are `<database>.<collection>`. The hook of a public method notes what the call may
+do. When pymongo has selected a member for it, a read waits for this member, and a write begins its
+branch. After the call, the marker goes into the collection `rendezvous_branches` of the database.
+
+The marker of a transaction follows its commit. Within it, a refused marker would abort it.
+"""
+
+from __future__ import annotations
+
+import os
+from asyncio import current_task
+from collections.abc import Callable, Iterable, Mapping
+from contextvars import ContextVar
+from copy import copy
+from dataclasses import dataclass, field, replace
+from fnmatch import fnmatchcase
+from functools import cache, partial
+from importlib import import_module
+from inspect import iscoroutinefunction, signature
+from threading import get_ident
+from typing import Any
+from weakref import WeakKeyDictionary, WeakValueDictionary, finalize
+
+from pymongo import AsyncMongoClient, MongoClient
+from pymongo.errors import (
+    BulkWriteError,
+    ConnectionFailure,
+    NotPrimaryError,
+    OperationFailure,
+    PyMongoError,
+    WriteError,
+)
+from pymongo.server_type import SERVER_TYPE
+from pymongo.topology_description import TOPOLOGY_TYPE
+
+from rendezvous_raft.context import Session, current_session
+from rendezvous_raft.instrument.mongodb import calls as mongodb_calls
+from rendezvous_raft.instrument.mongodb.calls import READS, WRITES, Effects, Place
+from rendezvous_raft.instrument.mongodb.checkpoint_writer import (
+    MongoDbUpstream,
+    on_primary,
+    primary_of,
+)
+from rendezvous_raft.instrument.mongodb.markers import Markers, Notes
+from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Snapshot, Source, Write
+from rendezvous_raft.instrument.patching.patcher import Always, Hook
+from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking import observations, unprotected
+from rendezvous_raft.tracking.backoff import Backoff
+from rendezvous_raft.tracking.sources import Witness
+from rendezvous_raft.tracking.sync_async import resolved, run_now
+from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
+from rendezvous_raft.tracking.writes import look_back
+
+DATABASES_MAX = 1_000
+"""Databases whose notes a process remembers."""
+_INTERNAL = frozenset({"", "$external", "admin", "config", "local"})
+"""The databases without data of the application."""
+_ROUTERS = frozenset({SERVER_TYPE.Mongos, SERVER_TYPE.LoadBalancer})
+"""They choose a member for each call."""
+_UNAUTHORIZED = 13
+
+
+@dataclass(slots=True)
+class _Writes:
+    """What a call or a transaction has written."""
+
+    by_database: dict[tuple[str, Session | None], Write] = field(default_factory=dict)
+    client: Any = None
+    member: Any = None
+    """The `Server` of pymongo that has executed it."""
+    attempts: int = 0
+    may_be_lost: bool = False
+    """Whether the application has an acknowledgement that a failover can void."""
+    may_be_committed: bool = False
+    """Whether a commit has ended with an unknown outcome."""
+    journals: bool = False
+    """Whether the marker waits for the primary's journal, as the write itself has done."""
+    watcher: Any = None
+    """Ends a transaction whose session the application drops without ending it."""
+
+
+@dataclass(slots=True)
+class _Call:
+    """A public method of pymongo in progress."""
+
+    effects: Effects
+    owner: Any
+    """Its collection, database or client."""
+    write_concern: Any = None
+    writes: _Writes = field(default_factory=_Writes)
+    """Those outside of a transaction."""
+    runner: object = None
+    """Who executes it, until it ends. The tasks that pymongo starts meanwhile inherit the call."""
+    session: Any = None
+    """The `ClientSession` in whose transaction it runs."""
+
+
+class MongoDbInstrumentor(OrderedInstrumentor):
+    """Instruments pymongo. See `Instrumentor`.
+
+    Example:
+        ```python
+        posts = Rule(service="posts", patterns=["blog.*"], regions=["eu", "us"])
+        MongoDbInstrumentor([posts]).instrument()
+        ```
+    """
+
+    _runs_without_session = True
+
+    def __init__(self, rules: Iterable[Rule], **clients: Any) -> None:
+        super().__init__(rules, **clients)
+        self._call: ContextVar[_Call | None] = ContextVar("rendezvous_mongodb", default=None)
+        self._transactions: WeakKeyDictionary[Any, _Writes] = WeakKeyDictionary()
+        self._snapshots: WeakKeyDictionary[Any, Snapshot] = WeakKeyDictionary()
+        self._ahead_of_majority: set[str] = set()
+        """The primaries that may have acknowledged writes of this process without a majority."""
+        self._notes: dict[str, Notes] = {}
+        """By the identity of a primary and its database."""
+        self._witnesses: WeakKeyDictionary[Session, dict[str, Witness]] = WeakKeyDictionary()
+        self._backoffs: WeakKeyDictionary[Session, Backoff] = WeakKeyDictionary()
+        """For each request that has met a silent primary, when its reads may move again."""
+        self._answered_s: WeakKeyDictionary[Session, dict[int, float]] = WeakKeyDictionary()
+        """For each request and client, when the primary has last answered a ping."""
+        self._clients: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        """For checkpoints. Clients with the same hosts are equal, whatever their users are."""
+
+    def hooks(self) -> Iterable[tuple[type, str, Hook]]:
+        """See `Instrumentor.hooks`."""
+        calls = mongodb_calls
+        public = [
+            ("collection.{}Collection", (*WRITES, *READS, *calls.DEFINITIONS), calls.of_collection),
+            ("database.{}Database", calls.DATABASE_METHODS, calls.of_database),
+            ("mongo_client.{}MongoClient", calls.CLIENT_METHODS, calls.of_client),
+        ]
+        session = "client_session.{}ClientSession"
+        hooks: list[tuple[str, str, Hook]] = [
+            (place, name, partial(_either, partial(self._method, describe)))
+            for place, names, describe in public
+            for name in names
+        ]
+        hooks += [
+            ("mongo_client.{}MongoClient", "__init__", Always(self._create_client)),
+            ("cursor.{}Cursor", "_refresh", partial(_either, self._fetch)),
+            ("mongo_client.{}MongoClient", "_select_server", partial(_either, self._select)),
+            ("change_stream.{}ChangeStream", "try_next", Always(_either, _next_change)),
+            ("pool.Pool", "checkin", partial(_either, self._check_in)),  # codespell:ignore
+            (session, "commit_transaction", Always(_either, self._commit)),
+            (session, "abort_transaction", Always(_either, self._abort)),
+            (session, "_end_session", Always(_either, self._abort)),
+        ]
+        for package, prefix in (("synchronous", ""), ("asynchronous", "Async")):
+            for place, name, hook in hooks:
+                module, _, kind = place.format(prefix).partition(".")
+                yield getattr(import_module(f"pymongo.{package}.{module}"), kind), name, hook
+
+    async def checkpoint(self, target: Any) -> bool:
+        """See `OrderedInstrumentor.checkpoint`."""
+        client = getattr(target, "client", None)
+        if not isinstance(client, MongoClient | AsyncMongoClient):
+            return False
+        writes = _Writes(client=client, member=await primary_of(client), may_be_lost=True)
+        if writes.member.description.is_writable:
+            self._ahead_of_majority.add(_writer(writes.member))
+            await self._begin(writes, [(target.name, None)])
+        has_rules = bool(writes.by_database)
+        await self._finish(writes)
+        return has_rules
+
+    def _create_client(
+        self, original: Hook, client: Any, /, *arguments: Any, **options: Any
+    ) -> None:
+        original(client, *arguments, **options)
+        self._clients[id(client)] = client
+
+    async def _method(
+        self, describe: Hook, original: Hook, owner: Any, /, *arguments: Any, **options: Any
+    ) -> Any:
+        method = original.__name__
+        named = dict(zip(_parameters(original), arguments, strict=False)) | options
+        concern = options.get("write_concern") if method == "bulk_write" else None
+        call = _Call(describe(owner, method, named), owner, concern or owner.write_concern)
+        try:
+            result = await self._within(call, partial(original, owner, *arguments, **options))
+        except BaseException as error:
+            if _is_rejected(method, error) and call.writes.attempts == 1:
+                _withdraw(call.writes)
+            await _mark(call.writes, error)
+            raise
+        await self._finish(call.writes)
+        is_listing = method.startswith("list_collection") and current_session() is not None
+        if is_listing and MARKER_TABLE not in str(named.get("filter")):
+            _hide_markers(result)
+        return result
+
+    async def _fetch(self, original: Hook, cursor: Any) -> Any:
+        collection = cursor.collection
+        is_new = cursor.cursor_id is None
+        effects = Effects((collection.database.name, collection.name) if is_new else None)
+        return await self._within(_Call(effects, collection), partial(original, cursor))
+
+    async def _within(self, call: _Call, execute: Callable[[], Any]) -> Any:
+        token, call.runner = self._call.set(call), _runner()
+        try:
+            return await resolved(execute())
+        except OperationFailure as error:
+            if call.session is not None and _has_aborted(error):
+                await self._end_without_commit(call.session)
+            raise
+        finally:
+            call.runner = call.session = None
+            self._call.reset(token)
+
+    async def _select(
+        self, original: Hook, client: Any, selector: Any, session: Any, *rest: Any, **options: Any
+    ) -> Any:
+        member = await resolved(original(client, selector, session, *rest, **options))
+        call = self._call.get()
+        if call is None or call.runner != _runner():
+            return member
+        request, place = current_session(), call.effects.read
+        if place and self.reader.observes:
+            observations.name_data(".".join(filter(None, place)))
+        if place and (request is None or request.unprotected):
+            is_replica = _is_replica(member, selector)
+            unprotected.note_read(self._rules_for(_address(member), place), is_replica=is_replica)
+        if request is None:
+            return member
+        if session is not None and session.in_transaction:
+            call.session = session
+        if await self._wait(call, client, member, session, selector):
+            member = await primary_of(client)
+            await self._wait(call, client, member, session, selector)
+        if call.effects.written and (member.description.is_writable or call.effects.is_forwarded):
+            writes, concern = call.writes, call.write_concern
+            if session is not None and session.in_transaction:
+                writes = self._transactions.setdefault(session, _Writes())
+                if writes.watcher is None:
+                    writes.watcher = finalize(session, _abandon, writes, os.getpid())
+                    writes.watcher.atexit = False
+                concern = session._transaction.opts.write_concern  # noqa: SLF001
+            writes.client = client
+            writes.member = member if member.description.is_writable else await primary_of(client)
+            writes.attempts += 1
+            acknowledgers = getattr(concern, "document", {}).get("w")
+            writes.may_be_lost = isinstance(acknowledgers, int)
+            if acknowledgers != "majority":  # the default of the server may be 1
+                self._ahead_of_majority.add(_writer(writes.member))
+            await self._begin(writes, call.effects.written)
+            for write in () if writes is call.writes else writes.by_database.values():
+                write.stays_open()
+        return member
+
+    async def _wait(
+        self, call: _Call, client: Any, member: Any, session: Any, selector: Any
+    ) -> bool:
+        """Waits until a member has the writes. Returns True if the read moves to the primary."""
+        place, snapshot = call.effects.read, None
+        if session is not None and (session.in_transaction or session.options.snapshot):
+            snapshot = self._snapshot(session)
+            if not snapshot.is_taken and place is None:
+                snapshot.taken_s = clock.monotonic()  # a write never waits; later reads are checked
+            elif not snapshot.is_taken and place is not None:
+                place = place[0], None  # the first call fixes what all later ones see
+        if place is None:
+            return False
+        level = "local" if call.owner.read_concern.level in (None, "local") else "majority"
+        markers = Markers(client, member, place[0], "majority" if snapshot else level)
+        if snapshot is not None and snapshot.is_taken:
+            markers = replace(markers, session=session, collection=place[1])
+        rules = self._rules_for(_address(member), place)
+        if member.description.server_type in _ROUTERS and getattr(selector, "mode", None):
+            rules = [_distrusting(rule) for rule in rules]
+        is_majority = session.options.snapshot if snapshot else level == "majority"
+
+        async def move(_rule: Rule, left_s: float) -> bool:
+            # The members of a replica set name their primary, and all get the same user.
+            has_primary = _topology(client) == TOPOLOGY_TYPE.ReplicaSetWithPrimary
+            if member.description.is_writable or call.effects.written or not has_primary:
+                return False
+            return await self._has_live_primary(client, member, left_s)
+
+        more = {"snapshot": snapshot, "is_replica": partial(_is_replica, member, selector)}
+        source = self._source(markers, is_majority=is_majority, move=move, **more)
+        return await self.reader.wait(rules, source, is_async=isinstance(client, AsyncMongoClient))
+
+    async def _has_live_primary(self, client: Any, reader: Any, left_s: float) -> bool:
+        """Asks the primary for an answer. pymongo takes long to notice a silent member."""
+        session = current_session()
+        if session is None or (backoff := self._backoffs.setdefault(session, Backoff())).is_active:
+            return False
+        answered_s = self._answered_s.setdefault(session, {})
+        if id(client) in answered_s and clock.monotonic() < answered_s[id(client)] + ATTEMPT_S_MIN:
+            return True
+        began_s, limit_s = clock.monotonic(), max(left_s, ATTEMPT_S_MIN)
+        try:
+            await on_primary(
+                client, reader, lambda one: Markers(client, one, "admin").ping(), limit_s
+            )
+        except PyMongoError:
+            backoff.note_failure(clock.monotonic() - began_s)
+            return False
+        backoff.note_success()
+        answered_s[id(client)] = clock.monotonic()
+        return True
+
+    def _source(self, markers: Markers, *, is_majority: bool, **more: Any) -> Source:
+        address = _address(markers.member)
+        # Such a view can lack what this process has written.
+        is_behind = is_majority and address in self._ahead_of_majority
+        witness = self._witness(markers, is_behind=is_behind)
+        witness.is_primary = markers.member.description.server_type == SERVER_TYPE.RSPrimary
+        witness.is_primary &= not is_majority  # that view lags, and waiting helps
+        more |= {"witness": witness, "explain": markers.explain}
+        more["upstream"] = partial(
+            MongoDbUpstream, markers, is_majority, self._clients, self._notes_of
+        )
+        return Source(address, markers.look, markers.origin_text, **more)
+
+    def _witness(self, markers: Markers, *, is_behind: bool = False) -> Witness:
+        """Returns that of a member in the current request. pymongo hides its connections."""
+        member, session = markers.member.description, current_session()
+        assert session is not None  # noqa: S101 - hooks run only within a request
+        process = (member.topology_version or {}).get("processId")
+        server = f"{member.address} {process} {member.election_id} {markers.database}"
+        identity = server if member.is_writable and not is_behind else ""
+        witnesses = self._witnesses.setdefault(session, {})
+        key = f"{server} {markers.level} {identity}"
+        return witnesses.get(key) or witnesses.setdefault(key, Witness(identity))
+
+    def _snapshot(self, session: Any) -> Snapshot:
+        is_first = session._starting_transaction or (  # noqa: SLF001
+            session.options.snapshot and session._snapshot_time is None  # noqa: SLF001
+        )
+        if is_first or session not in self._snapshots:
+            self._snapshots[session] = Snapshot()
+            if not is_first:  # it is older than the request
+                self._snapshots[session].taken_s = float("-inf")
+        return self._snapshots[session]
+
+    def _rules_for(self, address: str, place: Place) -> list[Rule]:
+        database, collection = place
+        server = f"{address}/{database}"
+        if database in _INTERNAL or collection == MARKER_TABLE:
+            return []
+        if collection is not None:
+            return self.select(server, [f"{database}.{collection}"])
+        return [
+            rule
+            for rule in self.select(server)
+            if any(_may_match(database, pattern) for pattern in rule.patterns)
+        ]
+
+    async def _begin(self, writes: _Writes, places: Iterable[Place]) -> None:
+        session = current_session()
+        assert session is not None  # noqa: S101 - hooks run only within a request
+        for place in places:
+            server, key = _writer(writes.member), (place[0], session)
+            if not (rules := self._rules_for(server, place)):
+                continue
+            markers = Markers(writes.client, writes.member, place[0])
+            witness = self._witness(markers)
+            if key not in writes.by_database:
+                notes = await self._notes_of(markers, witness)
+                writes.journals = notes.needs_journal and not writes.may_be_lost
+                origin = markers.origin(notes.ids).text
+                for rule in rules:
+                    await look_back(session, rule, origin, witness, markers.look)
+                writes.by_database[key] = self.begin_write(
+                    (),
+                    server,
+                    origin=origin,
+                    is_async=isinstance(writes.client, AsyncMongoClient),
+                    witness=witness,
+                    ulid=partial(notes.clock.ulid, session.request_id),
+                    locator=BESIDE + markers.origin_text().encode(),  # for released readers
+                )
+            writes.by_database[key].move_to(server, witness)  # a retry may find another primary
+            writes.by_database[key].add(rules)
+
+    async def _notes_of(self, markers: Markers, witness: Witness | None = None) -> Notes:
+        identity = (witness or self._witness(markers)).identity
+        notes = self._notes.get(identity)
+        if notes is None or clock.monotonic() >= notes.expires_s:
+            self._notes = self._notes if len(self._notes) < DATABASES_MAX else {}
+            notes = self._notes[identity] = await markers.read_notes()
+        return notes
+
+    async def _finish(self, writes: _Writes) -> None:
+        """Marks writes that have succeeded. They also pay for the deletion of old markers."""
+        pending = dict(writes.by_database)
+        await _mark(writes)
+        for (database, _), write in pending.items():
+            notes = self._notes.get(write.witness.identity if write.witness else "")
+            if notes is not None and not notes.is_tidy and write.is_marked:
+                await Markers(writes.client, writes.member, database).tidy(notes)
+            await write.confirm_async()
+
+    async def _check_in(self, original: Hook, pool: Any, connection: Any) -> Any:
+        """Marks a write with `w=0`. Only on its own connection is the marker sure to follow it."""
+        call = self._call.get()
+        try:
+            is_writing = call and call.writes.by_database and call.runner == _runner()
+            if call and is_writing and not call.write_concern.acknowledged:
+                await _mark(call.writes, connection=connection)
+        finally:
+            await resolved(original(pool, connection))
+
+    async def _commit(self, original: Hook, session: Any) -> None:
+        writes = self._transactions.get(session) or _Writes()
+        try:
+            await resolved(original(session))
+        except BaseException as error:
+            is_aborted = isinstance(error, PyMongoError) and error.has_error_label(
+                "TransientTransactionError"
+            )
+            if is_aborted and not writes.may_be_committed:
+                _withdraw(writes)
+                await _mark(writes, error)
+            else:  # the application may repeat the commit, which the marker must not overtake
+                writes.may_be_committed = True
+            raise
+        self._forget(session)
+        await self._finish(writes)
+
+    async def _abort(self, original: Hook, session: Any, *rest: Any, **options: Any) -> None:
+        try:
+            await resolved(original(session, *rest, **options))
+        finally:
+            await self._end_without_commit(session)
+
+    async def _end_without_commit(self, session: Any) -> None:
+        if (writes := self._forget(session)) is not None:
+            unknown = ConnectionFailure("the outcome of the commit is unknown")
+            if not writes.may_be_committed:
+                _withdraw(writes)
+            await _mark(writes, unknown if writes.may_be_committed else None)
+
+    def _forget(self, session: Any) -> _Writes | None:
+        if (writes := self._transactions.pop(session, None)) is not None:
+            writes.watcher.detach()
+        return writes
+
+
+def _either(hook: Hook, original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    """Runs a coroutine function as the hook of a function of either kind."""
+    steps = hook(original, *arguments, **options)
+    return steps if iscoroutinefunction(original) else run_now(steps)
+
+
+def _runner() -> object:
+    """Returns the current task, or outside of an event loop the id of the thread."""
+    try:
+        return current_task() or get_ident()
+    except RuntimeError:
+        return get_ident()
+
+
+@cache
+def _parameters(method: Hook) -> list[str]:
+    return list(signature(method).parameters)[1:]
+
+
+def _may_match(database: str, pattern: str) -> bool:
+    """Returns whether a pattern can match a collection of a database. A `*` can span the dot."""
+    start, star, _ = pattern.partition(".")[0].partition("*")
+    return fnmatchcase(database, start + star)
+
+
+def _distrusting(rule: Rule) -> Rule:
+    """Returns a copy without `trust_connection`. It may be `fresh`, which a user's rule may not."""
+    other = copy(rule)
+    object.__setattr__(other, "trust_connection", False)
+    return other
+
+
+def _is_replica(member: Any, selector: Any) -> bool:
+    is_routed = member.description.server_type in _ROUTERS and getattr(selector, "mode", None)
+    return bool(is_routed) or not member.description.is_writable
+
+
+def _address(member: Any) -> str:
+    return "{}:{}".format(*member.description.address)
+
+
+def _writer(member: Any) -> str:
+    """Returns where the writes go. With a direct connection, the member can be a secondary."""
+    description = member.description
+    is_other = not description.is_writable and description.primary
+    return "{}:{}".format(*description.primary) if is_other else _address(member)
+
+
+def _is_rejected(method: str, error: BaseException) -> bool:
+    """Returns whether a call has changed nothing. Others can fail after some documents."""
+    if isinstance(error, WriteError):
+        return "_one" in method
+    is_forbidden = isinstance(error, OperationFailure) and error.code == _UNAUTHORIZED
+    return is_forbidden and method in WRITES and method != "bulk_write"
+
+
+def _has_aborted(error: OperationFailure) -> bool:
+    """Returns whether the server has ended the transaction. It survives some refused commands."""
+    if isinstance(error, BulkWriteError):
+        return bool(error.details.get("writeErrors"))
+    return isinstance(error, WriteError) or error.has_error_label("TransientTransactionError")
+
+
+def _hide_markers(listed: Any) -> None:
+    """Removes our collection from a list of names, or from the first batch of a cursor."""
+    entries = listed if isinstance(listed, list) else listed._data  # noqa: SLF001
+    for entry in list(entries):
+        if (entry if isinstance(entry, str) else entry["name"]) == MARKER_TABLE:
+            entries.remove(entry)
+
+
+async def _next_change(original: Hook, stream: Any) -> Any:
+    """Skips the markers in the changes of a database, unless the stream asks for them."""
+    while True:
+        change = await resolved(original(stream))
+        place = change.get("ns") if isinstance(change, Mapping) else None
+        if not isinstance(place, Mapping) or str(place.get("coll")).lower() != MARKER_TABLE:
+            return change
+        if MARKER_TABLE in f"{stream._target!r} {stream._pipeline}":  # noqa: SLF001
+            return change
+
+
+def _topology(client: Any) -> int:
+    return int(client._topology.description.topology_type)  # noqa: SLF001 - the public one opens it
+
+
+def _withdraw(writes: _Writes) -> None:
+    """Ends writes without data. Those that a reader may know of stay, to get their markers."""
+    for key, write in list(writes.by_database.items()):
+        write.rolled_back()
+        if not write.is_awaited:
+            del writes.by_database[key]
+
+
+def _abandon(writes: _Writes, pid: int) -> None:
+    """Ends a transaction that nobody can commit any more. The garbage collector may call this."""
+    if os.getpid() != pid:
+        return  # The parent still has the session.
+    if not writes.may_be_committed:
+        _withdraw(writes)
+    for (database, _), write in writes.by_database.items():
+        branch_ids = [one for _, one in write.markers]
+        write.marker_failed(None, partial(_insert_again, writes.client, None, database, branch_ids))
+
+
+async def _mark(
+    writes: _Writes, error: BaseException | None = None, connection: Any = None
+) -> None:
+    """Writes the markers and ends the writes. Raises only if it is cancelled."""
+    pending, writes.by_database = writes.by_database, {}
+    # After these errors, another request would only delay the application.
+    failure = error if isinstance(error, ConnectionFailure) or _is_cancellation(error) else None
+    primary = writes.member.description.address if writes.may_be_lost and not error else None
+    for (database, _), write in pending.items():
+        branch_ids = [one for _, one in write.markers]
+        retry = partial(_insert_again, writes.client, primary, database, branch_ids)
+        if failure is None:
+            try:
+                markers = Markers(writes.client, writes.member, database, journals=writes.journals)
+                await markers.insert(branch_ids, connection)
+            except BaseException as caught:  # noqa: BLE001 - a cancellation is raised below
+                failure = caught
+        if failure is None:
+            write.committed()
+        else:
+            write.marker_failed(failure, retry)
+    if failure is not None and failure is not error and _is_cancellation(failure):
+        raise failure
+
+
+def _is_cancellation(error: BaseException | None) -> bool:
+    return error is not None and not isinstance(error, Exception)
+
+
+async def _insert_again(client: Any, primary: object, database: str, branch_ids: list[str]) -> None:
+    member = await primary_of(client)
+    if primary not in (None, member.description.address):
+        raise NotPrimaryError("the primary has changed, and may have lost the write")
+    await Markers(client, member, database).insert(branch_ids)

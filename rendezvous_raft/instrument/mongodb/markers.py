@@ -1,0 +1,203 @@
+"""Writes, finds and deletes the markers and notes of one database, on one member of MongoDB."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from typing import Any
+
+from pymongo import AsyncMongoClient, ReadPreference
+from pymongo.errors import ConnectionFailure, OperationFailure, PyMongoError
+
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.limits import GENERATED_ID
+from rendezvous_raft.protocol.markers import (
+    MARKER_TABLE,
+    MONGODB_BRANCHES,
+    MONGODB_HORIZON_ALLOWED,
+    MONGODB_INDEX,
+    MONGODB_WRITTEN_AT,
+)
+from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.tracking.blocks import suppress
+from rendezvous_raft.tracking.data_identity import Origin
+from rendezvous_raft.tracking.sources import Absence
+from rendezvous_raft.tracking.sync_async import resolved
+from rendezvous_raft.tracking.writes import ServerClock
+
+NOTES_S = 60.0
+"""How often a process reads the notes of a database that it writes."""
+NOTES_MAX = 100
+_BAD_VALUE = 2
+_DUPLICATE_KEY = 11000
+_NOTES = {"_id": {"$gt": horizon.NOTE, "$lt": horizon.AFTER_NOTES}}
+
+_log = Logger("rendezvous_raft.instrument.mongodb_markers")  # the released name
+
+
+@dataclass(slots=True)
+class Notes:
+    """What a writer knows about a database. See `protocol/horizon.py`."""
+
+    ids: list[str] = field(default_factory=list)
+    clock: ServerClock = field(default_factory=ServerClock)
+    expires_s: float = 0.0
+    is_tidy: bool = False
+    needs_journal: bool = False
+    """Whether a majority may need the primary's journal, which is otherwise synced only every
+    100 ms. Two secondaries that vote are a majority without it, and they sync at once."""
+
+
+@dataclass(frozen=True, slots=True)
+class Markers:
+    """The collection of markers as one member shows it."""
+
+    client: Any
+    member: Any
+    """A `Server` of pymongo."""
+    database: str
+    level: str = "local"
+    """The read concern."""
+    session: Any = None
+    """Its snapshot replaces the read concern."""
+    collection: str | None = None
+    """In a snapshot, where the branches of a shim may be."""
+    journals: bool = False
+    """Whether a write waits for the member's journal. See `Notes.needs_journal`."""
+
+    def origin_text(self) -> str:
+        """See `Source.origin`. The name of a replica set alone is often just `rs0`."""
+        name, hosts = self.member.description.replica_set_name, self.member.description.all_hosts
+        return "{}@{}:{}/{}".format(name, *min(hosts), self.database) if name and hosts else ""
+
+    def origin(self, notes: Sequence[str]) -> Origin:
+        """Returns the data that the member holds."""
+        servers = [self.origin_text().partition("/")[0]]
+        ids = horizon.origin_ids(notes)
+        return Origin(kind="d", servers=servers, database=self.database, ids=ids)
+
+    async def look(self, _: object, branch_ids: Sequence[str]) -> set[str]:
+        """See `Source.look`."""
+        wanted, count = {"$in": list(branch_ids)}, len(branch_ids)
+        found = {one["_id"] for one in await self._find({"_id": wanted}, count)}
+        if self.collection is not None and len(found) < count:  # a shim may have written it
+            documents = await self._find({MONGODB_INDEX: wanted}, count, self.collection)
+            found.update(entry["id"] for one in documents for entry in one[MONGODB_BRANCHES])
+        return found
+
+    async def explain(self, _: object, missing: Mapping[str, str]) -> dict[str, Absence]:
+        """See `Source.explain`."""
+        notes = await self._notes()
+        return self.origin(notes).explain(missing, horizon.latest(notes))
+
+    async def insert(self, ids: Sequence[str], connection: Any = None) -> None:
+        """Writes markers or notes. Only markers have a date, after which MongoDB deletes them."""
+        documents = [
+            {"_id": one}
+            if one.startswith(horizon.NOTE)
+            else {"_id": one, MONGODB_WRITTEN_AT: _date(horizon.time_ms(one))}
+            for one in ids
+        ]
+        await self._write({"insert": MARKER_TABLE, "documents": documents}, connection)
+
+    async def ping(self) -> None:
+        """Waits for an answer of the member, and logs in if its pool has no idle connection."""
+        await self._command({"ping": 1})
+
+    async def read_notes(self) -> Notes:
+        """Returns what a writer needs. The write itself reports a member that does not answer."""
+        notes = Notes(expires_s=clock.monotonic() + NOTES_S)
+        try:
+            notes.ids = await self._notes()
+            hello = await self._command({"hello": 1})
+            now, notes.needs_journal = hello["localTime"], len(hello.get("hosts", ())) in (1, 2)
+            notes.clock = ServerClock(int(now.replace(tzinfo=UTC).timestamp() * 1_000))
+        except (PyMongoError, KeyError) as error:
+            if isinstance(error, ConnectionFailure):
+                notes.expires_s, notes.is_tidy = 0.0, True  # The next write asks again.
+        notes.clock.stay_after(horizon.latest(notes.ids))
+        return notes
+
+    async def tidy(self, notes: Notes) -> None:
+        """Stores the notes that are due, and deletes some markers behind the horizon."""
+        notes.is_tidy = True
+        try:
+            if not horizon.origin_ids(notes.ids):
+                await self.insert([horizon.ORIGIN + notes.clock.ulid()])
+                notes.ids = await self._notes()
+            if MONGODB_HORIZON_ALLOWED in notes.ids and notes.clock.is_known:
+                notes.is_tidy = await self._delete_some(notes) < horizon.DELETED_AT_ONCE_MAX
+        except PyMongoError as error:
+            _log.warning("Old markers in %s are not deleted: %s", self.database, error)
+
+    async def _delete_some(self, notes: Notes) -> int:
+        now_ms, latest = notes.clock.now_ms(), horizon.latest(notes.ids)
+        if horizon.is_due(latest, now_ms):
+            await self._delete(horizon.superseded(notes.ids))
+            latest = horizon.as_digits(now_ms - horizon.AGE_MS)
+            await self.insert([horizon.HORIZON + latest])
+            notes.ids = await self._notes()
+        is_old = {
+            MONGODB_WRITTEN_AT: {"$lt": _date(horizon.time_ms(latest))},
+            "_id": {"$regex": GENERATED_ID},
+        }
+        found = await self._find(is_old, horizon.DELETED_AT_ONCE_MAX)
+        if old := horizon.covered([one["_id"] for one in found], latest):
+            await self._delete(old)
+        return len(old)
+
+    async def _delete(self, ids: Sequence[str]) -> None:
+        deletes = [{"q": {"_id": {"$in": list(ids)}}, "limit": 0}]
+        await self._write({"delete": MARKER_TABLE, "deletes": deletes})
+
+    async def _notes(self) -> list[str]:
+        return [one["_id"] for one in await self._find(_NOTES, NOTES_MAX)]
+
+    async def _find(self, query: dict[str, Any], count: int, collection: str = MARKER_TABLE) -> Any:
+        """Runs a query that leaves no cursor open. The strict Stable API has no `distinct`."""
+        command: dict[str, Any] = {"find": collection, "filter": query}
+        command |= {"projection": dict.fromkeys(query, 1), "batchSize": count, "singleBatch": True}
+        if self.session is None:
+            command["readConcern"] = {"level": self.level}
+        return (await self._command(command))["cursor"]["firstBatch"]
+
+    async def _write(self, command: dict[str, Any], connection: Any = None) -> None:
+        # The writer must not wait for the secondaries.
+        concern = {"w": 1, "j": True} if self.journals else {"w": 1}
+        options = {"ordered": False, "writeConcern": concern}
+        try:
+            answer = await self._command(command | options, connection)
+        except OperationFailure as failure:
+            if not (self.journals and failure.code == _BAD_VALUE):
+                raise
+            # A storage engine without a journal refuses the option.
+            await replace(self, journals=False)._write(command, connection)  # noqa: SLF001
+            return
+        for error in answer.get("writeErrors", ()):
+            if error["code"] != _DUPLICATE_KEY:
+                raise OperationFailure(error["errmsg"], error["code"])
+
+    async def _command(self, command: dict[str, Any], connection: Any = None) -> Any:
+        """Sends a command to the member. The public methods of pymongo could select another one."""
+        client, session = self.client, self.session
+        is_write = "writeConcern" in command or (session is not None and session.in_transaction)
+        preference = ReadPreference.PRIMARY if is_write else ReadPreference.PRIMARY_PREFERRED
+
+        def send(used: Any) -> Any:
+            options = {"session": session, "client": client, "publish_events": False}
+            return used.command(self.database, command, preference, **options)
+
+        with suppress():
+            if connection is not None:
+                return await resolved(send(connection))
+            checkout = client._checkout(self.member, session)  # noqa: SLF001
+            if isinstance(client, AsyncMongoClient):
+                async with checkout as used:
+                    return await send(used)
+            with checkout as used:
+                return send(used)
+
+
+def _date(time_ms: int) -> datetime:
+    return datetime.fromtimestamp(time_ms / 1_000, UTC)

@@ -1,0 +1,260 @@
+"""Gives a session to code outside of requests, and to the threads and processes that code starts.
+
+`outside_requests = true` in the file of rules turns this on.
+
+| the code | its session |
+|---|---|
+| outside of a request, in any thread | one `LastingSession` for the whole process |
+| a thread that a request starts | that request while it lasts, then only its markers |
+| a child process | its own, with the committed markers of the code that has started it |
+| a function in a pool of processes | the same, of the code that has submitted it |
+
+Nobody can tell a thread that sends one mail from a worker that will serve all users. So neither
+keeps the request, and the reads of both are counted once it has ended.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+import os
+import sys
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from inspect import signature
+from itertools import chain, takewhile
+from typing import Any, Self, cast
+from weakref import ref
+
+from rendezvous_raft import context
+from rendezvous_raft.context import Session, current_session, use_session
+from rendezvous_raft.context.lineage import CUT_OFF, Lineage
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library, LibraryPatcher
+from rendezvous_raft.instrument.request import incoming
+from rendezvous_raft.instrument.request.fresh_block import fresh
+from rendezvous_raft.instrument.warnings import unsupported_libraries
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.script_session import LastingSession, committed_markers
+
+VARIABLE = "RENDEZVOUS_PARENT_MARKERS"
+"""Passes markers to a child process."""
+MARKERS_BYTES_MAX = 30_000
+"""Linux refuses to start a process with a variable of more than 128 KiB."""
+DAEMON_S = 60.0
+"""How long a daemon thread shares a request that lasts, such as a websocket."""
+_INHERITED = "_rendezvous_markers"
+"""The attribute of a `multiprocessing.Process` that does the same as `VARIABLE`."""
+
+
+class OutsideInstrumentor(LibraryPatcher):
+    """Tracks code outside of requests. See `LibraryPatcher`."""
+
+    is_suppressible = False  # `suppress` only affects datastores
+
+    def libraries(self) -> Mapping[str, Library]:
+        """See `LibraryPatcher.libraries`."""
+        pool = "multiprocessing.pool:Pool"
+        hooks: dict[str, Hook] = {
+            "socketserver:TCPServer.server_activate": _listen,
+            "asyncio.base_events:Server._start_serving": _listen,
+            "threading:Thread.start": _start_thread,
+            "subprocess:Popen._execute_child": _execute_child,
+            "multiprocessing.process:BaseProcess.start": _start_process,
+            "multiprocessing.process:BaseProcess._bootstrap": Always(_enter_process),
+            "concurrent.futures.process:ProcessPoolExecutor.submit": _submit_to_executor,
+        }
+        for method in ("apply_async", "_map_async", "imap", "imap_unordered"):
+            hooks[f"{pool}.{method}"] = _submit
+        return {"threads": Library("0", hooks)}
+
+    def instrument(self) -> Self:
+        """See `LibraryPatcher.instrument`."""
+        if not self._additions:
+            text = os.environ.pop(VARIABLE, "")
+            # A spawned process may load this module only when it runs its function.
+            if find := getattr(sys.modules.get("multiprocessing"), "current_process", None):
+                text = getattr(find(), _INHERITED, text)
+            context.set_outside(_decoded(text).swept)
+        return super().instrument()
+
+    def uninstrument(self) -> None:
+        """See `Patcher.uninstrument`."""
+        context.set_outside(None)
+        super().uninstrument()
+
+
+def _listen(original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    incoming.note_server()
+    return original(*arguments, **options)
+
+
+def _serves_others() -> bool:
+    return incoming.has_received() or unsupported_libraries.has_server()
+
+
+def _requests_behind(session: Session | None) -> tuple[Session, ...]:
+    if session is None:
+        return ()
+    return (*session.earlier.sessions, session) if session.earlier else (session,)
+
+
+# Threads
+
+
+class _Loan:
+    """Returns the session of a thread that a request has started."""
+
+    def __init__(self, request: Session, *, is_daemon: bool) -> None:
+        self._session, self._is_over = request, context.watch_block()
+        self._until_s = clock.monotonic() + DAEMON_S if is_daemon else math.inf
+
+    def __call__(self) -> Session:
+        session = self._session
+        if isinstance(session, LastingSession):
+            return session.swept()
+        if session.has_ended or self._is_over() or clock.monotonic() >= self._until_s:
+            markers = committed_markers(_requests_behind(session))
+            self._session = LastingSession(incoming.new_request_id, markers, lambda: True)
+            self._is_over = bool  # releases the request
+        return self._session
+
+
+def _start_thread(original: Hook, thread: Any) -> Any:
+    session = current_session()
+    is_ours = getattr(thread, "_name", "rendezvous").startswith("rendezvous")
+    if session is None or session is context.outside_session() or is_ours:
+        return original(thread)
+    loan, run = _Loan(session, is_daemon=thread.daemon), thread.run
+    had_own = "run" in vars(thread)
+
+    def restore() -> None:
+        if vars(thread).get("run") is installed():  # another library may have wrapped it since
+            del thread.run
+            if had_own:
+                thread.run = run
+
+    def run_with_loan(*_: object) -> Any:  # Sentry's wrapper passes the thread
+        restore()
+        context.borrow(loan)
+        return run()
+
+    thread.run = run_with_loan
+    installed: Callable[[], object] = ref(run_with_loan)  # a cycle would keep the thread alive
+    try:
+        return original(thread)
+    except RuntimeError:  # it has not started
+        restore()
+        raise
+
+
+# Processes
+
+
+def _encoded(*others: Session | None) -> str:
+    """Returns the markers for a child. Its parent may wait for it within an open transaction."""
+    sessions = [one for one in (*others, current_session()) if one is not None]
+    markers = tuple(committed_markers(chain(*map(_requests_behind, sessions))).items())
+    scripts = [one for one in sessions if isinstance(one, LastingSession)]
+    lost = (CUT_OFF,) if any(one.lacks_response for one in scripts) else ()
+    if not (markers or lost):
+        return ""
+    unnamed = (CUT_OFF,) if any(one.lacks_markers for one in scripts) else sessions[0].unnamed
+    return Lineage(markers, unnamed, earlier_requests=lost).encode(MARKERS_BYTES_MAX)
+
+
+def _decoded(text: str, *, is_in_pool: bool = False) -> LastingSession:
+    lineage = Lineage.decode(text) or Lineage()
+    markers, new_id = dict(lineage.markers), incoming.new_request_id
+    if is_in_pool:
+        # The function is a script, even in the fork of a server. All functions share one budget.
+        session = LastingSession(new_id, markers, lambda: False, lambda: False)
+        if isinstance(of_process := context.outside_session(), LastingSession):
+            session.budgets = of_process.budgets
+    else:
+        session = LastingSession(new_id, markers, _serves_others, incoming.has_received)
+    if CUT_OFF in lineage.unnamed:
+        session.note_overflow()
+    if CUT_OFF in lineage.earlier_requests:
+        session.note_loss(in_response=True)
+    return session
+
+
+def _execute_child(original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    if not (text := _encoded()):
+        return original(*arguments, **options)
+    call = signature(original).bind(*arguments, **options)
+    given = call.arguments.get("env", {})
+    environ = _real_environment() if given is None else given
+    if "RENDEZVOUS_AUTO" in map(os.fsdecode, environ):  # Any other child is not instrumented.
+        call.arguments["env"] = {**environ, VARIABLE: text}
+    return original(*call.args, **call.kwargs)
+
+
+def _real_environment() -> Mapping[Any, Any]:
+    """Returns what a child inherits. `os.environ` misses `os.putenv` and the changes of C code."""
+    try:
+        import ctypes  # noqa: PLC0415 - some builds of Python lack it
+
+        entries = ctypes.POINTER(ctypes.c_char_p).in_dll(ctypes.CDLL(None), "environ")
+        pairs = [one.partition(b"=") for one in takewhile(bool, cast("Iterable[bytes]", entries))]
+    except (ImportError, OSError, TypeError, ValueError):
+        return os.environ
+    return {os.fsdecode(name): os.fsdecode(value) for name, _, value in pairs if name}
+
+
+def _start_process(original: Hook, process: object) -> Any:
+    setattr(process, _INHERITED, _encoded())
+    return original(process)
+
+
+def _enter_process(original: Hook, process: object, /, *arguments: Any, **options: Any) -> Any:
+    context.set_outside(_decoded(getattr(process, _INHERITED, "")).swept)
+    context.borrow(context.outside_session)  # A fork has copied the request of its parent.
+    return original(process, *arguments, **options)
+
+
+@dataclass(frozen=True, slots=True)
+class _Submitted:
+    """A function for a pool. It gets its markers when it leaves, because `map` may write first."""
+
+    function: Hook
+    session: Session | None
+
+    def __call__(self, /, *arguments: Any, **options: Any) -> Any:
+        return _run_in(self.session, self.function, *arguments, **options)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        text = _encoded(self.session)
+        if self.session and self.session.fresh_block:
+            return partial, (_run_after, text, _run_fresh, self.function)
+        if text:
+            return partial, (_run_after, text, self.function)
+        return partial, (operator.call, self.function)
+
+
+def _submit(original: Hook, pool: object, function: Hook, /, *rest: Any, **options: Any) -> Any:
+    if isinstance(pool, getattr(sys.modules.get("multiprocessing.pool"), "ThreadPool", ())):
+        function = partial(_run_in, current_session(), function)
+    else:
+        function = _Submitted(function, current_session())
+    return original(pool, function, *rest, **options)
+
+
+def _submit_to_executor(original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    # The executor may start a worker, which serves other requests too.
+    return _submit(partial(_run_in, None, original), *arguments, **options)
+
+
+def _run_in(session: Session | None, function: Hook, /, *arguments: Any, **options: Any) -> Any:
+    with use_session(session):
+        return function(*arguments, **options)
+
+
+def _run_after(text: str, function: Hook, /, *arguments: Any, **options: Any) -> Any:
+    return _run_in(_decoded(text, is_in_pool=True), function, *arguments, **options)
+
+
+def _run_fresh(function: Hook, /, *arguments: Any, **options: Any) -> Any:
+    with fresh():
+        return function(*arguments, **options)

@@ -1,0 +1,1 @@
+"""Replaces functions of libraries with hooks, once the application has imported them."""

@@ -1,0 +1,197 @@
+"""Finds the primary behind a connection to Redis, and commits checkpoints there.
+
+A checkpoint advances a counter, as the marker of a write does. It runs on a connection of our own,
+which takes no place in a pool and has our time limit. That connection blocks, so with asyncio a
+thread uses it: a connection for asyncio would end with its event loop. The limit applies to each
+answer, so a login at a distant primary may take longer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+from weakref import WeakValueDictionary
+
+import redis
+
+from rendezvous_raft.instrument.redis.borrowed_connection import Guest
+from rendezvous_raft.instrument.redis.markers import History, Place, Role
+from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.protocol.ids import branch_prefix
+from rendezvous_raft.protocol.markers import NO_CLUSTER
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.checkpoints import note_answer
+from rendezvous_raft.tracking.sources import NoCheckpoint
+from rendezvous_raft.tracking.sync_async import run_now
+
+CHOICE_S = 5.0
+"""How long a process relies on its choice of a primary."""
+CONNECTIONS_MAX = 100
+"""Idle connections of ours in a process."""
+_LOGIN = ("username", "password", "credential_provider", "protocol")
+
+
+@dataclass(slots=True)
+class _Writer:
+    """Our connection to a server that may be the primary."""
+
+    connection: Any
+    until_s: float
+    role: Role = field(default_factory=Role)
+
+    async def commit(self, rule: Rule) -> str:
+        guest, place = Guest(self.connection), Place.of(rule)
+        history = History.of(f"{self.role.histories[0]}/{guest.database}")
+        await history.origin(guest, place, self.role)  # deletes old counters
+        if guest.loss is not None:
+            raise guest.loss
+        note_answer()
+        if history.is_sharded:
+            raise NoCheckpoint(NO_CLUSTER)
+        counter = history.take(now_ms := history.clock.now_ms())
+        branch_id = branch_prefix(rule.service) + counter.advance(now_ms)
+        own = [guest.addressed(one, place.database) for one in counter.commands(branch_id, place)]
+        await guest.send([*own, ("INFO", "replication")])
+        answer, *_, facts = await guest.receive(len(own) + 1)
+        if isinstance(answer, Exception):
+            raise answer
+        role = Role.of(facts)
+        if role.is_replica or role.histories[:1] != self.role.histories[:1]:
+            raise NoCheckpoint("it is no longer the primary")  # Connections outlast a switchover.
+        counter.listed_in.add(place)
+        history.give_back(counter)
+        return branch_id
+
+
+@dataclass(slots=True)
+class Primaries:
+    """What an instrumentor knows about the servers that may be primaries."""
+
+    pools: WeakValueDictionary[int, Any] = field(default_factory=WeakValueDictionary)
+    """Those of the application, whether they have connected or not."""
+    idle: dict[Hashable, _Writer] = field(default_factory=dict)
+
+    def close(self) -> None:
+        """Closes our connections. redis-py leaves those of a parent process open for the parent."""
+        idle, self.idle = self.idle, {}
+        for writer in list(idle.values()):
+            writer.connection.disconnect()
+
+
+@dataclass(slots=True)
+class RedisUpstream:
+    """See `Upstream`. It belongs to one call of the application."""
+
+    known: Primaries
+    guest: Guest
+    pool: Any
+    ask_role: Callable[[], Awaitable[Role]]
+    is_async: bool
+    is_write: bool
+    """Whether the call also writes, on a server that has said that it is a primary."""
+
+    @property
+    def key(self) -> str:
+        """See `Upstream.key`."""
+        return self.guest.server
+
+    async def is_primary(self, _rule: Rule) -> bool:
+        """See `Upstream.is_primary`. A proxy can send a mere read elsewhere without any sign."""
+        return self.is_write
+
+    async def commit(self, rule: Rule, timeout_s: float) -> str:
+        """See `Upstream.commit`."""
+        key = os.getpid(), self.key, rule.service, self.is_async, timeout_s
+        failures: list[NoCheckpoint] = []
+        silent: set[str] = set()
+
+        def attempt(writer: _Writer, reader: Role | None) -> str:
+            guest = Guest(writer.connection)
+            try:
+                if reader is not None:
+                    writer.connection.connect()
+                    note_answer()
+                    writer.role = run_now(_role_of_primary(guest, reader))
+                branch_id = run_now(writer.commit(rule))
+            except (redis.RedisError, NoCheckpoint) as error:
+                writer.connection.disconnect()
+                is_silent = isinstance(error, redis.TimeoutError)
+                silent.update([guest.address] * is_silent)
+                failures.append(NoCheckpoint(f"{guest.address}: {error}", is_silent=is_silent))
+                return ""
+            if len(self.known.idle) >= CONNECTIONS_MAX:
+                self.known.close()
+            self.known.idle[key] = writer
+            return branch_id
+
+        async def run(writer: _Writer, reader: Role | None) -> str:
+            if self.is_async:
+                return await asyncio.to_thread(attempt, writer, reader)
+            return attempt(writer, reader)
+
+        if (last := self.known.idle.pop(key, None)) is not None:
+            if is_due := clock.monotonic() >= last.until_s:
+                last.until_s = clock.monotonic() + CHOICE_S
+            if branch_id := await run(last, await self.ask_role() if is_due else None):
+                return branch_id
+        if not (role := await self.ask_role()).histories:
+            raise NoCheckpoint("the server does not answer INFO replication")
+        for connection in self._candidates(rule, role, timeout_s):
+            writer = _Writer(connection, clock.monotonic() + CHOICE_S)
+            if Guest(connection).address not in silent and (branch_id := await run(writer, role)):
+                return branch_id
+        raise NoCheckpoint.of_all(failures)
+
+    def _candidates(self, rule: Rule, role: Role, timeout_s: float) -> Iterator[Any]:
+        """Yields connections that are not open yet, the most likely one first."""
+        likely, database = role.primary or self.guest.address, self.guest.database
+        ways: list[tuple[str, Any]] = []
+        for pool in (*filter(None, [one() for one in self.known.pools.valuerefs()]), self.pool):
+            options = pool.connection_kwargs
+            own = f"{options.get('host', 'localhost')}:{options.get('port', 6379)}"
+            is_of_sentinel = hasattr(pool, "service_name")
+            if not is_of_sentinel:
+                ways.append((options.get("path") or own, pool))
+            elif pool.service_name == getattr(self.pool, "service_name", None):
+                ways.append((likely, pool))
+        ways.append((likely, self.pool))
+        ways = [one for one in ways if rule.serves(f"{one[0]}/{database}")]
+        ways.sort(key=lambda one: one[0] != likely)
+        if (place := rule.primary_address) is not None:
+            ways.append(("{}:{}".format(*place), self.pool))
+        for address, pool in dict.fromkeys(ways):
+            yield _connection(address, pool, database, timeout_s)
+
+
+async def _role_of_primary(guest: Guest, reader: Role) -> Role:
+    """Returns the role of a server, or raises unless it is the primary of the reader's server."""
+    role = Role.of(await guest.ask(("INFO", "replication")))
+    if role.is_replica or not role.histories:
+        raise NoCheckpoint("it is a replica")
+    # A promoted replica keeps the former id as its second one.
+    is_followed = role.histories[0] == next(iter(reader.histories), "")
+    may_be_followed = reader.is_cut_off and not set(role.histories).isdisjoint(reader.histories)
+    if not (is_followed or may_be_followed or guest.address == reader.primary):
+        raise NoCheckpoint("it holds other data")
+    return role
+
+
+def _connection(address: str, pool: Any, database: int, timeout_s: float) -> Any:
+    """Returns a blocking connection to an address, with the login and encryption of a pool."""
+    given: Mapping[str, Any] = pool.connection_kwargs
+    options = {name: given[name] for name in _LOGIN if name in given}
+    options |= {"db": database, "socket_timeout": timeout_s, "socket_connect_timeout": timeout_s}
+    host, _, port = address.rpartition(":")
+    kind: Any = redis.Connection
+    if not port.isdigit():
+        kind = redis.UnixDomainSocketConnection
+        return kind(path=address, **options)
+    if any(one.__name__ == "SSLConnection" for one in inspect.getmro(pool.connection_class)):
+        kind = redis.SSLConnection
+        known = inspect.signature(kind).parameters
+        options |= {name: given[name] for name in given if name in known}
+    return kind(host=host, port=int(port), **options)

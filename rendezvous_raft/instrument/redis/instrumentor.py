@@ -1,0 +1,711 @@
+"""Instruments redis-py, synchronous and asyncio.
+
+The hooks run where redis-py has chosen the connection for a command or a pipeline. The markers
+follow the unchanged commands on this connection, and a look precedes a read, both usually in the
+same round trip. In a Redis Cluster, writes are refused or counted, unless a plain client uses its
+only shard.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from traceback import walk_tb
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import redis
+import redis.asyncio
+import redis.asyncio.client
+import redis.asyncio.cluster
+import redis.client
+import redis.cluster
+from redis.exceptions import ExecAbortError, NoPermissionError, NoScriptError, ReadOnlyError
+
+from rendezvous_raft.client import evidence
+from rendezvous_raft.context import Session, current_session
+from rendezvous_raft.errors import InvalidArgument
+from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source, Write
+from rendezvous_raft.instrument.patching.patcher import Always, Hook
+from rendezvous_raft.instrument.redis import markers as redis_markers
+from rendezvous_raft.instrument.redis.borrowed_connection import (
+    FRESH,
+    Forerunner,
+    Guest,
+    Mode,
+    Trailer,
+    follow,
+)
+from rendezvous_raft.instrument.redis.checkpoint_writer import Primaries, RedisUpstream
+from rendezvous_raft.instrument.redis.commands import (
+    Command,
+    Effects,
+    effects_of,
+    hide_markers,
+    is_marker,
+    keys_of,
+    text,
+    words_of,
+)
+from rendezvous_raft.instrument.redis.markers import Counter, History, Place, Role, RoleQuery
+from rendezvous_raft.instrument.redis.sentinel import SentinelCoverage
+from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.protocol import counters
+from rendezvous_raft.protocol.markers import (
+    COUNTED as COUNTED_LOCATOR,
+)
+from rendezvous_raft.protocol.markers import (
+    MARKER_PREFIX,
+    MARKER_TTL_S,
+    NO_CLUSTER,
+    check_marker_ttl,
+)
+from rendezvous_raft.system import clock
+from rendezvous_raft.system.callers import place_in_application
+from rendezvous_raft.tracking import observations, unprotected
+from rendezvous_raft.tracking.blocks import is_suppressed
+from rendezvous_raft.tracking.data_identity import Origin
+from rendezvous_raft.tracking.missing_evidence import reported
+from rendezvous_raft.tracking.sources import Absence, Witness, policy_of
+from rendezvous_raft.tracking.sync_async import resolved, run_now
+from rendezvous_raft.tracking.writes import UNREPLACED_MAX, ServerClock, look_back
+
+ROLE_S = 60.0
+"""How long a writer remembers the role of a server."""
+KEYS_SEARCHED_MAX = 10_000
+"""How many keys DBSIZE and RANDOMKEY may search to leave out the markers."""
+GLIMPSED_MAX = 8
+"""With more markers, a look does not share the round trip of its read."""
+_CHECKPOINT = "rendezvous_checkpoint"
+"""The option with which `checkpoint` passes a list for its rules through redis-py."""
+_CHECKPOINTING = Effects(writes_any=True, is_unrepeatable=True)
+_UNPROVEN = object()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RedisRule(Rule):
+    """A `Rule` for Redis."""
+
+    prefix: str = MARKER_PREFIX
+    """What the keys of markers begin with. The monitors need the same value."""
+    marker_database: int | None = None
+    """The database for the markers, which the monitors watch. None: that of the client."""
+    marker_ttl: float = MARKER_TTL_S
+    """Seconds for which a counter outlasts its last write, if no horizon replaces it before."""
+    _place: Place = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        Rule.__post_init__(self)
+        prefix: object = self.prefix
+        if not isinstance(prefix, str) or not prefix:
+            raise InvalidArgument.for_field("prefix", "must be text, as in the monitor's settings")
+        database = self.marker_database
+        if database is not None and (type(database) is not int or database < 0):
+            raise InvalidArgument.for_field("marker_database", "must be the number of a database")
+        check_marker_ttl(self.marker_ttl)
+        object.__setattr__(self, "_place", Place(prefix, database, int(self.marker_ttl)))
+
+
+@dataclass(slots=True)
+class _Peer:
+    """What the server at the other end of one socket has said."""
+
+    # A proxy can send the reads of a connection elsewhere without any sign, so reads always look.
+    witness: Witness = field(default_factory=lambda: Witness(is_direct=False))
+    role: Role = field(default_factory=Role)
+    asked_s: float = float("-inf")
+    origins: dict[Place, Origin] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class _Call:
+    """One attempt of redis-py to execute a command or a pipeline."""
+
+    store: Any
+    connection: Any
+    commands: Sequence[Command]
+    original: Hook
+    arguments: tuple[Any, ...]
+    """Those of `original` after the store and the connection."""
+    options: dict[str, Any]
+    is_pipeline: bool = False
+    """Whether it is a pipeline without a transaction."""
+    is_batch: bool = False
+    """Whether the result is a list with an answer for each command."""
+    checkpoint: list[Rule] | None = None
+    is_async: bool = False
+
+    def send(self, connection: Any) -> Any:
+        """Executes it on a connection. For asyncio, the result has to be awaited."""
+        return self.original(self.store, connection, *self.arguments, **self.options)
+
+
+class RedisInstrumentor(OrderedInstrumentor):
+    """Instruments redis-py. See `Instrumentor`.
+
+    Example:
+        ```python
+        RedisInstrumentor([RedisRule(service="post-storage", regions=["eu", "us"])]).instrument()
+        ```
+    """
+
+    rule_type = RedisRule
+
+    def __init__(self, rules: Iterable[Rule], **clients: Any) -> None:
+        super().__init__(rules, **clients)
+        self._peers: WeakKeyDictionary[object, _Peer] = WeakKeyDictionary()
+        """By socket: behind one address, there may be several servers."""
+        self._role_queries: defaultdict[str, RoleQuery] = defaultdict(RoleQuery)
+        """By address."""
+        self._homes: set[tuple[str, str]] = set()
+        """Each service, with the servers on which this process has used its keys."""
+        self._primaries = Primaries()
+        self._sentinel = SentinelCoverage(self)
+
+    def hooks(self) -> Iterable[tuple[type, str, Hook]]:
+        """See `Instrumentor.hooks`. A SELECT matters also if it comes before the request."""
+        for client in (redis.client, redis.asyncio.client):
+            yield client.Redis, "_send_command_parse_response", Always(self._command)
+            yield client.Pipeline, "_execute_transaction", Always(self._pipeline)
+            yield client.Pipeline, "_execute_pipeline", Always(self._pipeline)
+        for module in (redis.cluster, redis.asyncio.cluster):
+            for cluster in (module.RedisCluster, module.ClusterPipeline):
+                yield cluster, "execute_command", self._command_in_cluster
+        for pool in (redis.ConnectionPool, redis.asyncio.ConnectionPool):
+            yield pool, "__init__", Always(self._create_pool)
+
+    def uninstrument(self) -> None:
+        """See `Instrumentor.uninstrument`."""
+        super().uninstrument()
+        self._primaries.close()
+
+    async def checkpoint(self, target: object) -> bool:
+        """See `OrderedInstrumentor.checkpoint`."""
+        rules: list[Rule] = []
+        pipelines = redis.client.Pipeline | redis.asyncio.client.Pipeline
+        store: Any = target
+        if isinstance(target, redis.Redis | redis.asyncio.Redis) and not isinstance(
+            target, pipelines
+        ):
+            await resolved(store.execute_command("PING", **{_CHECKPOINT: (self, rules)}))
+        return bool(rules)
+
+    def _create_pool(self, original: Hook, pool: Any, /, *arguments: Any, **options: Any) -> None:
+        original(pool, *arguments, **options)
+        self._primaries.pools[id(pool)] = pool
+
+    def _command(
+        self, original: Hook, store: Any, connection: Any, /, *arguments: Any, **options: Any
+    ) -> Any:
+        call = _Call(store, connection, (arguments[1:],), original, arguments, options)
+        if _CHECKPOINT in options and options[_CHECKPOINT][0] is self:
+            call.checkpoint = options.pop(_CHECKPOINT)[1]
+        return self._begin(call)
+
+    def _pipeline(self, original: Hook, store: Any, connection: Any, *arguments: Any) -> Any:
+        call = _Call(
+            store, connection, [words for words, _ in arguments[0]], original, arguments, {}
+        )
+        call.is_batch, call.is_pipeline = True, original.__name__ == "_execute_pipeline"
+        return self._begin(call)
+
+    def _begin(self, call: _Call) -> Any:
+        before, after = follow(call.connection, call.commands)
+        if is_suppressed():
+            return call.send(call.connection)
+        call.is_async = isinstance(call.store, redis.asyncio.Redis)
+        steps = self._execute(call, current_session(), Guest(call.connection, before), after)
+        return steps if call.is_async else run_now(steps)
+
+    async def _execute(
+        self, call: _Call, session: Session | None, guest: Guest, after: Mode
+    ) -> Any:
+        effects = effects_of(call.commands) if call.checkpoint is None else _CHECKPOINTING
+        read, written = self._rules_for(guest.server, call.commands, effects)
+        self._sentinel.check(call.store.connection_pool, guest)
+        if self.reader.observes:
+            keys = keys_of(call.commands, written=False)
+            prefix, colon, _ = next(iter(keys), "").partition(":")
+            observations.name_data(colon and f"{prefix}:*")  # The rest of a key may be a secret.
+        if session is None or session.unprotected:
+            if not (effects.writes or effects.writes_any):
+                await self._count_read(
+                    call, guest, self.select(guest.server) if effects.reads_any else read
+                )
+            if session is None:
+                return await resolved(call.send(call.connection))
+        role, origin, peer = None, "", self._peer(guest)
+        if written:
+            role = peer.role
+            if clock.monotonic() - peer.asked_s >= ROLE_S:
+                role, peer = await self._role(guest, ROLE_S), self._peer(guest)
+            origin = await self._prepare_write(session, guest, peer, written, effects, role)
+            if origin and History.of(peer.witness.identity).is_sharded:
+                self._count_write_to_cluster(written[0])  # Releases accept it with any rule.
+                role = None
+                if call.checkpoint is not None:
+                    call.checkpoint += written
+        elif len(read) == 1 and not effects.is_unrepeatable:
+            result = await self._read_at_once(call, session, guest, peer.witness, read[0])
+            if result is not _UNPROVEN:
+                return result
+        if effects.reads_any:
+            read = await self._rules_for_any_key(guest, effects, read)
+        if read and not self.reader.is_idle(session):
+            is_write = effects.writes and role is not None and not role.is_replica
+            source = self._source(call, guest, is_write=is_write and not effects.has_script)
+            await self.reader.wait(read, source, is_async=call.is_async)
+        if guest.loss and (guest.mode.has_selected or getattr(call.store, "watching", False)):
+            raise guest.loss  # a new connection would silently lack the SELECT or the WATCH
+        guest.mode = after
+        peer = self._peer(guest) if guest.loss or read else peer  # it may have connected again
+        if role is None:
+            result = await resolved(call.send(call.connection))
+        else:
+            result = await self._write(call, session, guest, peer, effects, written, origin)
+        if effects.reads_any:
+            result = await self._hide_markers(call, guest, result)
+        return result
+
+    async def _count_read(self, call: _Call, guest: Guest, rules: list[Rule]) -> None:
+        """Reports a read that no request protects. See `tracking/unprotected.py`."""
+        # The question may end the connection, and with it a SELECT or a WATCH.
+        if rules and guest.mode is FRESH and not getattr(call.store, "watching", False):
+            await self._role(guest, ROLE_S)
+        unprotected.note_read(rules, is_replica=self._peer(guest).role.is_replica)
+
+    async def _hide_markers(self, call: _Call, guest: Guest, result: Any) -> Any:
+        prefixes = tuple(Place.of(one).prefix for one in self.rules if one.serves(guest.server))
+        answers = result if call.is_batch else [result]
+        for command, answer in zip(call.commands, answers, strict=False):
+            hide_markers(command, answer, prefixes)
+        if prefixes and not call.is_batch and not guest.mode.is_occupied:
+            return await _without_markers(call, guest, result, prefixes)
+        return result
+
+    async def _read_at_once(
+        self, call: _Call, session: Session, guest: Guest, witness: Witness, rule: Rule
+    ) -> Any:
+        """Sends a read right behind the look for its counters. Returns its result, or `_UNPROVEN`.
+
+        The server executes both in order. So if it has the markers, the read has seen their writes.
+        """
+        changes = session.changes
+        markers = self.reader.sufficient_markers(session, rule)
+        if not markers or len(markers) > GLIMPSED_MAX or witness.is_settled(session, rule.service):
+            return _UNPROVEN
+        # A discarded read may end the connection, and with it a SELECT or a WATCH.
+        has_state = guest.mode is not FRESH or getattr(call.store, "watching", False)
+        if call.is_batch or has_state or not Trailer.fits(call.connection):
+            return _UNPROVEN
+        place = Place.of(rule)
+        needed, looks = [], []
+        for branch_id in markers:
+            needed.append(counter := counters.counter_of(branch_id, place.prefix))
+            looks.append(guest.addressed(("GET", counter[0]), place.database))
+        look = Forerunner(call.connection, guest, looks, is_async=call.is_async)
+        try:
+            result = await call.send(look) if call.is_async else call.send(look)
+        except Exception as error:
+            if look.answers is None or counters.reach(needed, look.answers):
+                raise
+            # Old data can cause an error too: it may have another type, or not be text.
+            if not isinstance(error, redis.ResponseError):
+                await guest.close()
+            return _UNPROVEN
+        if not counters.reach(needed, look.answers or ()):
+            return _UNPROVEN
+        witness.settle(session, rule.service, markers, changes)
+        return result
+
+    async def _prepare_write(
+        self,
+        session: Session,
+        guest: Guest,
+        peer: _Peer,
+        written: list[Rule],
+        effects: Effects,
+        role: Role,
+    ) -> str:
+        """Returns the origin of a write. It may send commands, so it precedes the call."""
+        if role.is_replica:
+            return ""
+        witness = peer.witness
+        history, place = History.of(witness.identity), Place.of(written[0])
+        origin = history.recent_origin(place) or await history.origin(guest, place, role)
+        # A flush deletes the earlier markers, so its own has to replace all of them.
+        at_least = 1 if effects.flushes else UNREPLACED_MAX
+        for rule in written if session.earlier or not session.is_blank else ():
+            look = partial(redis_markers.look, guest)
+            await look_back(session, rule, origin, witness, look, at_least=at_least)
+        return origin
+
+    async def _write(
+        self,
+        call: _Call,
+        session: Session,
+        guest: Guest,
+        peer: _Peer,
+        effects: Effects,
+        written: list[Rule],
+        origin: str,
+    ) -> Any:
+        """Executes a call with its markers.
+
+        The branch of a call that may block, or may turn out to be a read, begins after the answer.
+        """
+        role = peer.role
+        is_plain = not (effects.may_block or role.is_replica or guest.mode.is_occupied)
+        marking = None
+        if is_plain and Trailer.fits(call.connection):
+            marking = self._begin_marking(call, guest, peer, role, effects, written, origin)
+        result: Any = None
+        error: BaseException | None = None
+        try:
+            result = call.send(marking.trailer if marking else call.connection)
+            result = await result if call.is_async else result
+        except BaseException as caught:
+            error = caught
+            raise
+        finally:
+            if not _is_answered(call, error) and (marking is None or marking.trailer.is_sent):
+                await guest.close()
+            is_rejected = _is_rejected(call, effects, error)
+            if marking is not None:
+                await marking.end_together(error, is_rejected=is_rejected)
+            elif not is_rejected:
+                if role.is_replica and guest.is_connected:  # it may have been promoted
+                    role = await self._role(guest, 0.0)
+                    origin = await self._prepare_write(
+                        session, guest, self._peer(guest), written, effects, role
+                    )
+                if not role.is_replica:
+                    marking = self._begin_marking(call, guest, peer, role, effects, written, origin)
+                    await marking.end_afterwards(error)
+        if guest.loss and getattr(call.store, "watching", False):
+            raise guest.loss
+        if marking is not None:
+            if not self.reader.is_standalone:
+                await marking.write.confirm_async()
+            if call.checkpoint is not None:
+                call.checkpoint += written
+        return result
+
+    def _begin_marking(
+        self,
+        call: _Call,
+        guest: Guest,
+        peer: _Peer,
+        role: Role,
+        effects: Effects,
+        written: list[Rule],
+        origin: str,
+    ) -> _Marking:
+        history = History.of(peer.witness.identity)
+        counter = history.take(now_ms := history.clock.now_ms())
+        write = self.begin_write(
+            written,
+            guest.address,
+            origin=origin,
+            is_async=call.is_async,
+            witness=peer.witness,
+            ulid=partial(str, counter.advance(now_ms)),
+            locator=COUNTED_LOCATOR + origin.encode(),
+        )
+        if effects.flushes:
+            history.forget_notes()
+        extras = not self.reader.is_standalone, origin if effects.flushes else None
+        return _Marking(call, guest, write, role, history, counter, extras)
+
+    def _rules_for(
+        self, server: str, commands: Sequence[Command], effects: Effects
+    ) -> tuple[list[Rule], list[Rule]]:
+        """Returns the rules for the keys that a call reads, and those for what it may write."""
+        read = self.select(server, keys_of(commands, written=False)) if effects.reads else []
+        written = self.select(server, keys_of(commands, written=True)) if effects.writes else []
+        for rule in read + written:
+            self._homes.add((rule.service, server))
+        if effects.writes_any:
+            written = self.select(server)
+        elif effects.has_script:
+            # A server that has only locks or queues may have no monitor that closes a branch.
+            written = self._at_home(server)
+        return read, written
+
+    def _at_home(self, server: str) -> list[Rule]:
+        return [one for one in self.select(server) if (one.service, server) in self._homes]
+
+    async def _rules_for_any_key(
+        self, guest: Guest, effects: Effects, named: list[Rule]
+    ) -> list[Rule]:
+        """Returns the rules that a call waits for if it may read keys that it does not name."""
+        rules = self.select(guest.server)
+        if rules and (effects.writes or effects.writes_any):
+            role = await self._role(guest, ROLE_S)
+            if role.histories and not role.is_replica:  # a write must not depend on Rendezvous
+                return [one for one in rules if one in named or not one.trust_connection]
+        return rules
+
+    def _peer(self, guest: Guest) -> _Peer:
+        if (socket := guest.socket) is None:
+            return _Peer()
+        return self._peers.get(socket) or self._peers.setdefault(socket, _Peer())
+
+    async def _role(self, guest: Guest, age_s_max: float) -> Role:
+        peer, now_s = self._peer(guest), clock.monotonic()
+        if now_s - peer.asked_s < age_s_max:
+            return peer.role
+        role = await self._role_queries[guest.address].ask(guest)
+        peer = self._peer(guest)  # the question may have opened the connection
+        peer.role, peer.asked_s = role, now_s
+        if role.histories:
+            peer.witness.identity = "" if role.is_replica else _identity(role, guest)
+        elif not peer.witness.identity:  # a failover ends the socket at least
+            peer.witness.identity = ServerClock().ulid()
+        return role
+
+    def _source(self, call: _Call, guest: Guest, *, is_write: bool) -> Source:
+        peer = self._peer(guest)
+
+        async def look(rule: Rule, branch_ids: Sequence[str]) -> list[str]:
+            try:
+                return await redis_markers.look(guest, rule, branch_ids)
+            except redis.ResponseError as error:
+                await self._role(guest, ROLE_S)  # the primary needs no look
+                if redis_markers.is_cross_slot(error):
+                    raise RuntimeError(NO_CLUSTER) from None
+                raise (
+                    RuntimeError(error) if isinstance(error, NoPermissionError) else error
+                ) from None
+            except (redis.ConnectionError, redis.TimeoutError) as error:
+                raise ConnectionError(str(error)) from error
+
+        async def explain(rule: Rule, missing: Mapping[str, str]) -> dict[str, Absence]:
+            place = Place.of(rule)
+            if place not in peer.origins or not redis_markers.is_late(peer.origins[place], missing):
+                role = await self._role(guest, 0.0)
+                peer.origins[place] = await redis_markers.describe(guest, rule, role)
+            return peer.origins[place].explain(missing, "")
+
+        async def origin() -> str:
+            return _identity(await self._role(guest, ROLE_S), guest)
+
+        def upstream() -> RedisUpstream:
+            pool, ask_role = call.store.connection_pool, partial(self._role, guest, 0.0)
+            return RedisUpstream(self._primaries, guest, pool, ask_role, call.is_async, is_write)
+
+        has_lost = partial(self._has_lost, guest)
+        return Source(
+            guest.address,
+            look,
+            origin,
+            None,
+            peer.witness,
+            explain,
+            has_lost=has_lost,
+            upstream=upstream,
+            is_replica=lambda: self._peer(guest).role.is_replica,
+        )
+
+    async def _has_lost(self, guest: Guest, rule: Rule, branch_ids: Sequence[str]) -> bool:
+        """See `Source.has_lost`."""
+        role = await self._role(guest, ROLE_S)
+        is_primary = bool(role.histories) and not role.is_replica
+        return is_primary or await redis_markers.are_evicted(guest, rule, branch_ids)
+
+    def _command_in_cluster(
+        self, original: Hook, store: Any, /, *command: Any, **options: Any
+    ) -> Any:
+        nodes = getattr(store, "cluster_client", getattr(store, "_client", store)).nodes_manager
+        written = list(keys_of([command], written=True))
+        servers = nodes.startup_nodes if written else ()
+        if rules := [rule for name in servers for rule in self.select(f"{name}/0", written)]:
+            if all(policy_of(one).never_fails for one in rules):
+                self._count_write_to_cluster(rules[0])
+            else:
+                self.refuse(written, text(command[0]), _LEAVE_CLUSTER)
+        return original(store, *command, **options)
+
+    def _count_write_to_cluster(self, rule: Rule) -> None:
+        """Counts the write itself, because no read will know of it."""
+        if self.reader.observes:
+            finding = observations.Finding.UNTRACKED
+            observations.note(finding, rule.service, place_in_application(), NO_CLUSTER)
+        else:
+            is_news = reported.add((NO_CLUSTER, rule.service))
+            evidence.count(evidence.Reason.CANNOT_KNOW, _LEAVE_CLUSTER if is_news else "")
+
+
+_LEAVE_CLUSTER = f"{NO_CLUSTER}. Use a server without cluster mode."
+
+
+_Step = tuple[Command, int | None, bool]
+"""A command, its database, and whether a marker depends on it."""
+
+
+class _Marking:
+    """Writes the markers of one call, and ends its `Write`. Raises only if it is cancelled."""
+
+    def __init__(
+        self,
+        call: _Call,
+        guest: Guest,
+        write: Write,
+        role: Role,
+        history: History,
+        counter: Counter,
+        extras: tuple[bool, str | None],
+    ) -> None:
+        self.write = write
+        self._counter, self._guest, self._pool = counter, guest, call.store.connection_pool
+        self._announces, self._flushed_origin = extras
+        self._restored = () if self._flushed_origin is None else write.replaces
+        """The markers that a flush deletes, although monitors may still look for them."""
+        self._identity = _identity(role, guest)
+        """Empty: a marker on another connection may reach another history."""
+        self._history = history
+        self._steps = self._plan(uses_counter=True)
+        self.trailer = Trailer(call.connection, _addressed(guest, self._steps))
+
+    async def end_together(self, error: BaseException | None, *, is_rejected: bool) -> None:
+        """Takes the answers to the markers that `trailer` has sent."""
+        if is_rejected or not self.trailer.is_sent:
+            self.write.rolled_back()
+        if not self.trailer.is_sent:
+            self._history.give_back(self._counter)
+        else:
+            await self._end(error, partial(_check_marks, self._guest, self._steps))
+
+    async def end_afterwards(self, error: BaseException | None) -> None:
+        """Writes the markers after the answer to the call."""
+        if self._guest.mode.is_occupied:
+            await self._end(error, self._apart())
+        else:
+            await self._end(error, partial(_mark, self._guest, self._steps))
+
+    async def _end(self, error: BaseException | None, mark: Callable[[], Any]) -> None:
+        if error is not None and not self._guest.is_connected:
+            self._identity = ""  # nothing was acknowledged, so a failover loses nothing
+            self.write.marker_failed(error, self._apart())
+            return
+        try:
+            await mark()
+        except BaseException as failure:
+            # A server that was not known as a primary, and is a replica, has changed nothing.
+            if isinstance(failure, ReadOnlyError) and not self._identity:
+                self.write.rolled_back()
+            self.write.marker_failed(failure, self._apart(), checks_server=bool(self._identity))
+            if not isinstance(failure, Exception):
+                raise
+        else:
+            self.write.committed()
+            for rule, _ in self.write.markers:
+                self._counter.listed_in.add(Place.of(rule))
+            if self._identity or not self._guest.mode.is_occupied:
+                self._history.give_back(self._counter)
+
+    def _apart(self) -> Callable[[], Any]:
+        """Returns what writes the markers on a new connection. It keeps nothing of the call."""
+        steps = self._plan(uses_counter=bool(self._identity))
+        return partial(_mark_apart, self._pool, self._identity, steps)
+
+    def _plan(self, *, uses_counter: bool) -> list[_Step]:
+        steps: list[_Step] = []
+        for rule, branch_id in self.write.markers:
+            place = Place.of(rule)
+            if uses_counter:
+                own = self._counter.commands(branch_id, place)
+            else:
+                own = [redis_markers.lone_marker(branch_id, place)]
+            if self._announces:
+                own.append(redis_markers.announcement(branch_id, rule.service, place))
+            if self._flushed_origin and not steps:  # the origin is that of the first rule
+                own.append(redis_markers.naming(place, self._flushed_origin))
+            for owner, earlier in self._restored:
+                if owner is rule:
+                    key, value = counters.counter_of(earlier, place.prefix)
+                    own.append(("SET", key, value, "EX", place.ttl_s, "NX"))
+            steps += [(command, place.database, command is own[0]) for command in own]
+        return steps
+
+
+async def _mark_apart(pool: Any, identity: str, steps: list[_Step]) -> None:
+    """Writes markers on a new connection, which takes no place in the pool."""
+    connection = pool.connection_class(**pool.connection_kwargs)
+    guest = Guest(connection)
+    try:
+        await resolved(connection.connect())
+        if identity and _identity(await Role.ask(guest), guest) != identity:
+            raise redis.RedisError("the primary has changed, and may have lost the write")
+        await _mark(guest, steps)
+    finally:
+        await guest.close()
+
+
+async def _mark(guest: Guest, steps: list[_Step]) -> None:
+    await guest.send(_addressed(guest, steps))
+    await _check_marks(guest, steps)
+
+
+def _addressed(guest: Guest, steps: list[_Step]) -> list[Command]:
+    return [guest.addressed(command, database) for command, database, _ in steps]
+
+
+async def _check_marks(guest: Guest, steps: list[_Step]) -> None:
+    for answer, (_, _, is_proof) in zip(await guest.receive(len(steps)), steps, strict=True):
+        if is_proof and isinstance(answer, Exception):
+            raise answer
+
+
+def _is_answered(call: _Call, error: BaseException | None) -> bool:
+    """Returns whether redis-py has left no answer unread, unless it has disconnected."""
+    if error is None or isinstance(error, redis.ResponseError | redis.DataError):
+        return True
+    return isinstance(error, Exception) and not call.is_pipeline
+
+
+def _is_rejected(call: _Call, effects: Effects, error: BaseException | None) -> bool:
+    """Returns whether a call has definitely changed nothing. Redis does not roll back."""
+    if error is None:
+        return False
+    if isinstance(error, redis.WatchError):
+        return True
+    if len(call.commands) > 1:
+        # The cause of an error can also be an older one that the application is handling.
+        cause = error.__context__
+        return isinstance(cause, ExecAbortError) and _was_caught_within(cause, error)
+    may_be_partial = effects.has_script or effects.writes_any
+    return isinstance(error, NoScriptError if may_be_partial else redis.ResponseError)
+
+
+def _was_caught_within(cause: BaseException, error: BaseException) -> bool:
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    return cause.__traceback__ is not None and cause.__traceback__.tb_frame in frames
+
+
+async def _without_markers(
+    call: _Call, guest: Guest, answer: Any, prefixes: tuple[str, ...]
+) -> Any:
+    """Corrects the answer to DBSIZE or RANDOMKEY, as far as a short search allows."""
+    name = words_of(call.commands[0])[0]
+    is_size = name == "DBSIZE" and type(answer) is int and 0 < answer <= KEYS_SEARCHED_MAX
+    if not is_size and not (name == "RANDOMKEY" and is_marker(answer, prefixes)):
+        return answer
+    try:
+        cursor, keys = await guest.ask(("SCAN", 0, "COUNT", KEYS_SEARCHED_MAX + 1))
+    except redis.ResponseError:  # no permission
+        return answer
+    own = [key for key in set(keys) if not is_marker(key, prefixes)]
+    is_complete = int(cursor) == 0
+    if is_size:
+        return len(own) if is_complete else answer
+    if own:
+        return call.store.get_encoder().decode(random.choice(own))  # noqa: S311 - no secret
+    return None if is_complete else answer
+
+
+def _identity(role: Role, guest: Guest) -> str:
+    return f"{role.histories[0]}/{guest.database}" if role.histories else ""

@@ -1,0 +1,362 @@
+"""Writes and finds the markers of instrumented calls in Redis.
+
+`protocol/counters.py` has the format. A counter belongs to this process and to one history of the
+primary, and serves one write at a time. It is not tied to a connection, so an application that
+connects for each request needs no more counters than one with a pool.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress as ignore
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import redis
+
+from rendezvous_raft.instrument.redis.borrowed_connection import Guest
+from rendezvous_raft.instrument.redis.commands import Command, text
+from rendezvous_raft.protocol import counters, horizon
+from rendezvous_raft.protocol.markers import MARKER_PREFIX, MARKER_TTL_S, marker_key, stream_key
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.backoff import Backoff
+from rendezvous_raft.tracking.data_identity import ID_LENGTH, Origin
+from rendezvous_raft.tracking.sources import Absence
+from rendezvous_raft.tracking.writes import ServerClock
+
+NOTES_S = 60.0
+"""How often a process reads the notes of a primary, and deletes old counters."""
+COUNTER_MS = 600_000
+"""How long a counter is used. After that, any writer may delete it behind the horizon."""
+SEQUENCE_BITS = 10
+STREAM_ENTRIES_MAX = 1_000
+"""Length of the stream for monitors, roughly. They also find the markers that it has dropped."""
+HISTORIES_MAX = 1_000
+"""Primaries that a process remembers."""
+
+
+class Place(NamedTuple):
+    """Where a rule has its markers."""
+
+    prefix: str
+    database: int | None
+    ttl_s: int
+
+    @classmethod
+    def of(cls, rule: Any) -> Place:
+        """Returns the place of a `RedisRule`, or the default for another rule."""
+        return getattr(rule, "_place", _DEFAULT_PLACE)
+
+
+_DEFAULT_PLACE = Place(MARKER_PREFIX, None, int(MARKER_TTL_S))
+
+
+class Role(NamedTuple):
+    """What a server has said about its replication."""
+
+    histories: tuple[str, ...] = ()
+    """Its replication id, and the one before a failover. Empty: the server does not say."""
+    is_replica: bool = False
+    is_cut_off: bool = False
+    """Whether it is a replica without a link, whose primary may have begun another history."""
+    primary: str = ""
+    """`host:port` of the server that a replica follows."""
+    has_info: bool = False
+    """Whether it answers INFO. A proxy may do that without naming a history."""
+
+    @classmethod
+    async def ask(cls, guest: Guest) -> Role:
+        """Asks the server."""
+        try:
+            return cls.of(await guest.ask(("INFO", "replication")))
+        except redis.RedisError:
+            return cls()
+
+    @classmethod
+    def of(cls, answer: Any) -> Role:
+        """Reads the answer to `INFO replication`."""
+        facts = text(answer)
+        primary = ":".join(re.findall(r"master_(?:host|port):(\S+)", facts))
+        histories = [one for one in re.findall(r"master_replid2?:(\w+)", facts) if one.strip("0")]
+        is_cut_off = "master_link_status:down" in facts
+        return cls(tuple(histories), "role:slave" in facts, is_cut_off, primary, "role:" in facts)
+
+
+class RoleQuery:
+    """Asks one address for its `Role`, unless a proxy there refuses INFO by hanging up.
+
+    A failover or a restart ends connections too. So a lost connection counts as a refusal only if
+    the address has never answered INFO, and a second connection answers PING but not INFO.
+    """
+
+    def __init__(self) -> None:
+        self._backoff, self._has_answered = Backoff(), False
+
+    async def ask(self, guest: Guest) -> Role:
+        """Returns the answer, or an empty role. It may connect again."""
+        if self._backoff.is_active:
+            return Role()
+        loss, role = guest.loss, await Role.ask(guest)
+        is_frozen = self._has_answered and isinstance(guest.loss, redis.TimeoutError)
+        if guest.loss is not loss and not is_frozen:
+            loss = guest.loss
+            with ignore(redis.RedisError):
+                await guest.ask(("PING",))
+            if guest.loss is loss:
+                role = await Role.ask(guest)
+                if guest.loss is not loss and not self._has_answered:
+                    self._backoff.note_refusal()
+        if role.has_info:
+            self._has_answered = True
+            self._backoff.note_success()
+        return role
+
+
+@dataclass(slots=True)
+class Counter:
+    """A counter that a write has taken."""
+
+    began_ms: int
+    name: str = field(default_factory=lambda: _random_digits(counters.NAME_LENGTH))
+    value: int = 0
+    listed_in: set[Place] = field(default_factory=set)
+
+    def advance(self, now_ms: int) -> str:
+        """Returns the end of the id of the next write."""
+        self.value = max(now_ms << SEQUENCE_BITS, self.value + 1)
+        return horizon.as_digits(self.value, counters.VALUE_LENGTH) + self.name
+
+    def commands(self, branch_id: str, place: Place) -> list[Command]:
+        """Returns the command that proves a write, and then one that may fail."""
+        key = counters.key_of(self.name, place.prefix)
+        value = branch_id[-horizon.ULID_LENGTH : -counters.NAME_LENGTH]
+        commands: list[Command] = [("SET", key, value, "EX", place.ttl_s)]
+        if place not in self.listed_in:
+            commands.append(("ZADD", place.prefix + counters.REGISTRY, self.began_ms, self.name))
+        return commands
+
+
+class History:
+    """What this process knows about a primary, until its replication id changes."""
+
+    def __init__(self) -> None:
+        self.clock = ServerClock()
+        self.is_sharded = False
+        """Whether it runs in cluster mode, and has not shown that it is the only shard."""
+        self._idle: list[Counter] = []
+        self._backoff = Backoff()
+        self._notes: dict[Place, tuple[str, float]] = {}
+        """The origin of writes, and when to ask again."""
+
+    @classmethod
+    def of(cls, identity: str) -> History:
+        """Returns the history of a `Witness.identity`."""
+        if identity not in _histories and len(_histories) >= HISTORIES_MAX:
+            _histories.clear()
+        return _histories.get(identity) or _histories.setdefault(identity, cls())
+
+    def take(self, now_ms: int) -> Counter:
+        """Returns a counter that no write uses. The time is that of `clock`."""
+        try:
+            while not 0 <= now_ms - (counter := self._idle.pop()).began_ms < COUNTER_MS:
+                pass
+        except IndexError:
+            return Counter(now_ms)
+        return counter
+
+    def give_back(self, counter: Counter) -> None:
+        """Frees a counter whose new value was acknowledged or never sent. No other is reused."""
+        self._idle.append(counter)
+
+    def forget_notes(self) -> None:
+        """Notes that the server has deleted all keys."""
+        self._notes = {}
+
+    def recent_origin(self, place: Place) -> str:
+        """Returns the result of `origin` if that would send no command, or else an empty text."""
+        origin, due_s = self._notes.get(place, ("", 0.0))
+        return origin if clock.monotonic() < due_s else ""
+
+    async def origin(self, guest: Guest, place: Place, role: Role) -> str:
+        """Returns what a context says of a write. Once a minute, this also tidies the server."""
+        origin, due_s = self._notes.get(place, ("", 0.0))
+        if clock.monotonic() >= due_s:
+            # Concurrent writes do not ask too.
+            server = guest.address, guest.database, place
+            if not role.histories:
+                origin = _nameless_origins.get(server, origin)
+            origin = origin or _origin(guest, place, role, None).text
+            self._notes[place] = origin, clock.monotonic() + NOTES_S
+            try:
+                stored, is_tidy = await self._read_and_tidy(guest, place, role, origin)
+            except redis.RedisError:  # The write itself reports a broken connection.
+                self._notes[place] = origin, clock.monotonic() + self._backoff.note_failure()
+                return origin
+            self._backoff.note_success()
+            origin = _origin(guest, place, role, stored).text
+            self._notes[place] = origin, clock.monotonic() + NOTES_S * is_tidy
+            if stored and not role.histories:
+                if len(_nameless_origins) >= HISTORIES_MAX:
+                    _nameless_origins.clear()
+                _nameless_origins[server] = origin
+        return origin
+
+    async def _read_and_tidy(
+        self, guest: Guest, place: Place, role: Role, origin: str
+    ) -> tuple[Any, bool]:
+        """Returns the id of the data, and whether no old counter is left."""
+        origin_key, horizon_key = place.prefix + counters.ORIGIN, place.prefix + counters.HORIZON
+        registry = place.prefix + counters.REGISTRY
+        keys = [origin_key, horizon_key]
+        commands = [naming(place, "" if role.histories else origin), ("MGET", *keys)]
+        # Proxies that know no INFO may hang up on TIME too.
+        commands += [("INFO", "cluster")] * role.has_info + [("TIME",)] * bool(role.histories)
+        _, notes, *facts = await _ask(guest, place, commands)
+        is_cluster = is_cross_slot(notes) or any("cluster_enabled:1" in str(one) for one in facts)
+        self.is_sharded = is_cluster and not (role.histories and await _is_only_shard(guest))
+        if is_cross_slot(notes) and not self.is_sharded:
+            notes = await _get_each(guest, place, keys)
+        if isinstance(notes, Exception):
+            return None, True
+        now = facts[-1:] if role.histories else []
+        now_ms = None if not now or isinstance(now[0], Exception) else int(now[0][0]) * 1_000
+        self.clock, latest = ServerClock(now_ms), text(notes[1] or "")
+        self.clock.stay_after(latest)
+        if now_ms is None:  # A wrong clock must not raise the horizon.
+            return notes[0], True
+        limit_ms = now_ms - horizon.AGE_MS
+        # The margin allows for another writer that stores a slightly lower horizon afterwards.
+        old_ms = limit_ms - COUNTER_MS - horizon.STEP_MS
+        raised, names = await _ask(
+            guest,
+            place,
+            [
+                ("SET", horizon_key, max(horizon.as_digits(limit_ms), latest)),
+                ("ZRANGEBYSCORE", registry, 0, old_ms, "LIMIT", 0, horizon.DELETED_AT_ONCE_MAX),
+            ],
+        )
+        if isinstance(raised, Exception) or isinstance(names, Exception) or not names:
+            return notes[0], True
+        keys = [counters.key_of(text(one), place.prefix) for one in names]
+        deletes: list[Command] = [("DEL", one) for one in keys] if is_cluster else [("DEL", *keys)]
+        answers = await _ask(guest, place, [*deletes, ("ZREM", registry, *map(text, names))])
+        has_failed = any(isinstance(one, Exception) for one in answers)
+        return notes[0], has_failed or len(names) < horizon.DELETED_AT_ONCE_MAX
+
+
+_histories: dict[str, History] = {}
+os.register_at_fork(after_in_child=_histories.clear)  # two processes must not share a counter
+_nameless_origins: dict[tuple[str, object, Place], str] = {}
+"""The last origin at each address, database and place. Without INFO, a `History` ends with its
+connection, and the next connection must still restore the same id after a flush."""
+
+
+def naming(place: Place, origin: str) -> Command:
+    """Returns the command that gives data without an id that of an origin, or else a new one.
+
+    Without INFO, only this id tells a late replica from another shard, so it must outlast a flush.
+    """
+    stored = origin.rpartition(".")[2] or _random_digits(ID_LENGTH)
+    return "SET", place.prefix + counters.ORIGIN, stored, "NX"
+
+
+def lone_marker(branch_id: str, place: Place) -> Command:
+    """Returns the command for a marker that proves no other write, in whichever history."""
+    return "SET", marker_key(branch_id, place.prefix), clock.time_ns() // 10**6, "EX", place.ttl_s
+
+
+def announcement(branch_id: str, service: str, place: Place) -> Command:
+    """Returns the command that lets monitors learn of a marker at once."""
+    stream = stream_key(service, place.prefix)
+    return "XADD", stream, "MAXLEN", "~", STREAM_ENTRIES_MAX, "*", "branch", branch_id
+
+
+async def look(guest: Guest, rule: Any, branch_ids: Sequence[str]) -> list[str]:
+    """See `Source.look`."""
+    place = Place.of(rule)
+    keys = counters.keys_to_read(branch_ids, place.prefix)
+    try:
+        values = await guest.ask(guest.addressed(("MGET", *keys), place.database))
+    except redis.ResponseError as error:
+        if not (is_cross_slot(error) and await _is_only_shard(guest)):
+            raise
+        values = await _get_each(guest, place, keys)
+    return counters.visible(branch_ids, place.prefix, dict(zip(keys, values, strict=True)))
+
+
+async def are_evicted(guest: Guest, rule: Any, branch_ids: Sequence[str]) -> bool:
+    """Returns whether the server has had the counters of all these writes, and has none of them.
+
+    The registry does not expire, so it outlasts them. This is no evidence for a read: a later write
+    may have set a counter again.
+    """
+    place = Place.of(rule)
+    names = {one[-counters.NAME_LENGTH :] for one in branch_ids}
+    keys = [counters.key_of(one, place.prefix) for one in names]
+    listings = [("ZSCORE", place.prefix + counters.REGISTRY, one) for one in names]
+    # In this order, a counter that arrives in between does not look evicted.
+    *scores, count = await _ask(guest, place, [*listings, ("EXISTS", *keys)])
+    return count == 0 and not any(one is None or isinstance(one, Exception) for one in scores)
+
+
+async def describe(guest: Guest, rule: Any, role: Role) -> Origin:
+    """Returns the data that the server of a connection holds."""
+    place = Place.of(rule)
+    command = guest.addressed(("MGET", place.prefix + counters.ORIGIN), place.database)
+    return _origin(guest, place, role, (await guest.ask(command))[0])
+
+
+def is_cross_slot(answer: object) -> bool:
+    """Returns whether an answer is a cluster's refusal of keys that may be on several servers."""
+    return isinstance(answer, redis.ResponseError) and "same slot" in str(answer)
+
+
+def is_late(origin: Origin, missing: Mapping[str, str]) -> bool:
+    """Returns whether an earlier description says that all of these markers are on their way."""
+    return list(origin.explain(missing, "").values()) == [Absence.LATE] * len(missing)
+
+
+def _origin(guest: Guest, place: Place, role: Role, stored: bytes | None) -> Origin:
+    return Origin(
+        kind="r",
+        servers=role.histories,
+        database=str(guest.database if place.database is None else place.database),
+        ids=[text(stored)] if stored else [],
+        is_copy=role.is_cut_off,
+        may_lose_ids=role.is_replica or not role.histories,
+    )
+
+
+async def _is_only_shard(guest: Guest) -> bool:
+    """Returns whether a server in cluster mode replicates all keys in one order.
+
+    A proxy can present several shards as one, and a counter on one of them proves nothing about
+    another, whatever its hash tag. So the server must also name one history of replication. A real
+    node stays safe when the cluster grows, because it refuses the keys of other shards.
+    """
+    try:
+        await guest.send([("INFO", "replication"), ("CLUSTER", "INFO")])
+        role, cluster = await guest.receive(2)  # The text of a refusal has neither fact.
+    except redis.RedisError:
+        return False
+    return bool(Role.of(role).histories) and "cluster_size:1" in text(cluster).split()
+
+
+async def _get_each(guest: Guest, place: Place, keys: Sequence[str]) -> list[Any]:
+    """Returns what one MGET would, which a server in cluster mode refuses for several slots."""
+    answers = await _ask(guest, place, [("MGET", key) for key in keys])
+    for answer in answers:
+        if isinstance(answer, Exception):
+            raise answer
+    return [value for (value,) in answers]
+
+
+async def _ask(guest: Guest, place: Place, commands: Sequence[Command]) -> list[Any]:
+    await guest.send([guest.addressed(one, place.database) for one in commands])
+    return await guest.receive(len(commands))
+
+
+def _random_digits(length: int) -> str:
+    return horizon.as_digits(int.from_bytes(os.urandom(length)), length)

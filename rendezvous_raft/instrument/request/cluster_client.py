@@ -1,0 +1,47 @@
+"""The connection to the cluster for what belongs to no datastore: holds and work."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING
+
+from rendezvous_raft.context.session import onlookers
+from rendezvous_raft.settings import inputs
+from rendezvous_raft.tracking.close_waits import Closes
+
+if TYPE_CHECKING:  # they load gRPC
+    from rendezvous_raft.client import AsyncClient, Client
+
+STANDALONE_VARIABLE = "RENDEZVOUS_STANDALONE"
+REGISTER_ALL_VARIABLE = "RENDEZVOUS_REGISTER_ALL"
+NEEDS_CLUSTER = (
+    "needs a cluster, because {}. Remove it, or set standalone = false and see deploy/README.md"
+)
+
+_closes: dict[bool, Closes] = {}
+"""By whether the client is one for asyncio."""
+
+
+def is_standalone() -> bool:
+    """Returns whether this process works without a cluster."""
+    return inputs.is_switched_on(STANDALONE_VARIABLE, os.environ)
+
+
+def use_clients(client: Client, async_client: AsyncClient) -> None:
+    """Shares the clients of an instrumentor. Those of the latest one count."""
+    _closes.update({False: Closes(client), True: Closes(async_client)})
+    if inputs.is_switched_on(REGISTER_ALL_VARIABLE, os.environ):
+        onlookers.add(REGISTER_ALL_VARIABLE)
+
+
+def closes(*, is_async: bool) -> Closes:
+    """Returns a shared client. Without an instrumentor, it has the settings of `Client.from_env`.
+
+    Raises:
+        InvalidArgument: One of these settings is missing or malformed.
+    """
+    if is_async not in _closes:
+        from rendezvous_raft.client import AsyncClient, Client  # noqa: PLC0415 - loads gRPC
+
+        _closes.setdefault(is_async, Closes((AsyncClient if is_async else Client).from_env()))
+    return _closes[is_async]

@@ -1,0 +1,186 @@
+"""Delays what leaves a request until the monitors have seen its writes in all regions.
+
+After that, every reader sees the writes, also one that gets no context: another user, the receiver
+of a webhook, or whoever opens a mail. A hold never fails. If it ends without evidence, it is
+counted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING
+
+from rendezvous_raft.client import evidence
+from rendezvous_raft.client.checks import check_seconds, check_timeout
+from rendezvous_raft.context import RendezvousContext, Session, current_session
+from rendezvous_raft.context.lineage import CUT_OFF, UNREPORTED
+from rendezvous_raft.context.session import EarlierRequests
+from rendezvous_raft.errors import InvalidArgument, RendezvousError
+from rendezvous_raft.instrument.request import cluster_client
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking import observations
+from rendezvous_raft.tracking.blocks import is_tracked
+from rendezvous_raft.tracking.sync_async import run_now
+from rendezvous_raft.tracking.wait_budget import Budget, memory_of
+from rendezvous_raft.tracking.writes import ledger
+
+if TYPE_CHECKING:
+    from rendezvous_raft.client.results import BranchDescription
+
+TIMEOUT_S = 5.0
+NEEDS_CLUSTER = cluster_client.NEEDS_CLUSTER.format("only monitors see the replicas of all regions")
+NO_REQUEST = "hold() was called outside of a request. In a thread, use bind_context"
+UNCOMMITTED = "its own transaction is still open. Commit before the response, the call or hold()"
+_INCOMPLETE = "the cookie or the context does not name all recent requests of the user"
+
+
+def hold(timeout: float = TIMEOUT_S) -> bool:
+    """Blocks until the writes of the current request are visible in all regions.
+
+    Call it after the commit, and before you tell somebody who gets no context, for example by mail
+    or on a websocket. It needs a cluster.
+
+    Args:
+        timeout: How many seconds all holds of the request wait together.
+
+    Returns:
+        False if the writes may not be visible: the time is over, no node answers, a transaction of
+        the request is still open, or there is no current request. That is counted.
+    """
+    return _of_request(timeout).wait()
+
+
+async def hold_async(timeout: float = TIMEOUT_S) -> bool:  # noqa: ASYNC109 - it does not raise
+    """Does the same as `hold`, without blocking the event loop."""
+    return await _of_request(timeout).wait_async()
+
+
+def _of_request(timeout: float) -> Hold:
+    given: object = timeout
+    if not isinstance(given, int | float):
+        raise InvalidArgument.for_field("timeout", "must be a number of seconds")
+    return Hold(current_session(), check_seconds("timeout", max(timeout, 0)))
+
+
+def check_fields(is_on: object, field: str, patterns: object, timeout: float) -> None:
+    """Raises `InvalidArgument` for a mistake in `hold`, its patterns or `hold_timeout`."""
+    if not isinstance(is_on, bool):
+        raise InvalidArgument.for_field("hold", "must be true or false")
+    check_timeout("hold_timeout", timeout)
+    if patterns is None:
+        return
+    is_list = isinstance(patterns, list | tuple) and all(isinstance(one, str) for one in patterns)
+    if not (is_list and patterns):
+        raise InvalidArgument.for_field(field, "must be a list of one or more patterns")
+    if not is_on:
+        raise InvalidArgument.for_field(field, "needs hold = true")
+
+
+@dataclass(frozen=True, slots=True)
+class HeldPaths:
+    """The paths of calls whose responses are held, or the hosts of calls that are held."""
+
+    patterns: Sequence[str]
+    timeout_s: float
+
+    def matches(self, name: str) -> bool:
+        """Returns whether a path or a host is among them."""
+        return any(fnmatchcase(name, pattern) for pattern in self.patterns)
+
+
+class Hold:
+    """The hold of one response or call. A wait returns at once if nothing was written since.
+
+    Args:
+        session: The request.
+        timeout_s: How long all its holds wait together.
+        is_response: Whether the request has just arrived. Its caller then is responsible for the
+            writes so far, and may keep a transaction open until it gets the response.
+    """
+
+    def __init__(
+        self, session: Session | None, timeout_s: float, *, is_response: bool = False
+    ) -> None:
+        session = None if session and session.is_lasting else session  # no cluster knows it
+        self._session, self._timeout_s, self._is_response = session, timeout_s, is_response
+        self._inherited = frozenset(session.markers if session and is_response else ())
+        self._changes = -1
+        self._is_visible = True
+
+    def wait(self) -> bool:
+        """See `hold`."""
+        return run_now(self._wait(is_async=False))
+
+    async def wait_async(self) -> bool:
+        """See `hold`."""
+        return await self._wait(is_async=True)
+
+    async def _wait(self, *, is_async: bool) -> bool:
+        if (session := self._session) is None:
+            is_first = evidence.Reason.HOLD not in evidence.reads_without_evidence()
+            evidence.count(evidence.Reason.HOLD, NO_REQUEST if is_first else "")
+            return False
+        is_blank = session.is_blank and session.earlier is None
+        is_idle = not session.has_writes if self._is_response else is_blank
+        if is_idle or session.changes == self._changes or observations.is_on():
+            return self._is_visible
+        self._changes, memory = session.changes, memory_of(session)
+        budget, began_s = memory.other_budgets.setdefault("", Budget()), clock.monotonic()
+        try:
+            deadline_s = began_s + self._timeout_s - budget.spent_s(began_s)
+            problem = await self._find_problem(session, deadline_s, is_async=is_async)
+        except RendezvousError as error:
+            problem = str(error)
+        finally:
+            budget.charge(began_s, clock.monotonic())
+        if problem and self._is_visible:  # a streamed response counts once
+            warning = f"a hold has ended without evidence: {problem}"
+            evidence.count(evidence.Reason.HOLD, "" if memory.has_warned else warning)
+            memory.has_warned = True
+        self._is_visible &= not problem
+        return not problem
+
+    async def _find_problem(self, session: Session, deadline_s: float, *, is_async: bool) -> str:
+        """Waits. Returns why some writes may not be visible, or an empty text."""
+        if cluster_client.is_standalone():
+            return f"hold() {NEEDS_CLUSTER}"
+        named = {*session.markers, *session.unacknowledged} - self._inherited
+        uncommitted = {one for one in named if ledger.is_open(one, session)}
+
+        def selects(branch: BranchDescription) -> bool:
+            if ledger.is_open(branch.branch_id, session) or is_tracked(branch.service):
+                uncommitted.add(branch.branch_id)
+                return False
+            is_own = branch.branch_id not in self._inherited
+            return branch.monitored and is_own and ledger.is_needed(branch.branch_id, session)
+
+        closes = cluster_client.closes(is_async=is_async)
+        if not session.is_blank:
+            await closes.wait(session, named - uncommitted, selects, deadline_s - clock.monotonic())
+        # A page that follows a redirect may announce what the request before it has written.
+        if (earlier := session.earlier) is not None and not self._is_response:
+            for one in _requests_in(earlier, session.request_id):
+                named = {*one.markers, *one.unacknowledged}
+                await closes.wait(one, named, selects, deadline_s - clock.monotonic())
+            if earlier.is_cut or UNREPORTED in (earlier.passed_on or ()):
+                return _INCOMPLETE
+        return UNCOMMITTED if uncommitted else ""
+
+
+def _requests_in(earlier: EarlierRequests, own_id: str) -> list[Session]:
+    """Returns the earlier requests under the ids by which a node knows their branches."""
+    if earlier.passed_on is None:
+        return [one for one in earlier.sessions if one.request_id != own_id]
+    requests = [one.split("!") for one in earlier.passed_on if one not in (CUT_OFF, UNREPORTED)]
+    listed = {branch_id for request in requests for branch_id in request}
+    # Older callers send only the markers. Monitors look up those that nobody has registered.
+    if others := [
+        one for cookie in earlier.sessions for one in cookie.markers if one not in listed
+    ]:
+        requests.append([own_id, *others])
+    return [
+        Session(RendezvousContext(request_id, unacknowledged=tuple(branch_ids)))
+        for request_id, *branch_ids in requests
+    ]

@@ -1,0 +1,139 @@
+"""Decides to which request a call or a message belongs if it has no readable context.
+
+Instrumented reads do not wait outside of a request. So work whose context was lost gets a request
+that says so, and its reads follow the policy of their rule.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Generator, Iterable
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+from weakref import ref
+
+from rendezvous_raft.client import evidence
+from rendezvous_raft.client.arguments import OnMissing
+from rendezvous_raft.client.checks import check_policy
+from rendezvous_raft.context import RendezvousContext, Session, entered_session, use_session
+from rendezvous_raft.instrument.request.holds import HeldPaths, Hold
+from rendezvous_raft.propagation import edge, find_context
+from rendezvous_raft.propagation.cookie import BrowserCookie
+from rendezvous_raft.protocol.ids import IdFactory
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.unprotected import Orphan
+
+if TYPE_CHECKING:
+    from rendezvous_raft.client import AsyncClient, Client
+
+_ids = IdFactory(now_ms=clock.time_ms)
+_routers: list[ref[Any]] = []
+"""Of the clients of the instrumentors, which will register the writes of new requests."""
+_has_received = False
+
+
+@contextmanager
+def receiving(message: object, *, on_missing: OnMissing = "raise") -> Generator[None]:
+    """Makes the request of a message the current one, for instrumented reads and writes.
+
+    Args:
+        message: See `find_context`.
+        on_missing: What to do if it has no context. `"raise"`: reads have no evidence, and follow
+            `on_timeout` of their rule. `"proceed"`: they do not wait, and the message is counted.
+    """
+    check_policy("on_missing", on_missing)
+    if (session := Arrivals(on_missing=on_missing).of_message(message)) is None:
+        evidence.count(evidence.Reason.NO_CONTEXT)
+    with use_session(session):
+        yield
+
+
+def new_request() -> Session:
+    """Returns the session of a request that begins here."""
+    return Session.private(new_request_id())
+
+
+def note_server() -> None:
+    """Notes that this process takes calls, although no hook may see them."""
+    global _has_received  # noqa: PLW0603 - a fact about the whole process
+    _has_received = True
+
+
+def has_received() -> bool:
+    """Returns whether a call, a task or a message has arrived in this process."""
+    return _has_received
+
+
+def new_request_id() -> str:
+    """Returns the id of a request that begins here."""
+    request_id = _ids.request_id()
+    known = [routes.router for one in _routers if (routes := one())] if _routers else []
+    if known and (routers := [router for router in known if router and router.map.version]):
+        newest = max(routers, key=lambda router: router.map.version)
+        request_id = newest.place(request_id, *routers)
+    return request_id
+
+
+def use_shards_of(*clients: Client | AsyncClient) -> None:
+    """Spreads the requests that begin here over the shards that these clients learn of."""
+    routers = [getattr(client, "_routes", None) for client in clients]
+    _routers[:] = [one for one in _routers if one()] + [ref(one) for one in routers if one]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Arrivals:
+    """The policy for what one library receives. `Reception` describes the fields."""
+
+    start_requests: bool = False
+    on_missing: OnMissing = "proceed"
+    contexts_from: edge.Callers = "anybody"
+    cookie: BrowserCookie | None = None
+    proceeds: bool = False
+    holds: tuple[HeldPaths, ...] = ()
+
+    def accepts(self, context: RendezvousContext, addresses: Iterable[str]) -> bool:
+        """See `Admission.accepts`."""
+        if self.start_requests and edge.has_impossible_marker(context):
+            return False
+        return edge.is_among(self.contexts_from, addresses)
+
+    def hold_of(self, paths: Iterable[str], session: Session) -> Hold | None:
+        """See `Admission.hold_of`. Some frameworks serve a path also with repeated slashes."""
+        if not _has_received:
+            note_server()
+        for held in self.holds:
+            if any(held.matches(re.sub("/+", "/", f"/{path}")) for path in paths):
+                session.register_deferred()  # The hold will ask for each write.
+                return Hold(session, held.timeout_s, is_response=True)
+        return None
+
+    def of_call(self, *, is_damaged: bool) -> Session | None:
+        """Returns the request of a call without a context. At the edge, that is the normal case."""
+        if not self.start_requests:
+            return self._without_context(is_damaged=is_damaged)
+        if is_damaged:  # Anybody can send a header here, and none may cause an error page.
+            evidence.count(evidence.Reason.CONTEXT_LOST)
+        return new_request()
+
+    def of_message(self, message: object) -> Session | None:
+        """Returns the request of a message. If that is the current one, it learns the context."""
+        note_server()
+        faults: list[str] = []
+        context = find_context(message, on_dropped=faults.append)
+        if context is None:
+            return self._without_context(is_damaged=bool(faults))
+        session = entered_session()
+        if session is None or session.request_id != context.request_id:
+            return Session(context)
+        session.learn(context)
+        if not context.min_revision:
+            session.forget_revision()
+        return session
+
+    def _without_context(self, *, is_damaged: bool) -> Session | None:
+        if is_damaged or self.on_missing == "raise":
+            session = new_request()
+            session.note_loss(may_repair=is_damaged)
+            return session
+        return Orphan.private(new_request_id()) if self.start_requests else None

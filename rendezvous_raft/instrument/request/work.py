@@ -1,0 +1,336 @@
+"""Lets a page wait for work that leaves no marker, such as the update of a search index.
+
+Each job is a branch without a monitor, which its worker closes. The context of its message has the
+id of that branch as its zone. So the worker knows which branch is its own, also if the request has
+sent several jobs, and every SDK and every queue passes that on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from concurrent.futures import Future, wait
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial, wraps
+from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+
+from rendezvous_raft.client import evidence
+from rendezvous_raft.client.arguments import BranchSpec, OnTimeout
+from rendezvous_raft.client.checks import check_policy, check_timeout
+from rendezvous_raft.context import Session, entered_session, use_session
+from rendezvous_raft.context.session import is_placeholder
+from rendezvous_raft.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    RendezvousError,
+    VisibilityUnknown,
+)
+from rendezvous_raft.instrument.request import cluster_client
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
+from rendezvous_raft.protocol.limits import NAME_BYTES_MAX, REQUIRED_BRANCHES_MAX
+from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.tracking import observations
+from rendezvous_raft.tracking.decision import RECENT_S
+from rendezvous_raft.tracking.observations import Finding
+from rendezvous_raft.tracking.sync_async import run_now
+from rendezvous_raft.tracking.wait_budget import Budget, memory_of
+
+if TYPE_CHECKING:
+    from rendezvous_raft.client import Client
+    from rendezvous_raft.client.results import BranchDescription
+
+NAME_LENGTH_MAX = 36
+"""With it, the zone of a message has room for two jobs. With 15 characters, it has for three."""
+REPORT_S = 2.0
+"""How long the end of a job waits for the cluster. The report then continues in the background."""
+PATIENCE_S = 60.0
+"""How long it does."""
+PAUSE_S = 0.02
+LATE = "Is a worker running, and was its job sent within `with work.expected():`?"
+
+ValueT = TypeVar("ValueT")
+FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
+
+_ids = IdFactory(now_ms=clock.time_ms)
+_log = Logger("rendezvous_raft.instrument.work")  # the released name
+
+
+class Block(Generic[ValueT]):
+    """Works with `with`, with `async with`, and as the decorator of a function."""
+
+    def __init__(self, steps: Callable[..., AbstractAsyncContextManager[ValueT]]) -> None:
+        self._steps = steps
+        self._entered: list[AbstractAsyncContextManager[ValueT]] = []
+
+    def __enter__(self) -> ValueT:
+        self._entered.append(self._steps(is_async=False))
+        return run_now(self._entered[-1].__aenter__())
+
+    def __exit__(self, *error: object) -> None:
+        run_now(self.__aexit__(*error))
+
+    async def __aenter__(self) -> ValueT:
+        self._entered.append(self._steps(is_async=True))
+        return await self._entered[-1].__aenter__()
+
+    async def __aexit__(self, *error: object) -> None:
+        await self._entered.pop().__aexit__(*cast("tuple[Any, Any, Any]", error))
+
+    def __call__(self, function: FunctionT) -> FunctionT:
+        """Returns a function that runs within such a block.
+
+        Raises:
+            TypeError: It is a generator function, whose body would run after the block.
+        """
+        if isgeneratorfunction(function) or isasyncgenfunction(function):
+            raise TypeError(f"{function!r} is a generator function. Use a block in its body")
+
+        @wraps(function)
+        def call(*arguments: Any, **options: Any) -> Any:
+            with Block(self._steps):
+                return function(*arguments, **options)
+
+        @wraps(function)
+        async def call_async(*arguments: Any, **options: Any) -> Any:
+            async with Block(self._steps):
+                return await function(*arguments, **options)
+
+        return cast("FunctionT", call_async if iscoroutinefunction(function) else call)
+
+
+class Work:
+    """A kind of job for which readers can wait. Outside of a request, its blocks do nothing.
+
+    Args:
+        name: The same in the sender, the worker and the reader, and not the service of a rule.
+        timeout: How many seconds a request waits for this work.
+        on_timeout: What happens then. `"raise"`: `awaited` raises the error. `"proceed"`: it yields
+            False, and that is counted. The jobs in a cookie or a token never cause an error.
+
+    Raises:
+        InvalidArgument: An argument is invalid, or the process is standalone.
+
+    Example:
+        ```python
+        indexing = Work("search-index")
+
+        with indexing.expected():  # in the view that writes
+            update_index.delay(post.id)
+
+        with indexing.performed():  # in the task
+            index.add(post)
+
+        with indexing.awaited():  # in the view that searches
+            results = index.search(words)
+        ```
+    """
+
+    def __init__(self, name: str, *, timeout: float = 5.0, on_timeout: OnTimeout = "raise") -> None:
+        given: object = name
+        is_valid = isinstance(given, str) and 0 < len(given) <= NAME_LENGTH_MAX
+        if not is_valid or branch_prefix(name) != f"{name}-":
+            raise InvalidArgument.for_field(
+                "name", f"must be 1 to {NAME_LENGTH_MAX} letters, digits and any of _.:/@-"
+            )
+        check_policy("on_timeout", on_timeout)
+        if cluster_client.is_standalone():
+            cause = "a worker leaves no marker that a reader could look for"
+            raise InvalidArgument.for_field(
+                f"Work({name!r})", cluster_client.NEEDS_CLUSTER.format(cause)
+            )
+        self.name = name
+        self._timeout_s, self._on_timeout = check_timeout("timeout", timeout), on_timeout
+
+    def expected(self) -> Block[None]:
+        """Announces one job. Send it within the block. If the block raises, nobody waits for it."""
+        return Block(lambda **_: self._expect())
+
+    def performed(self) -> Block[None]:
+        """Reports the end of the job at the end of the block. If it raises, the job stays open."""
+        return Block(self._perform)
+
+    def awaited(self) -> Block[bool]:
+        """Waits before the block for the jobs of this request, and of its cookie or token.
+
+        Yields whether all of them have ended. Instrumented reads then see what they have written.
+        """
+        return Block(self._await)
+
+    @asynccontextmanager
+    async def _expect(self) -> AsyncGenerator[None]:
+        from rendezvous_raft.tracking.registrar import Registration  # noqa: PLC0415 - loads gRPC
+
+        if (session := entered_session()) is None:
+            yield
+            return
+        branch_id = _ids.branch_id(self.name)
+        spec = BranchSpec(self.name, branch_id=branch_id, monitored=False)
+        job = Registration(
+            cluster_client.closes(is_async=False).client, session, spec, is_urgent=False
+        )
+        session.note_shared()  # A worker in a thread gets no context, and may write after the end.
+        jobs = [*(one for one in _jobs_in(session) if not self._is_own(one)), branch_id]
+        while len(",".join(jobs)) > NAME_BYTES_MAX:
+            _log.error("Readers wait for %s in vain: one message has too many jobs", jobs.pop(0))
+        try:
+            with use_session(session.in_zone(",".join(jobs))):
+                yield
+        except BaseException:
+            job.withdraw()
+            raise
+
+    @asynccontextmanager
+    async def _perform(self, *, is_async: bool) -> AsyncGenerator[None]:
+        from rendezvous_raft.client import background, reports  # noqa: PLC0415 - loads gRPC
+
+        session = entered_session()
+        yield
+        if session is None or not (jobs := list(filter(self._is_own, _jobs_in(session)))):
+            return
+        closes = cluster_client.closes(is_async=False)
+        background.hurry()
+        call = partial(_report, closes.client, session, jobs[0])
+        branches = len(session.unacknowledged)
+        report: Future[None] = reports.report(closes.client, branches, call)
+        if closes.outage.is_known(session) or session.is_cluster_down:
+            return
+        # Some workers end their process after each job, without waiting for threads.
+        if is_async:
+            await asyncio.to_thread(wait, [report], REPORT_S)  # a frozen loop has no timeouts
+        else:
+            wait([report], REPORT_S)
+        if not report.done():
+            await closes.outage.check(cluster_client.closes(is_async=is_async).client, session)
+        elif error := report.exception():
+            _log.error("Readers wait for %s until they time out: %s", jobs[0], error)
+
+    @asynccontextmanager
+    async def _await(self, *, is_async: bool) -> AsyncGenerator[bool]:
+        session = entered_session()
+        if session is not None and observations.is_on():
+            observations.name_data("")
+            self._observe(session, observations.place_for_later())
+            session = None
+        yield session is None or await self._wait(session, is_async=is_async)
+
+    def _observe(self, session: Session, place: str) -> None:
+        from rendezvous_raft.client import background  # noqa: PLC0415 - loads gRPC
+
+        def look() -> None:
+            problem = run_now(self._first_problem(session, 0.0, is_async=False))
+            if problem is None:
+                observations.note(Finding.FRESH, self.name)
+            else:
+                finding = Finding.STALE if _is_late(problem[0]) else Finding.UNKNOWN
+                observations.note(finding, self.name, place, str(problem[0]))
+
+        if session.earlier is not None or not session.is_blank:
+            background.run_in_thread(cluster_client.closes(is_async=False).client, look)
+
+    async def _wait(self, session: Session, *, is_async: bool) -> bool:
+        memory = memory_of(session)
+        budget, began_s = memory.other_budgets.setdefault(self.name, Budget()), clock.monotonic()
+        deadline_s = began_s + self._timeout_s - budget.spent_s(began_s)
+        try:
+            problem = await self._first_problem(session, deadline_s, is_async=is_async)
+        finally:
+            budget.charge(began_s, clock.monotonic())
+            session.note_change()  # reads must ask for the writes of the workers
+        if problem is None:
+            return True
+        error, is_cookie = problem
+        advice = LATE if _is_late(error) else f"The work is {self.name!r}"
+        if not (is_cookie or session.proceeds or self._on_timeout == "proceed"):
+            error.add_note(advice)
+            raise error
+        reason = evidence.Reason.COOKIE if is_cookie else evidence.reason_of(error)
+        warning = "" if memory.has_warned else f"{error}. {advice}"
+        evidence.count(reason or evidence.Reason.UNAVAILABLE, warning)
+        if reason and _is_late(error):
+            evidence.count_late_job(reason)
+        memory.has_warned = True
+        return False
+
+    async def _first_problem(
+        self, session: Session, deadline_s: float, *, is_async: bool
+    ) -> tuple[RendezvousError, bool] | None:
+        """Returns why a job may not have ended, and whether it is one from a cookie."""
+        earlier = session.earlier
+        for one in (session, *(earlier.sessions if earlier else ())):
+            is_cookie = one is not session and bool(earlier and earlier.patience_s is not None)
+            error = await self._wait_for(one, deadline_s, is_cookie=is_cookie, is_async=is_async)
+            if error is not None:
+                return error, is_cookie
+        if earlier is not None and earlier.is_cut_recently:
+            return VisibilityUnknown("the cookie does not name all recent requests"), True
+        return None
+
+    async def _wait_for(
+        self,
+        request: Session,
+        deadline_s: float,
+        *,
+        is_cookie: bool,
+        is_async: bool,
+    ) -> RendezvousError | None:
+        """Returns why the jobs of one request may not have ended."""
+        if request.is_private and not request.unnamed:
+            return None
+        own = _jobs_in(request)  # a worker must not wait for its own job
+        # A job that has failed must not delay each page for as long as the cookie lasts.
+        old_ms = int((clock.time() - RECENT_S) * 1_000) if is_cookie else 0
+        abandoned: list[str] = []
+
+        def is_needed(job: str) -> bool:
+            is_old = horizon.covered([job], horizon.as_digits(old_ms))
+            abandoned.extend(is_old)
+            return not is_old and job not in own
+
+        def selects(branch: BranchDescription) -> bool:
+            return branch.service == self.name and is_needed(branch.branch_id)
+
+        named = [one for one in request.unacknowledged if self._is_own(one) or is_placeholder(one)]
+        young = set(named).difference(own, horizon.covered(named, horizon.as_digits(old_ms)))
+        try:
+            closes = cluster_client.closes(is_async=is_async)
+            await closes.wait(request, young, selects, deadline_s - clock.monotonic())
+        except RendezvousError as error:
+            return error
+        if not abandoned:
+            return None
+        details = {"evidence": evidence.Reason.TIMEOUT.value}
+        return DeadlineExceeded(f"the branch {abandoned[0]} is still open", details=details)
+
+    def _is_own(self, branch_id: str) -> bool:
+        return horizon.split(branch_id)[0] == f"{self.name}-"
+
+
+def _is_late(error: RendezvousError) -> bool:
+    return evidence.reason_of(error) is evidence.Reason.TIMEOUT
+
+
+def _jobs_in(session: Session) -> list[str]:
+    return [one for one in (session.zone or "").split(",") if horizon.split(one)[0]]
+
+
+def _report(client: Client, session: Session, job: str, pause: Callable[[float], None]) -> None:
+    """Closes the branch of a job, but only when readers can learn of the job's own writes."""
+    deadline_s, problem = clock.monotonic() + PATIENCE_S, "some of its writes are not registered"
+    pause_s = PAUSE_S
+    while clock.monotonic() < deadline_s:
+        try:
+            with use_session(session):
+                required = [job, *session.unacknowledged][:REQUIRED_BRANCHES_MAX]
+                if not client.describe_request(required_branches=required).missing_branches:
+                    client.close_branch(job, all_regions=True, request_id=session.request_id)
+                    return
+        except RendezvousError as error:
+            if evidence.is_temporary(error):
+                raise  # see `reports.report`
+            problem = str(error)
+        pause(pause_s)
+        pause_s = min(1.5 * pause_s, REPORT_S)
+    evidence.count_dropped("failed", 1)
+    _log.error("Readers wait for %s until they time out: %s", job, problem)

@@ -1,0 +1,1 @@
+"""The application's connection: its transaction, its server, and internal statements on it."""

@@ -1,0 +1,260 @@
+"""Opens our own connections in the way in which the application opens its own.
+
+A login is more than a user and a password. A token expires, and a connector brings its own socket.
+So we ask the application's factory for each connection: an engine of SQLAlchemy, or a database of
+Django. We bypass its pool, which may be exhausted, and its callbacks for new connections, which may
+write. A bare driver has no factory, so there we repeat the call that has opened its connection.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from abc import ABC, abstractmethod
+from collections import ChainMap
+from collections.abc import AsyncGenerator, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from functools import partial
+from itertools import cycle
+from typing import Any, NamedTuple
+from urllib.parse import urlencode
+from weakref import WeakKeyDictionary
+
+from rendezvous_raft.instrument.sql.connection.link import (
+    CONNECT_S_MAX,
+    Address,
+    Link,
+    Reopen,
+    Status,
+)
+from rendezvous_raft.shims.sql_drivers import packages_of
+from rendezvous_raft.tracking.blocks import suppress
+
+DRIVERS = ("psycopg", "psycopg2", "asyncpg", "pymysql", "MySQLdb")
+CALLS_MAX = 32
+"""Unfinished calls of one factory. We cannot end a call that has no time limit."""
+_ENCRYPTION = (
+    *("sslmode", "sslrootcert", "sslcrl", "sslcrldir", "ssl_min_protocol_version"),
+    *("channel_binding", "gssencmode"),
+)
+"""The options of libpq that belong to a server. A client's certificate belongs to its user."""
+_custom_variables = re.compile(r"[a-z_]\w*\.\w+").findall
+
+made_by: WeakKeyDictionary[Any, MapperFactory] = WeakKeyDictionary()
+"""The factory of each connection of a driver."""
+
+
+class Misfit(Exception):
+    """This factory does not make the connection that is needed. Another one may."""
+
+
+class Factory(ABC):
+    """One way to open connections."""
+
+    is_mysql: bool
+    is_async: bool
+    is_opaque = False
+    """Whether it is a function without arguments, which alone knows its server."""
+    is_usable = True
+    """False: its connections would not be ours alone, or their driver has no adapter."""
+
+    @property
+    @abstractmethod
+    def user(self) -> str:
+        """The name with which it logs in. Empty: not known."""
+
+    @abstractmethod
+    def addresses(self) -> list[Address]:
+        """Returns where it connects to. PostgreSQL allows several servers."""
+
+    @abstractmethod
+    def open(self, address: Address | None) -> AbstractAsyncContextManager[Link]:
+        """Opens a new connection to any address. None: to its own one."""
+
+
+class Target(NamedTuple):
+    """A server, and a way to connect to it."""
+
+    address: Address
+    factory: Factory
+
+
+class RepeatedCall(Factory):
+    """Connects with the arguments of an existing connection, which it does not keep alive."""
+
+    def __init__(self, link: Link, address: Address) -> None:
+        self.is_mysql, self.is_async = link.dialect.is_mysql, link.is_async
+        self._open, self._address = link.cloner(), address
+        self._key = address, type(link.of_driver()), link.is_async
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, RepeatedCall) and self._key == other._key
+
+    def __hash__(self) -> int:
+        return hash(self._key)
+
+    @property
+    def user(self) -> str:
+        """See `Factory.user`."""
+        return self._address.user
+
+    def addresses(self) -> list[Address]:
+        """See `Factory.addresses`."""
+        return [self._address._replace(role="")]
+
+    def open(self, address: Address | None) -> AbstractAsyncContextManager[Link]:
+        """See `Factory.open`."""
+        return self._open(address)
+
+
+class MapperFactory(Factory):
+    """An engine of SQLAlchemy, or a database of Django."""
+
+    def __init__(self, *, is_mysql: bool, is_async: bool) -> None:
+        self.is_mysql, self.is_async = is_mysql, is_async
+        self.reached: Address | None = None
+        """Where its last connection has gone. Code of the application can override its options."""
+        self._calls: list[None] = []
+
+    @abstractmethod
+    def options(self) -> Mapping[str, Any]:
+        """Returns the configured arguments of the driver's `connect`."""
+
+    @abstractmethod
+    async def connect(self, address: Address | None) -> Link | None:
+        """Calls the application's code. None: it has lent a connection, and has it back."""
+
+    @property
+    def user(self) -> str:
+        """See `Factory.user`."""
+        return self.reached.user if self.reached else str(self.options().get("user") or "")
+
+    def note(self, link: Link) -> None:
+        """Notes a connection that it has made to its own server."""
+        made_by[link.connection], self.reached = self, link.address()
+
+    def addresses(self) -> list[Address]:
+        """See `Factory.addresses`."""
+        given = list(addresses_in(self.options(), is_mysql=self.is_mysql))
+        if self.reached is None or len(given) > 1:
+            return given
+        database = self.reached.database or given[0].database
+        return [self.reached._replace(database=database, role=given[0].role)]
+
+    @asynccontextmanager
+    async def open(self, address: Address | None) -> AsyncGenerator[Link]:
+        """See `Factory.open`. Raises `Misfit`, or whatever the application's code raises."""
+        own, *others = self.addresses()
+        is_own = address is None or (
+            not others and address[:2] == own[:2] and own.database in {"", address.database}
+        )
+        if self.is_opaque and not is_own:
+            raise Misfit("the engine's creator cannot connect to another server")
+        if self.is_opaque and self.reached is None:  # Only a second call shows whether it shares.
+            self.note(first := await self._connect_anew(None))
+            link = await self._connect_anew(None)
+            await first.close()
+        else:
+            link = await self._connect_anew(None if is_own else address)
+        try:
+            reached = link.address()
+            if is_own:
+                self.note(link)
+            if address is not None and (
+                (address.database and reached.database not in {"", address.database})
+                or (not others and address[:2] != own[:2] == reached[:2])
+            ):
+                raise Misfit("the application's code has connected to another database")
+            await link.use_autocommit()
+            yield link
+        finally:
+            await link.close()
+
+    async def _connect_anew(self, address: Address | None) -> Link:
+        if len(self._calls) >= CALLS_MAX:
+            raise TimeoutError
+        self._calls.append(None)
+        try:
+            with suppress():
+                link = await self.connect(address) if self.is_usable else None
+        finally:
+            self._calls.pop()
+        if link is None or link.connection in made_by:
+            self.is_usable = False
+            raise Misfit("the application's factory shares its connections")
+        return link
+
+
+def factories_of(link: Link, address: Address) -> list[Factory]:
+    """Returns the ways to log in to another server as a connection has, the best one first."""
+    own = made_by.get(link.of_driver().connection)
+    can_redirect = own is not None and own.is_usable and not own.is_opaque
+    return [*([own] if own and can_redirect else []), RepeatedCall(link, address)]
+
+
+def reopener(link: Link) -> Reopen:
+    """Returns what opens another connection like this one, also after this one is closed."""
+    factory = made_by.get(link.of_driver().connection)
+    if factory is None or not factory.is_usable or link.status() is Status.LOST:
+        return link.reopener()
+    return partial(_reopen, factory, link.of_driver().address(), link.reopener())
+
+
+def check_fit(twin: Link, reader: Link) -> None:
+    """Raises `Misfit` if a new connection differs from a reader in what no statement can undo."""
+
+    def variables(link: Link) -> set[str]:
+        return set(_custom_variables(link.address().role.partition(" ")[2].lower()))
+
+    if twin.startup() != reader.of_driver().startup() or variables(twin) - variables(reader):
+        raise Misfit("the application connects to it with another driver or other options")
+
+
+def is_refusal(error: BaseException) -> bool:
+    """Returns whether a login has failed at the server or on the way, and not in a factory."""
+    return isinstance(error, ConnectionError) or not packages_of(error).isdisjoint(DRIVERS)
+
+
+def is_bad_login(error: BaseException) -> bool:
+    """Returns whether a server has rejected the user or the password. libpq gives no code."""
+    return bool(re.search("authentication failed|Access denied for .*using password", str(error)))
+
+
+def time_limits(driver: str) -> dict[str, int]:
+    """Returns the arguments with which a driver gives up on a silent server."""
+    if driver == "pymysql":  # Its first limit ends before the handshake.
+        return {"connect_timeout": CONNECT_S_MAX, "read_timeout": CONNECT_S_MAX}
+    return {} if driver == "asyncpg" else {"connect_timeout": CONNECT_S_MAX}
+
+
+def addresses_in(options: Mapping[str, Any], *, is_mysql: bool) -> Iterator[Address]:
+    """Yields the addresses in the arguments of a driver's `connect`."""
+    known = options if is_mysql else ChainMap(dict(options), os.environ)
+
+    def first(*names: str) -> list[str]:
+        value = next(filter(None, map(known.get, names)), "")
+        return list(map(str, value)) if isinstance(value, list | tuple) else str(value).split(",")
+
+    database = ",".join(first("dbname", "database", "db", "PGDATABASE"))
+    hosts = first("unix_socket", "host", "hostaddr", "PGHOST")
+    encryption = urlencode({name: options[name] for name in _ENCRYPTION if options.get(name)})
+    for host, port in zip(hosts, cycle(first("port", "PGPORT"))):
+        yield Address(
+            host, int(port) if port.isdigit() else 3306 if is_mysql else 5432, database, encryption
+        )
+
+
+@asynccontextmanager
+async def _reopen(factory: Factory, address: Address, repeat: Reopen) -> AsyncGenerator[Link]:
+    """Prefers the factory. That may need a request, or choose another tenant than last time."""
+    async with AsyncExitStack() as stack:
+        link = None
+        try:
+            link = await stack.enter_async_context(factory.open(None))
+        except Exception as error:
+            if is_refusal(error):
+                raise
+        if link is None or link.address() != address:
+            await stack.aclose()
+            link = await stack.enter_async_context(repeat())
+        yield link

@@ -1,0 +1,333 @@
+"""Runs our own statements on a connection of the application, and leaves its transaction as it was.
+
+| the connection has | our statement runs |
+|---|---|
+| no transaction | in one of its own |
+| one that has only begun | in that one, which then begins anew, without a snapshot |
+| another one | in that one; in PostgreSQL with a savepoint, because any error would fail it |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress as ignore
+from functools import partial
+
+from rendezvous_raft.instrument.ordered import Write
+from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.sql.connection.factories import reopener
+from rendezvous_raft.instrument.sql.connection.link import Link, Reopen, Status
+from rendezvous_raft.instrument.sql.connection.transaction import State
+from rendezvous_raft.instrument.sql.language.catalog import Catalog, Facts, Rows
+from rendezvous_raft.instrument.sql.language.dialects import (
+    NOT_NULL,
+    READ_ONLY,
+    SAVEPOINT,
+    SEVERAL_ROWS,
+    batches,
+)
+from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
+from rendezvous_raft.tracking.blocks import suppress
+from rendezvous_raft.tracking.decision import Gap
+from rendezvous_raft.tracking.missing_evidence import REMEDIES
+from rendezvous_raft.tracking.sources import MissingTable
+from rendezvous_raft.tracking.writes import Unwritten
+
+ALREADY_FAILED = "25P02"
+MAY_ROLL_BACK = {1020, 1180, 1205, 1206, 1213, 1614, 3101}
+"""Errors with which MySQL may undo the whole transaction. A COMMIT would then hide the loss."""
+REFUSALS = {"42501", "42883", "0A000", "55000", 1064, 1227, 1235}
+"""Errors for a missing privilege, and for what a server or its provider does not offer."""
+_USABLE = {Status.IDLE, Status.OPEN, Status.READY}
+
+
+class Aside:
+    """Our statements during one call of the application."""
+
+    def __init__(
+        self, link: Link, state: State, catalog: Catalog, *, is_ours: bool = False
+    ) -> None:
+        self._is_ours = is_ours
+        """Whether the connection is a twin. There, a look that has worked needs no savepoint."""
+        self.catalog, self.dialect = catalog, link.dialect
+        self.fatal: Exception | None = None
+        """The error with which one of them has lost the connection or the transaction."""
+        self._link, self._state = link, state
+
+    @classmethod
+    def apart(cls, link: Link) -> Aside:
+        """Returns one for a new connection of our own, which knows nothing of its server yet."""
+        state = State(is_mysql=link.dialect.is_mysql, was_used=False)
+        return cls(link, state, Catalog(link.dialect, ""))
+
+    def is_free(self) -> bool:
+        """Returns whether the connection can take a statement of ours."""
+        return self._link.status() in _USABLE and not self._state.is_locked and self.fatal is None
+
+    async def facts(self) -> Facts:
+        """See `Catalog.facts`."""
+        is_needed = self.catalog.known_facts is None and self.dialect.is_mysql
+        if is_needed and await self.would_fix_snapshot():  # as information_schema does in MySQL
+            with ignore(Exception), suppress():  # tidy: allow swallowing: this one asks instead
+                async with reopener(self._link)() as other:
+                    await self.catalog.facts(Aside.apart(other).ask)
+        return await self.catalog.facts(self._ask_for_facts)
+
+    async def origin(self) -> str:
+        """See `Source.origin`."""
+        return (await self.facts()).origin
+
+    async def is_read_only(self, *, in_doubt: bool) -> bool:
+        """Returns whether a replica answers the queries of the connection."""
+        if not (await self.facts()).is_read_only:
+            return False
+        rows = await self.ask(self._link.dialect.is_read_only)  # it may have been promoted
+        return rows[0][0] == "1" if rows else in_doubt
+
+    async def reaches_primary(self, rule: Rule, *, insists: bool) -> bool | None:
+        """Returns whether writes reach a primary, although a replica has answered a query.
+
+        A proxy chooses the server by the statement, so only an INSERT can tell. None: it has failed
+        for another reason. After a refusal, only a caller that `insists` sends it again.
+        """
+        catalog, text = self.catalog, self.dialect.empty_insert((await self.facts()).schema(rule))
+        if catalog.is_split or (text in catalog.refused and not insists):
+            return catalog.is_split
+        try:
+            await self._run(text, "ROLLBACK")
+        except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
+            if (code := error_code(error)) in {*READ_ONLY, SEVERAL_ROWS}:
+                catalog.refused.add(text)
+                return False
+            if code != NOT_NULL:
+                return None
+        catalog.refused.discard(text)
+        catalog.is_split = True
+        return True
+
+    async def is_fixed(self) -> bool:
+        """Returns whether the transaction keeps the snapshot of its first read."""
+        return "committed" not in await self._isolation()
+
+    def may_be_fixed(self) -> bool:
+        """Like `is_fixed`, but asks no server. Returns True if the isolation level is unknown."""
+        state, facts = self._state, self.catalog.known_facts
+        level = state.isolation or self._link.isolation() or state.session_isolation
+        if level == "" and facts:
+            level = facts.isolation
+        return "committed" not in (level or "").lower()
+
+    async def ask(self, query: str) -> Rows | None:
+        """See `Ask`."""
+        try:
+            dialect = self._link.dialect
+            if not dialect.is_mysql and query != dialect.isolation:
+                await self._protect_snapshot()
+            return await self._run(query, "ROLLBACK")
+        except Exception:  # noqa: BLE001 - without an answer, the callers assume the worst
+            return None
+
+    async def ask_if_allowed(self, query: str) -> Rows | None:
+        """Does the same for a question that a server may refuse. It never repeats a refused one."""
+        if query in self.catalog.refused:
+            return None
+        try:
+            if not self.dialect.is_mysql:
+                await self._protect_snapshot()
+            return await self._run(query, "ROLLBACK")
+        except Exception as error:  # noqa: BLE001 - without an answer, the callers assume the worst
+            if error_code(error) in REFUSALS:
+                self.catalog.refused.add(query)
+            return None
+
+    async def look(self, rule: Rule, branch_ids: Sequence[str]) -> Rows:
+        """Returns the markers that the connection sees. See `Dialect.look`."""
+        await self._protect_snapshot()
+        facts = await self.facts()
+        rows: list[Sequence[str]] = []
+        for batch in batches(branch_ids):
+            query = self.dialect.look(facts.schema(rule), batch, is_ordered=facts.is_ordered)
+            is_safe = self._is_ours and self.catalog.has_looked
+            try:
+                rows += await (self._link.run(query) if is_safe else self._run(query, "ROLLBACK"))
+            except Exception:
+                self.catalog.has_looked = False
+                raise
+            self.catalog.has_looked = True
+        return rows
+
+    async def query(self, text: str) -> Rows:
+        """Does what `ask` does for a query of a table, but raises its error."""
+        await self._protect_snapshot()
+        return await self._run(text, "ROLLBACK")
+
+    async def change(self, text: str) -> None:
+        """Runs a statement that writes. Commits it if the connection has no transaction."""
+        await self._run(text, "COMMIT")
+
+    async def would_fix_snapshot(self) -> bool:
+        """Returns whether a query of ours would fix what the transaction sees."""
+        return self._is_fresh() and await self.is_fixed()
+
+    async def insert(self, writes: Sequence[Write | Unwritten]) -> None:
+        """Writes markers in the open transaction. Commits them if it is empty, or none."""
+        facts = await self.facts()
+        self.catalog.checkpoints.clear()  # None of them follows this write.
+        by_schema: dict[str, list[str]] = {}
+        for write in writes:
+            for rule, branch_id in write.markers:
+                by_schema.setdefault(facts.schema(rule), []).append(branch_id)
+        for schema, branch_ids in by_schema.items():
+            trial = await self._trial(facts, schema)
+            for batch in batches(branch_ids):
+                await self._run(self.dialect.insert(schema, batch), "COMMIT", trial)
+
+    async def insert_now(self, write: Write) -> None:
+        """Commits markers without data. Uses another connection if this one has a transaction."""
+        try:
+            if self.is_free() and not self._state.is_open:
+                await self.insert([write])
+            else:
+                await insert_elsewhere(reopener(self._link), (await self.facts()).identity, write)
+        except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
+            await self.retry_later([write], error)
+        else:
+            write.committed()
+
+    async def seal(self) -> None:
+        """Sets a savepoint before a procedure of MySQL. It is gone if the procedure commits."""
+        state = self._state
+        if self._link.dialect.is_mysql and not state.may_have_committed:
+            state.is_open, state.is_pristine = True, False
+            state.has_seal = await self.ask(SAVEPOINT) is not None
+
+    async def is_sealed(self) -> bool:
+        """Returns whether the transaction is still the one that `seal` has seen."""
+        had_seal, self._state.has_seal = self._state.has_seal, False
+        if not had_seal:
+            return False
+        try:
+            await self._link.run(f"RELEASE {SAVEPOINT}")
+        except Exception:  # noqa: BLE001 - the caller assumes a commit
+            return False
+        self._state.may_have_committed = False
+        return True
+
+    async def retry_later(self, writes: Sequence[Write], error: BaseException) -> None:
+        """Has markers that failed written on other connections, in the background."""
+        known = self.catalog.known_facts or Facts()
+        self.catalog.forget_facts()  # the table may be elsewhere, or the server another one
+        try:
+            if isinstance(error, Exception):
+                await self.facts()
+        finally:
+            identity = (self.catalog.known_facts or known).identity
+            if error_code(error) in MISSING_TABLES:
+                error = MissingTable(f"{error}. {REMEDIES[Gap.NO_TABLE]}")
+            for write in writes:  # A failover cannot lose a write that was rolled back.
+                server = None if write.is_awaited else identity
+                retry = partial(
+                    insert_elsewhere, reopener(self._link), server, Unwritten(write.markers)
+                )
+                write.marker_failed(error, retry, checks_server=True)
+
+    async def _ask_for_facts(self, query: str) -> Rows | None:
+        has_substitute = query in self.dialect.facts[:-1]
+        return await (self.ask_if_allowed if has_substitute else self.ask)(query)
+
+    async def _isolation(self) -> str:
+        state, link = self._state, self._link
+        level = state.isolation or link.isolation() or state.session_isolation
+        if level == "" and (self.catalog.known_facts or not self._is_fresh()):
+            level = (await self.facts()).isolation
+        if not level and (rows := await self.ask(link.dialect.isolation)):
+            level = state.session_isolation = rows[0][-1]
+        return (level or "").lower()
+
+    async def _trial(self, facts: Facts, schema: str) -> str:
+        """Returns a statement that fails wherever a marker would, and writes nothing. Empty: none.
+
+        In PostgreSQL, a row that is written within a savepoint takes a second transaction id. So
+        only the trial gets one. It inserts a row that exists already. That checks the privileges,
+        constraints and row security, and keeps the table locked against changes.
+        """
+        state, note = self._state, self.catalog.lasting_notes.get(schema)
+        if self.dialect.is_mysql or not (note and state.is_open) or facts.has_triggers:
+            return ""
+        # At SERIALIZABLE, a new row can conflict with the looks of other transactions.
+        is_safe = await self._isolation() not in {"", "serializable"}
+        return self.dialect.add_note(schema, note) if is_safe else ""
+
+    async def _protect_snapshot(self) -> None:
+        if await self.would_fix_snapshot():
+            raise RuntimeError("a query would fix the snapshot of the transaction too early")
+
+    def _is_fresh(self) -> bool:
+        """Returns whether a transaction has not read yet, but has done too much to begin anew."""
+        state = self._state
+        return state.is_open and not state.snapshot.is_taken and not state.is_pristine
+
+    async def _run(self, text: str, verb: str, trial: str = "") -> Rows:
+        state = self._state
+        if not self.is_free():
+            raise RuntimeError("the connection is in a pipeline, has unread rows, or locks tables")
+        try:
+            if state.is_open and not state.is_pristine:
+                return await self._run_within(text, trial)
+            return await self._run_alone(verb, text)
+        except Exception as error:
+            is_undone = state.is_open and error_code(error) in MAY_ROLL_BACK
+            if is_undone or self._link.status() is Status.LOST:
+                self.fatal = error
+            raise
+
+    async def _run_alone(self, verb: str, text: str) -> Rows:
+        """Runs a statement in a transaction of its own, which `verb` ends."""
+        link = self._link
+        try:
+            return await link.run(text)
+        except BaseException:
+            verb = "ROLLBACK"
+            raise
+        finally:
+            if self._state.is_open and link.status() is not Status.LOST:
+                await link.run(f"{verb} AND CHAIN")  # repeats the BEGIN of the application
+            elif not link.has_autocommit():
+                await link.end(verb)
+            if self._state.for_next and not self._state.is_open and link.status() in _USABLE:
+                await link.run(f"SET TRANSACTION {', '.join(self._state.for_next.values())}")
+
+    async def _run_within(self, text: str, trial: str) -> Rows:
+        """Runs a statement in the open transaction, which survives its failure.
+
+        A statement that fails after its `_trial` has passed ends the transaction.
+        """
+        link = self._link
+        if link.dialect.is_mysql:
+            return await link.run(text)
+        try:
+            if trial:  # without rows, all drivers need one round trip
+                return await link.run(f"{SAVEPOINT}; {trial}; RELEASE {SAVEPOINT}; {text}")
+            if text.startswith("INSERT"):
+                return await link.run(f"{SAVEPOINT}; {text}; RELEASE {SAVEPOINT}")
+            await link.run(SAVEPOINT)
+            rows = await link.run(text)
+            await link.run(f"RELEASE {SAVEPOINT}")
+        except Exception as error:
+            if error_code(error) != ALREADY_FAILED and link.status() is not Status.LOST:
+                try:
+                    await link.run(f"ROLLBACK TO {SAVEPOINT}; RELEASE {SAVEPOINT}")
+                except Exception:  # noqa: BLE001 - the first error is the cause
+                    self.fatal = error
+                    self.catalog.forget_facts()
+            raise
+        return rows
+
+
+async def insert_elsewhere(reopen: Reopen, identity: str | None, write: Write | Unwritten) -> None:
+    """Commits markers on a new connection, to the server with this `Facts.identity`. None: any."""
+    async with reopen() as link:
+        aside = Aside.apart(link)
+        if identity == "" or identity not in {None, (await aside.facts()).identity}:
+            raise RuntimeError("another server has this address now, and may have lost the data")
+        await aside.insert([write])

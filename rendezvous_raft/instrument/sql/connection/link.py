@@ -1,0 +1,251 @@
+"""What the model of a transaction needs from a driver. Each adapter has a subclass of `Link`."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from functools import partial
+from typing import Any, NamedTuple
+from urllib.parse import parse_qsl
+
+from rendezvous_raft.instrument.sql.language.catalog import Rows
+from rendezvous_raft.instrument.sql.language.dialects import SAVEPOINT, Dialect
+from rendezvous_raft.instrument.sql.language.statements import Statement, Step
+from rendezvous_raft.shims.sql_drivers import error_code
+from rendezvous_raft.tracking.sources import Witness
+from rendezvous_raft.tracking.sync_async import resolved
+
+CONNECT_S_MAX = 5
+"""When the driver gives up connecting a twin. Its read may have given up earlier."""
+NO_TRANSACTION = {"25P01", 1305}
+"""The errors of PostgreSQL and MySQL for a savepoint outside of a transaction."""
+
+
+class Status(Enum):
+    """What a driver knows of the transaction of its connection."""
+
+    IDLE = auto()
+    BUSY = auto()
+    """Results are outstanding, so another statement would disturb them."""
+    OPEN = auto()
+    FAILED = auto()
+    """The transaction can only be rolled back."""
+    LOST = auto()
+    READY = auto()
+    """Idle or open: the driver does not say."""
+
+    __hash__ = object.__hash__  # That of `Enum` runs Python code for each test in a set.
+
+
+LIBPQ_STATUS = (Status.IDLE, Status.BUSY, Status.OPEN, Status.FAILED, Status.LOST)
+"""By the result of `PQtransactionStatus`."""
+
+
+class Address(NamedTuple):
+    """Where a connection goes."""
+
+    host: str
+    port: int
+    database: str
+    role: str
+    """What else the answers depend on: the user, the options, and whether it is a standby.
+
+    The address of a twin has the options for encryption here, as the query of a URL.
+    """
+
+    @property
+    def server(self) -> str:
+        """`host:port/database`."""
+        return f"{self.host}:{self.port}/{self.database}"
+
+    @property
+    def place(self) -> str:
+        """`host:port`, with one name for all ways to this machine. Its databases share limits."""
+        is_local = self.host in {"", "127.0.0.1", "::1"} or self.host[0] == "/"
+        return f"{'localhost' if is_local else self.host.lower()}:{self.port}"
+
+    @property
+    def user(self) -> str:
+        """The name with which a connection has logged in."""
+        return self.role.partition(" ")[0]
+
+
+Reopen = Callable[[], AbstractAsyncContextManager["Link"]]
+Clone = Callable[[Address | None], AbstractAsyncContextManager["Link"]]
+
+
+@dataclass(eq=False, slots=True, weakref_slot=True)
+class Peer:
+    """What a connection has said about its other end. It lasts as long as the socket."""
+
+    witness: Witness = field(default_factory=lambda: Witness(is_direct=False, lasts=True))
+    found_in: object = None
+    """Behind a pooler: the `State.snapshot` of the transaction in which the witness has looked."""
+    variables: frozenset[str] = frozenset()
+    """The `Statement.variables` that the application has set."""
+    reopen: Reopen | None = None
+    """For a marker that has to follow the end of the connection."""
+    settings_version: int = 0
+    """Grows with each call that may have changed a setting or the role."""
+    _may_revert: bool = True
+
+    def note_call(self, statement: Statement | None) -> None:
+        """Notes a call that has ended. Any query of a table may run a function."""
+        step = statement.only_step if statement else None
+        if statement is None or step in {Step.COMMIT, Step.ROLLBACK}:
+            self.settings_version += self._may_revert  # as after SET LOCAL
+            self._may_revert &= statement is None
+        elif step is not Step.BEGIN and (statement.reads or not statement.is_plain_query):
+            self.settings_version += 1
+            self._may_revert = True
+
+
+class Link(ABC):
+    """A connection of the application during one call. Without asyncio, it never suspends."""
+
+    dialect: Dialect
+    is_async = False
+    is_preparing = False
+    """Whether a statement of the application follows ours."""
+    returns_rows = True
+    """False: the call only prepares a query, and a later call is the read that counts."""
+    has_own_errors = True
+    """Whether `run` raises errors of the classes that the application expects."""
+    runs_prepared = False
+    """Whether `run` returns the rows of an EXECUTE, also after other statements."""
+    may_prepare = False
+    """Whether a twin may keep prepared statements: it has no pooler, and its first settings."""
+    prepared: tuple[object, Any] | None = None
+    """Of a twin: the mapper that keeps such statements itself, and its cache."""
+
+    def __init__(self, connection: Any) -> None:
+        self.connection = connection
+
+    @abstractmethod
+    def address(self) -> Address:
+        """Returns what the connection was opened with."""
+
+    @abstractmethod
+    def status(self) -> Status:
+        """Returns the status, without asking the server."""
+
+    @abstractmethod
+    def has_autocommit(self) -> bool:
+        """Returns whether a statement outside of a transaction commits by itself."""
+
+    @abstractmethod
+    async def run(self, text: str) -> Rows:
+        """Executes statements, unseen by the application's cursors, row factories and tracers.
+
+        Without autocommit, this may begin a transaction.
+        """
+
+    @abstractmethod
+    def cloner(self) -> Clone:
+        """Returns what repeats the call that has opened this connection. See `factories.py`.
+
+        That function takes another address, or None. It also works after this one is closed.
+        """
+
+    def reopener(self) -> Reopen:
+        """Returns the same for this address. `factories.reopener` tries the factory first."""
+        return partial(self.cloner(), None)
+
+    def of_driver(self) -> Link:
+        """Returns the link to the driver's own connection, if this one is that of a mapper."""
+        return self
+
+    async def use_autocommit(self) -> None:  # noqa: B027 - twins of MySQL need a statement anyway
+        """Keeps the driver of a factory's new connection from beginning transactions."""
+
+    async def close(self) -> None:
+        """Closes a connection of ours. It never suspends."""
+        await resolved(self.connection.close())
+
+    def startup(self) -> Hashable:
+        """Returns the driver, and those choices of its `connect` that `equip` cannot repeat."""
+        return self.options()
+
+    def options(self) -> Hashable:
+        """Returns what two connections to one `Address` must have in common to share a twin."""
+        return type(self), self.is_async
+
+    async def equip(self, twin: Link) -> None:  # noqa: B027 - not every driver has such state
+        """Makes a twin convert parameters and rows as this connection does."""
+
+    async def adopt_diagnostics(self, twin: Link) -> None:  # noqa: B027 - the same
+        """Takes the warnings of a twin's last query, as if this connection had run it."""
+
+    def fileno(self) -> int:
+        """Returns the descriptor of the socket."""
+        return int(self.connection.fileno())
+
+    def peer(self) -> Peer:
+        """Returns the `Peer` of a connection that is new to the hooks."""
+        return Peer()
+
+    def isolation(self) -> str:
+        """Returns the level with which the driver begins transactions. Empty: the default."""
+        return ""
+
+    def backend(self) -> int | None:
+        """Returns the id that the connection got in its handshake. A pooler invents one."""
+        return None
+
+    def shows_all_calls(self) -> bool:
+        """Returns whether every statement of the application passes our hooks."""
+        return True
+
+    def has_pipeline(self) -> bool:
+        """Returns whether a statement leaves the connection busy until a later call."""
+        return False
+
+    def was_used(self) -> bool:
+        """Returns whether a connection that is new to the hooks may have a snapshot."""
+        return self.status() is Status.OPEN
+
+    def note_write(self) -> None:  # noqa: B027 - only MySQL cares
+        """Notes that the statement of the application may write."""
+
+    async def begin(self) -> None:
+        """Begins a transaction, as the next statement would without autocommit."""
+        await self.run("BEGIN" if self.has_autocommit() else "SELECT ''")
+
+    async def end(self, verb: str) -> None:
+        """Ends a transaction that `run` or `begin` may have begun, with COMMIT or ROLLBACK."""
+        if self.status() not in {Status.IDLE, Status.LOST}:
+            await self.run(verb)
+
+    async def ask_is_open(self) -> bool:
+        """Asks the server whether a transaction may be open."""
+        try:
+            if self.has_autocommit():
+                await self.run(SAVEPOINT)
+                await self.run(f"RELEASE {SAVEPOINT}")
+        except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
+            return error_code(error) not in NO_TRANSACTION
+        return True
+
+
+def redirected(parameters: Mapping[str, Any], address: Address | None) -> dict[str, Any]:
+    """Returns the parameters of a connection of libpq, for another address if there is one."""
+    if address is None:
+        return dict(parameters)
+    place = {"host": address.host, "port": address.port, "dbname": address.database}
+    choice = {"hostaddr": "", "target_session_attrs": "any", "connect_timeout": CONNECT_S_MAX}
+    return {**parameters, **place, **choice, **dict(parse_qsl(address.role))}
+
+
+def as_text(value: object, encoding: str = "utf-8") -> str:
+    """Returns a statement or a column as text, whichever type the driver has for it."""
+    if isinstance(value, (bytes, bytearray, memoryview)):
+        return bytes(value).decode(encoding, "surrogateescape")
+    return str(value)
+
+
+def as_rows(rows: Iterable[Iterable[object]] | None) -> Rows:
+    """Returns rows with text in all columns."""
+    return [[as_text(value) for value in row] for row in rows or ()]

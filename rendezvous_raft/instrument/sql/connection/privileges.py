@@ -1,0 +1,98 @@
+"""Finds out that a statement has written nothing, for a role that cannot write markers.
+
+A routine, a temporary table or a refused INSERT counts as a write, because a marker too many does
+no harm. But a role that may only read never gets its marker, and its readers would wait in vain. So
+for such a role, we ask the server after the statement. Without evidence, the write stays: a routine
+can write with the privileges of its definer.
+"""
+
+from __future__ import annotations
+
+import re
+
+from rendezvous_raft.instrument.sql.connection.internal_statements import Aside
+from rendezvous_raft.instrument.sql.connection.transaction import State
+from rendezvous_raft.instrument.sql.language.catalog import Rows
+from rendezvous_raft.instrument.sql.language.statements import Statement, Step
+
+_POSTGRES = """
+SELECT (txid_current_if_assigned() IS NOT NULL)::int::text,
+  (current_setting('transaction_read_only') = 'off')::int::text,
+  EXISTS (
+    SELECT FROM pg_catalog.pg_class WHERE relkind IN ('r', 'p', 'v', 'm', 'f')
+    AND relpersistence <> 't' AND relnamespace <> 'pg_catalog'::regnamespace
+    AND (has_table_privilege(oid, 'DELETE, TRUNCATE') OR pg_has_role(relowner, 'USAGE')
+      OR has_any_column_privilege(oid, 'INSERT, UPDATE')))::int::text,
+  (has_database_privilege(current_database(), 'CREATE') OR EXISTS (
+    SELECT FROM pg_catalog.pg_namespace
+    WHERE nspname !~ '^pg_' AND has_schema_privilege(oid, 'CREATE')
+  ) OR EXISTS (
+    SELECT FROM pg_catalog.pg_proc WHERE prosecdef AND provolatile = 'v'
+    AND prorettype NOT IN ('trigger'::regtype, 'event_trigger'::regtype)
+    AND has_function_privilege(oid, 'EXECUTE')
+  ) OR EXISTS (
+    SELECT FROM pg_catalog.pg_roles
+    WHERE pg_has_role(session_user, oid, 'MEMBER') AND NOT pg_has_role(oid, 'USAGE')
+  ))::int::text"""
+"""Whether the transaction has written, whether it may, whether the role may change a table, and
+whether code of its choice could write in another way."""
+_WITHOUT_TABLES = ("lo_", "lowrite", "setval")
+"""Functions of PostgreSQL that write without a privilege for a table."""
+
+_MYSQL_COUNTERS = (
+    "SHOW SESSION STATUS WHERE Variable_name REGEXP"
+    " '^Com_(insert|update|delete|replace|load|truncate|create|alter|drop|rename|grant|revoke)'"
+)
+"""The server also counts the statements within routines."""
+_GRANT = re.compile(r"GRANT (.*?) ON ")
+_MYSQL_WRITES = re.compile(
+    r"\b(?:ALL|INSERT|UPDATE|DELETE|CREATE(?! TEMPORARY)|ALTER|DROP|INDEX|TRIGGER|EVENT|SUPER)\b"
+)
+
+
+class Doubt:
+    """A statement that counts as a write, from a role that cannot write markers.
+
+    Args:
+        statement: The statement.
+        state: The state of its connection, before the statement.
+        is_lazy: Whether the statement continues to run after its call.
+    """
+
+    def __init__(self, statement: Statement, state: State, *, is_lazy: bool) -> None:
+        self._statement, self._state, self._transaction = statement, state, state.snapshot
+        self._is_lazy = is_lazy or "declare" in statement.words
+        self._runs_code = True
+        self._counters: Rows | None = None
+
+    async def prepare(self, aside: Aside, *, is_pooled: bool) -> None:
+        """Gathers what `is_refuted` needs from before the statement."""
+        statement, is_mysql = self._statement, aside.dialect.is_mysql
+        is_plain = statement.only_step in {Step.QUERY, Step.CHANGE}
+        is_plain |= statement.is_temporary
+        self._runs_code = not is_plain or await aside.catalog.runs_code(statement, aside.ask)
+        # Behind a pooler, the counters are those of one session only within a transaction.
+        if is_mysql and self._runs_code and (self._state.is_open or not is_pooled):
+            self._counters = await aside.ask(_MYSQL_COUNTERS)
+
+    async def is_refuted(self, aside: Aside) -> bool:
+        """Returns whether the server shows that the statement has written no lasting data."""
+        if not aside.dialect.is_mysql:
+            return await self._is_refuted_by_postgres(aside)
+        if self._runs_code:
+            return bool(self._counters) and self._counters == await aside.ask(_MYSQL_COUNTERS)
+        grants = [_GRANT.match(row[0]) for row in await aside.ask("SHOW GRANTS") or ()]
+        return bool(grants) and not any(one and _MYSQL_WRITES.search(one[1]) for one in grants)
+
+    async def _is_refuted_by_postgres(self, aside: Aside) -> bool:
+        if not (rows := await aside.ask(_POSTGRES)):
+            return False
+        has_written, is_writable, has_tables, has_other_ways = (one == "1" for one in rows[0])
+        state, statement = self._state, self._statement
+        is_same = state.is_open and state.snapshot is self._transaction
+        if is_same and not (has_written or self._is_lazy or state.may_have_committed):
+            return True
+        if not is_writable and statement.only_step in {Step.QUERY, Step.CHANGE}:
+            return True
+        needs_no_table = any(name.startswith(_WITHOUT_TABLES) for name in statement.calls)
+        return not (has_tables or needs_no_table or (self._runs_code and has_other_ways))

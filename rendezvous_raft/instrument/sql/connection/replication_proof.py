@@ -1,0 +1,554 @@
+"""Proves that one server replicates another one now. See `fallback/read.py`.
+
+A dump, a disk image and a promoted standby inherit every id of their original, and so do their own
+replicas. An address proves nothing either. So the proof has two layers.
+
+The first is the state of the replication, as far as the servers show it. A sign of another history
+forbids a move, and this allows it:
+
+- PostgreSQL: the standby has received the log up to the very byte at which the primary has just
+  stood, or which the primary lists for one of its standbys. A standby whose replay is paused or
+  delayed still receives. A logical subscriber has its own tables and rights, and never qualifies.
+- MySQL: the replica names the primary as its source. In MariaDB, a user who may not ask for that
+  can still see that the replica is running, and has only the primary's transactions.
+
+Managed servers hide that state. If it decides nothing, the markers do, which need no privilege. The
+reader's server is read-only, the primary has its newest marker, and one of these holds:
+
+- The rules name the two servers as a pair.
+- A marker that this process has written on the primary has arrived. A recent copy has that marker
+  too, so the caller also makes sure that no other server could be the source.
+
+Neither overrules a sign of a copy: another system identifier, a later timeline or another id of the
+table in PostgreSQL, and a MySQL that has never applied a transaction of another server. A copy
+without such a sign, and without a recent marker of its own, equals a replica that is stuck.
+
+This decides only where a read may go. The markers remain the evidence that it sees a write.
+"""
+# ruff: noqa: S608 - only constants, and values that `literals` has checked
+
+from __future__ import annotations
+
+import re
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import NamedTuple
+
+from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.sql.connection.internal_statements import Aside
+from rendezvous_raft.instrument.sql.connection.link import Address
+from rendezvous_raft.instrument.sql.language.catalog import Ask, SqlRule
+from rendezvous_raft.instrument.sql.language.dialects import batches, is_plain, literals
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.system import clock
+
+PROOF_S = 5.0
+"""How long a proof holds while the standby receives more. Busy servers rarely show one position."""
+SHARED_S = 1.0
+"""How long the requests of a process share a proof without asking the primary again."""
+RENEWAL_SHARE = 0.5
+"""For this last part of `PROOF_S`, a process asks the primary often, to find a common position."""
+POSITIONS_MAX = 256
+"""Recent positions of a primary, which a distant standby reaches only later."""
+KEPT_S = (horizon.AGE_MS - horizon.STEP_MS) // 1_000
+"""No writer has deleted a marker that is younger."""
+NAME_THE_PAIR = "If it is the replica's primary, name both servers in the rule's `pairs`"
+_OTHER_HISTORY = "the replica has another history. Give a copy its own rule"
+_NO_PRIMARY = "it is no primary"
+
+
+class Unrelated(Exception):
+    """The replica does not follow this server, or cannot show that it does."""
+
+
+class Verdict(Enum):
+    """The result of a proof that has found no sign of another history."""
+
+    FOLLOWS = auto()
+    FOLLOWS_UNLESS_RIVAL = auto()
+    """It follows this server, unless another one that takes writes has its newest marker too."""
+    UNKNOWN = auto()
+    """A later attempt may succeed."""
+
+
+class Position(NamedTuple):
+    """Where a server of PostgreSQL stands in its history."""
+
+    data: str
+    """The system identifier and the database."""
+    process: str
+    """Changes when the server restarts."""
+    receiver: str
+    """The process with which a standby receives the log. Empty: it is not connected."""
+    timeline: int
+    checkpoint_s: int
+    lsn: int
+    standbys: Sequence[int] = ()
+    """What the standbys of a primary have confirmed, as far as the user may see that."""
+    time_s: float = 0.0
+    """The time of a primary, or that of the last commit that a standby has applied."""
+    has_standbys: bool = True
+    """Whether a primary sends its log to anybody."""
+
+
+@dataclass(slots=True)
+class Proof:
+    """What a process has seen of one standby and one primary of PostgreSQL."""
+
+    _processes: tuple[str, str] = ("", "")
+    _recent: deque[Position] = field(default_factory=lambda: deque(maxlen=POSITIONS_MAX))
+    _accepted: Position | None = None
+    _until_s: float = 0.0
+    shared_s: float = field(default_factory=lambda: SHARED_S)
+    """How long the last success serves. A proof that is running out needs more attempts."""
+
+    def has_seen(self, lsn: int) -> bool:
+        """Returns whether the primary has recently stood at a position."""
+        return any(one.lsn == lsn for one in list(self._recent))
+
+    def renew(self, standby: Position, now_s: float) -> None:
+        """Extends a proof if the standby stands where its primary has stood. It asks no server."""
+        last = self._accepted
+        if last is not None and last[:4] == standby[:4] and self.has_seen(standby.lsn):
+            self._accepted, self._until_s = standby, now_s + PROOF_S
+
+    def has_other_source(self, standby: Position, primary: Position) -> bool:
+        """Returns whether a standby for which `holds` has failed gets its log from elsewhere.
+
+        A commit takes its time before its position. So a standby cannot have a commit that is
+        younger than a position of its primary, without having reached that position.
+        """
+        return (bool(standby.receiver) and not primary.has_standbys) or any(
+            standby.lsn < one.lsn and standby.time_s > one.time_s > 0 for one in list(self._recent)
+        )
+
+    def holds(self, before: Position, primary: Position, after: Position, now_s: float) -> bool:
+        """Takes the position of the primary, between two of the standby.
+
+        Returns:
+            False: later positions may still prove it.
+
+        Raises:
+            Unrelated: The standby has something that the primary never had.
+        """
+        if before.data != primary.data:
+            raise Unrelated("it holds another database")
+        if (
+            before.timeline > primary.timeline
+            or before.checkpoint_s > primary.checkpoint_s
+            or before.lsn > primary.lsn
+        ):
+            self._accepted = None
+            raise Unrelated(_OTHER_HISTORY)
+        if self._processes != (processes := (after.process, primary.process)):
+            self._processes, self._accepted = processes, None
+            self._recent.clear()
+        if not self.has_seen(primary.lsn):
+            self._recent.append(primary)
+        first = before.lsn if before.process == after.process else after.lsn  # behind a balancer
+        has_passed = any(first <= one <= after.lsn for one in (primary.lsn, *primary.standbys))
+        self.shared_s = SHARED_S
+        if has_passed or self.has_seen(after.lsn):
+            self._accepted, self._until_s = after, now_s + PROOF_S
+        elif (last := self._accepted) is not None:
+            is_recent = now_s < self._until_s and after.receiver == last.receiver
+            # A standby that has received nothing since has no other primary either.
+            self._accepted = after if is_recent or after.lsn == last.lsn else None
+            if after.lsn != last.lsn:
+                calm_s = self._until_s - RENEWAL_SHARE * PROOF_S - now_s
+                self.shared_s = min(max(calm_s, SHARED_S / 20), SHARED_S)
+        return self._accepted is not None
+
+
+class Replica(ABC):
+    """A replica, as one connection shows it."""
+
+    identity: Hashable
+    """Changes when the server may follow another primary."""
+    remedy = NAME_THE_PAIR
+    """What helps against `Verdict.UNKNOWN`."""
+
+    def __init__(self, aside: Aside, schema: str) -> None:
+        self._aside, self._table = aside, aside.dialect.table(schema)
+        self._newest = ""
+
+    def is_promising(self, _: Proof, /) -> bool:
+        """Returns whether a proof that has failed would probably succeed now."""
+        return False
+
+    def renew(self, _: Proof, /) -> None:  # noqa: B027 - only PostgreSQL has positions
+        """Adds what the replica has just shown to a proof that holds."""
+
+    @abstractmethod
+    async def follows(
+        self, ask_primary: Ask, proof: Proof, *, is_named: bool, written: Sequence[str] = ()
+    ) -> Verdict:
+        """Compares the replica with another server.
+
+        Args:
+            ask_primary: `Aside.ask_if_allowed` of that server.
+            proof: What the process has seen of both.
+            is_named: Whether the rules name them as a pair.
+            written: Markers that this process has written on that server.
+
+        Raises:
+            Unrelated: A read must not move there.
+        """
+
+    def look_for_newest(self) -> str:
+        """Returns a query for the newest marker that `follows` has found on the replica."""
+        return f"SELECT '' FROM {self._table} WHERE branch_id = {literals([self._newest])}"
+
+    async def _read_markers(self, written: Sequence[str]) -> _Markers | None:
+        """Begins the second layer. None: the replica does not show its markers."""
+        dialect, table = self._aside.dialect, self._table
+        database = "''" if dialect.is_mysql else _DATABASE.format(table.replace("'", "''"))
+        own = literals(next(batches(filter(is_plain, reversed(written))), [""]))
+        rows = await self._aside.ask(_MARKERS.format(table=table, database=database, own=own))
+        if not (rows and all(map(is_plain, rows[0][1:]))):
+            return None
+        name, origin, self._newest, arrived = rows[0]
+        wanted = {origin, self._newest} - {""}
+        columns = (
+            f"{database}, (SELECT CONCAT(COUNT(*)) FROM {table}"
+            f" WHERE branch_id IN ({literals(wanted or [''])}))"
+        )
+        return _Markers(columns, (name, str(len(wanted))), bool(arrived))
+
+    async def _ask_as_primary(self, ask_primary: Ask, columns: str) -> Sequence[str]:
+        """Returns the values of these columns. Raises `Unrelated` unless a primary answers."""
+        rows = await ask_primary(f"{self._aside.dialect.is_read_only}, {columns}")
+        if not rows:
+            raise Unrelated("it does not show its markers")
+        if rows[0][0] != "0":
+            raise Unrelated(_NO_PRIMARY)
+        return rows[0][1:]
+
+
+class _Markers(NamedTuple):
+    """What the markers of a replica demand of its primary."""
+
+    columns: str
+    expected: tuple[str, str]
+    has_arrived: bool
+    """Whether the replica has a marker that this process has written on that server."""
+
+    def verdict(self, values: Sequence[str], *, is_named: bool) -> Verdict:
+        """Takes the primary's values of the `columns`. Raises `Unrelated`."""
+        if tuple(values) != self.expected:
+            raise Unrelated(_OTHER_HISTORY)
+        if is_named:
+            return Verdict.FOLLOWS
+        return Verdict.FOLLOWS_UNLESS_RIVAL if self.has_arrived else Verdict.UNKNOWN
+
+
+async def as_replica(aside: Aside, rule: Rule) -> Replica | None:
+    """Returns what a server says about its replication. None: it is no replica."""
+    kind = _MysqlReplica if aside.dialect.is_mysql else _Standby
+    return await kind.on(aside, (await aside.facts()).schema(rule))
+
+
+def is_named(rule: Rule, *, primary: Address, replica: Address) -> bool:
+    """Returns whether a rule names two servers as a pair."""
+    return _plain(*(f"{one.host}:{one.port}" for one in (primary, replica))) in _pairs_of(rule)
+
+
+def is_named_as_replica(rule: Rule, server: Address) -> bool:
+    """Returns whether a rule names a server as a replica, and never as a primary."""
+    (place,) = _plain(f"{server.host}:{server.port}")
+    return {pair.index(place) for pair in _pairs_of(rule) if place in pair} == {1}
+
+
+def allowed_by_pairs(
+    rule: Rule, replica: Address, servers: Sequence[Address], *, is_mysql: bool
+) -> list[Address]:
+    """Returns those of the servers that the rule's `pairs` do not exclude as a replica's primary.
+
+    Two named servers belong together only if they descend from one primary. Either may have been
+    promoted since. Copies of MySQL can share every id, so there the named primary also excludes
+    all servers that no pair names.
+    """
+    pairs = _pairs_of(rule)
+
+    def lineage(server: Address) -> set[str]:
+        found = set(_plain(f"{server.host}:{server.port}")) & {one for two in pairs for one in two}
+        while more := {first for first, second in pairs if second in found} - found:
+            found |= more
+        return found
+
+    if not (own := lineage(replica)):
+        return list(servers)
+    is_strict = is_mysql and any(is_named(rule, primary=one, replica=replica) for one in servers)
+    return [one for one in servers if own & (theirs := lineage(one)) or not (theirs or is_strict)]
+
+
+def _pairs_of(rule: Rule) -> list[list[str]]:
+    return [_plain(*pair) for pair in rule.pairs] if isinstance(rule, SqlRule) else []
+
+
+def _plain(*places: str) -> list[str]:
+    return [one.replace("[", "").replace("]", "").lower() for one in places]
+
+
+class _Standby(Replica):
+    """A standby of PostgreSQL."""
+
+    _position: Position | None
+
+    @classmethod
+    async def on(cls, aside: Aside, schema: str) -> Replica | None:
+        self = cls(aside, schema)
+        try:
+            one = self._position = await _position(aside.ask_if_allowed, _OF_STANDBY)
+        except Unrelated:
+            return None
+        if one is not None:
+            self.identity = one.data, one.process, one.receiver, one.timeline
+            self.remedy += ", or give the standby a replication slot"
+        elif rows := await aside.ask(_IS_STANDBY):
+            self.identity = rows[0][0]
+        else:
+            return None
+        return self
+
+    def is_promising(self, proof: Proof, /) -> bool:
+        return self._position is not None and proof.has_seen(self._position.lsn)
+
+    def renew(self, proof: Proof, /) -> None:
+        if self._position is not None:
+            proof.renew(self._position, clock.monotonic())
+
+    async def follows(
+        self, ask_primary: Ask, proof: Proof, *, is_named: bool, written: Sequence[str] = ()
+    ) -> Verdict:
+        if (before := self._position) and (primary := await _position(ask_primary, _OF_PRIMARY)):
+            if proof.holds(before, primary, before, clock.monotonic()):
+                return Verdict.FOLLOWS
+            after = await _position(self._aside.ask_if_allowed, _OF_STANDBY)
+            if after is not None and proof.holds(before, primary, after, clock.monotonic()):
+                return Verdict.FOLLOWS
+            if after is None or proof.has_other_source(after, primary):
+                self.remedy = "The replica seems to receive its log from another server"
+                return Verdict.UNKNOWN
+        elif (own := await self._aside.ask_if_allowed(_HISTORY)) and (
+            theirs := await ask_primary(_HISTORY)
+        ):
+            (system, timeline), (their_system, their_timeline) = own[0], theirs[0]
+            if system != their_system or int(timeline) > int(their_timeline):
+                raise Unrelated(_OTHER_HISTORY)
+        proof.shared_s = SHARED_S
+        if (markers := await self._read_markers(written)) is None:
+            return Verdict.UNKNOWN
+        values = await self._ask_as_primary(ask_primary, markers.columns)
+        return markers.verdict(values, is_named=is_named)
+
+
+class _MysqlReplica(Replica):
+    """A replica of MySQL or MariaDB."""
+
+    _sources: Sequence[Sequence[str]]
+    """The rows of SHOW REPLICA STATUS. Empty: the server does not show them."""
+    _is_running: bool
+    _variables: dict[str, str]
+
+    @classmethod
+    async def on(cls, aside: Aside, schema: str) -> Replica | None:
+        variables = await _variables(aside.ask, _VARIABLES)
+        sources = await aside.ask_if_allowed("SHOW REPLICA STATUS")
+        if sources is None:
+            sources = await aside.ask_if_allowed("SHOW SLAVE STATUS")
+        if sources is not None:
+            is_running = any(set(row[_THREADS]) != {"No"} for row in sources)
+        else:
+            is_running = (await _variables(aside.ask, _STATUS)).get("Slaves_running", "0") != "0"
+        # A promoted replica may keep its settings, but is stopped and takes writes.
+        is_detached = sources == [] or not (is_running or _is_on(variables, "read_only"))
+        if is_detached and not _is_on(variables, "innodb_read_only"):  # as on Aurora's readers
+            return None
+        self = cls(aside, schema)
+        self._sources, self._is_running, self._variables = sources or (), is_running, variables
+        self.identity = (
+            *sorted(one for one in variables.items() if not one[0].startswith("gtid_")),
+            frozenset(_applied(variables)),
+            is_running,
+            *((*row[_SOURCE], row[_SOURCE_ID], *row[_FILTERS]) for row in self._sources),
+        )
+        if sources is None:
+            privilege = "REPLICATION CLIENT" if "server_uuid" in variables else "SLAVE MONITOR"
+            self.remedy += f", or grant the user {privilege}"
+        return self
+
+    async def follows(
+        self, ask_primary: Ask, proof: Proof, *, is_named: bool, written: Sequence[str] = ()
+    ) -> Verdict:
+        markers = await self._read_markers(written)
+        state = _OF_MYSQL if "server_uuid" in self._variables else _OF_MARIADB
+        columns = f"{state}, {markers.columns}" if markers else state
+        server_id, uuid, gtids, *values = await self._ask_as_primary(ask_primary, columns)
+        is_source = self._has_source(server_id, uuid, _gtids(gtids))
+        await self._check_filters()
+        if not (is_source or _is_on(self._variables, "read_only", "innodb_read_only")):
+            raise Unrelated("the replica takes writes. Set its `read_only`")
+        # A copy may have kept the original's `server_id`, but the original lacks its new markers.
+        proof.shared_s = SHARED_S
+        verdict = markers.verdict(values, is_named=is_named) if markers else Verdict.UNKNOWN
+        return Verdict.FOLLOWS if is_source else verdict
+
+    def _has_source(self, server_id: str, uuid: str, written: dict[str, int]) -> bool:
+        """The first layer. False: it decides nothing."""
+        for row in self._sources:
+            if row[_SOURCE_ID] != server_id or (uuid and uuid != row[_SOURCE_UUID]):
+                raise Unrelated("the replica has another source. Let it follow the primary itself")
+        applied = _applied(self._variables)
+        has_other_feed = _is_on(self._variables, "innodb_read_only", "wsrep_on")  # Aurora, Galera
+        if written and not (applied or self._sources or self._is_running or has_other_feed):
+            raise Unrelated(_OTHER_HISTORY)  # It has never replicated, as a restored dump.
+        from_there = [one for one in applied if not uuid and one.endswith(f"-{server_id}")]
+        for one in from_there if self._sources else applied:
+            if one != uuid and applied[one] > written.get(one, 0):
+                raise Unrelated(_OTHER_HISTORY)
+        return bool(self._sources) or (self._is_running and 0 < len(from_there) == len(applied))
+
+    async def _check_filters(self) -> None:
+        filters = [one for one in self._variables.items() if one[0].startswith("replicate_")]
+        for row in self._sources:
+            filters += zip(_FILTER_NAMES, row[_FILTERS], strict=True)
+        if filters := [one for one in filters if one[1]]:
+            rows = await self._aside.ask("SHOW DATABASES") or [[self._aside.catalog.database]]
+            for database in {row[0] for row in rows} - _SYSTEM_DATABASES:
+                for name, value in filters:
+                    if is_filtered(database, name=name, value=value):
+                        raise Unrelated(
+                            f"the replica's {name} concerns {database}. Remove that filter, or"
+                            " the user's privileges on that database"
+                        )
+
+
+def is_filtered(database: str, *, name: str, value: str) -> bool:
+    """Returns whether a filter of MySQL may keep changes of a database from a replica."""
+
+    def names_it(entry: str) -> bool:
+        pattern = entry.partition(".")[0] if name.endswith("table") else entry
+        if "wild" not in name:
+            return pattern.lower() == database.lower()
+        parts = (_WILDCARDS.get(one, re.escape(one[-1])) for one in re.findall(r"\\?.", pattern))
+        return bool(re.fullmatch("".join(parts), database, re.IGNORECASE))
+
+    entries = list(filter(names_it, map(str.strip, re.split(",|->", value))))
+    if "_do_" not in name:
+        return bool(entries)
+    return not any(name.endswith("db") or ("wild" in name and one[-2:] == ".%") for one in entries)
+
+
+_IS_KEPT = f"written_at > NOW() - INTERVAL '{KEPT_S}' SECOND"
+_MARKERS = f"""SELECT {{database}},
+  COALESCE((SELECT MIN(branch_id) FROM {{table}}
+    WHERE branch_id > '{horizon.ORIGIN}' AND branch_id < '{horizon.ORIGIN}Z'), ''),
+  COALESCE((SELECT branch_id FROM {{table}} WHERE LEFT(branch_id, 1) <> '{horizon.NOTE}'
+    AND {_IS_KEPT} ORDER BY written_at DESC LIMIT 1), ''),
+  COALESCE((SELECT MIN(branch_id) FROM {{table}}
+    WHERE branch_id IN ({{own}}) AND {_IS_KEPT}), '')"""
+"""The name and the id of a replica's data, its newest marker, and one of ours that has arrived."""
+_DATABASE = "CONCAT(current_database(), '/', '{}'::regclass::oid)"
+"""A standby has the same id for each table as its primary. A restored dump assigns new ones."""
+_HISTORY = (
+    "SELECT (pg_control_system()).system_identifier::text,"
+    " (pg_control_checkpoint()).timeline_id::text"
+)
+"""For servers that hide their positions. A standby learns its checkpoints from its primary."""
+_IS_STANDBY = "SELECT pg_postmaster_start_time()::text WHERE pg_is_in_recovery()"
+_POSITION = """
+SELECT {system} || '/' || current_database(), extract(epoch FROM pg_postmaster_start_time())::text,
+  {{receiver}}, {history}, ({{lsn}} - '0/0')::text, {{standbys}}, {signs}
+WHERE {{condition}}"""
+_POSITIONS = (
+    _POSITION.format(
+        system="(pg_control_system()).system_identifier",
+        history="({timeline})::text,"
+        " extract(epoch FROM (pg_control_checkpoint()).checkpoint_time)::bigint::text",
+        signs="coalesce(extract(epoch FROM {time}), 0)::text, ({has_standbys})::int::text",
+    ),
+    # For users without those functions.
+    _POSITION.format(system="''", history="'0', '0'", signs="'0', ({has_standbys})::int::text"),
+)
+_OF_STANDBY = {
+    "receiver": "coalesce((SELECT pid::text FROM pg_catalog.pg_stat_wal_receiver), '')",
+    "timeline": "greatest((pg_control_checkpoint()).timeline_id,"
+    " (pg_control_recovery()).min_recovery_end_timeline)",
+    "lsn": "greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())",
+    "standbys": "''",
+    "time": "pg_last_xact_replay_timestamp()",
+    "has_standbys": "true",
+    "condition": "pg_is_in_recovery()",
+}
+# The views of these functions take longer to plan than the rest of the query takes to run.
+_OF_PRIMARY = {
+    "receiver": "''",
+    "timeline": "('x' || left(pg_walfile_name(pg_current_wal_flush_lsn()), 8))::bit(32)::int",
+    "lsn": "pg_current_wal_flush_lsn()",
+    "standbys": """(SELECT coalesce(string_agg((lsn - '0/0')::text, ' '), '') FROM (
+    SELECT flush_lsn FROM pg_catalog.pg_stat_get_wal_senders() UNION ALL
+    SELECT restart_lsn FROM pg_catalog.pg_get_replication_slots() WHERE slot_type = 'physical'
+  ) one (lsn))""",
+    "time": "clock_timestamp()",
+    "has_standbys": "EXISTS (SELECT FROM pg_catalog.pg_stat_get_wal_senders())",
+    "condition": "NOT pg_is_in_recovery()",
+}
+
+_VARIABLES = (
+    "SHOW GLOBAL VARIABLES WHERE Variable_name REGEXP '^(server_id|server_uuid|(innodb_)?read_only"
+    "|wsrep_on|gtid_executed|gtid_slave_pos|replicate_.*_(db|table))$'"
+)
+_OF_MYSQL = "CONCAT(@@server_id), @@server_uuid, @@global.gtid_executed"
+_OF_MARIADB = "CONCAT(@@server_id), '', @@global.gtid_binlog_state"
+_STATUS = "SHOW GLOBAL STATUS LIKE 'Slaves_running'"  # only in MariaDB
+# The columns of SHOW REPLICA STATUS. Only Oracle's MySQL has the last one.
+_THREADS, _FILTERS, _SOURCE_ID, _SOURCE_UUID = slice(10, 12), slice(12, 18), 39, 40
+_SOURCE = slice(1, 4)  # its host, user and port
+_FILTER_NAMES = [
+    f"replicate_{kind.format(verb)}"
+    for kind in ("{}_db", "{}_table", "wild_{}_table")
+    for verb in ("do", "ignore")
+]
+_WILDCARDS = {"%": ".*", "_": "."}
+_SYSTEM_DATABASES = {"information_schema", "innodb_memcache", "mysql", "performance_schema", "sys"}
+
+
+async def _position(ask: Ask, parts: dict[str, str]) -> Position | None:
+    """Returns None if the server does not say. Raises `Unrelated` if it has the other role."""
+    for query in _POSITIONS:
+        if rows := await ask(query.format_map(parts)):
+            data, process, receiver, timeline, checkpoint_s, lsn, listed, time_s, sends = rows[0]
+            numbers = int(timeline), int(checkpoint_s), int(lsn)
+            standbys = list(map(int, listed.split()))
+            return Position(
+                data, process, receiver, *numbers, standbys, float(time_s), sends == "1"
+            )
+        if rows is not None:
+            raise Unrelated(_NO_PRIMARY)
+    return None
+
+
+async def _variables(ask: Ask, query: str) -> dict[str, str]:
+    return {row[0]: row[1] for row in await ask(query) or ()}
+
+
+def _is_on(variables: dict[str, str], *names: str) -> bool:
+    return any(variables.get(name, "OFF") != "OFF" for name in names)
+
+
+def _applied(variables: dict[str, str]) -> dict[str, int]:
+    """Returns the `_gtids` that a replica has got from other servers."""
+    applied = _gtids(variables.get("gtid_slave_pos") or variables.get("gtid_executed"))
+    applied.pop(variables.get("server_uuid", ""), None)
+    return applied
+
+
+def _gtids(text: str | None) -> dict[str, int]:
+    """Returns the number for each `domain-server` of MariaDB, or 1 for each UUID of MySQL."""
+    if writers := re.findall(r"([\w-]{36}):", text or ""):
+        return dict.fromkeys(writers, 1)
+    return {writer: int(number) for writer, number in re.findall(r"(\d+-\d+)-(\d+)", text or "")}

@@ -1,0 +1,183 @@
+"""Follows a transaction between the two phases of its commit.
+
+Its markers are inside it. Any connection of any process may commit it or roll it back, so only its
+server knows what has become of it. We ask there, on a connection of our own.
+
+| the server says | its own request | other readers |
+|---|---|---|
+| it is still prepared | does not wait, as for its open transactions | wait |
+| it is committed | waits for the marker | wait for the marker |
+| it is rolled back | does not wait | get a marker without data |
+| nothing | waits | wait |
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Sequence
+from contextlib import suppress as ignore
+from contextvars import Context
+from functools import partial
+from weakref import WeakValueDictionary
+
+from rendezvous_raft.context import Session
+from rendezvous_raft.instrument.sql.connection.factories import reopener
+from rendezvous_raft.instrument.sql.connection.internal_statements import Aside, insert_elsewhere
+from rendezvous_raft.instrument.sql.connection.link import Link
+from rendezvous_raft.instrument.sql.connection.transaction import Outcome
+from rendezvous_raft.instrument.sql.language.dialects import is_plain, literals
+from rendezvous_raft.tracking.blocks import suppress
+from rendezvous_raft.tracking.marker_retries import retries
+from rendezvous_raft.tracking.writes import Unwritten, Write
+
+WATCH_AFTER_S = 0.2
+"""With asyncio, a second phase that follows within this time needs no task."""
+
+_OWN_ID = "SELECT txid_current()::text"
+# The view has only the lower half of an id. The upper half is that of the nearest current one.
+_ID_BY_NAME = """
+SELECT (latest + (transaction::text::bigint - latest % 4294967296 + 6442450944) % 4294967296
+  - 2147483648)::text
+FROM pg_catalog.pg_prepared_xacts, txid_snapshot_xmax(txid_current_snapshot()) latest
+WHERE gid = {}"""
+_OUTCOMES = {
+    "in progress": Outcome.PENDING,
+    "committed": Outcome.COMMITTED,
+    "aborted": Outcome.ROLLED_BACK,
+}
+
+pending: WeakValueDictionary[str, Prepared] = WeakValueDictionary()
+"""The prepared transactions of this process, by the ids of their markers."""
+
+
+async def transaction_id(aside: Aside, name: str | None = None) -> str:
+    """Returns the id of the open transaction in PostgreSQL, or of a prepared one. Empty: none."""
+    if aside.dialect.is_mysql or not is_plain(name or ""):
+        return ""
+    rows = await aside.ask(_OWN_ID if name is None else _ID_BY_NAME.format(literals([name])))
+    return rows[0][0] if rows else ""
+
+
+async def catch_up(session: Session | None, *, is_async: bool) -> None:
+    """Asks about the prepared transactions of a request. None: about those of all requests."""
+    for prepared in {reference() for reference in pending.valuerefs()}:
+        if prepared is not None and (session is None or prepared.belongs_to(session)):
+            await prepared.catch_up(is_async=is_async)
+
+
+class Prepared:
+    """A transaction that has passed its first phase.
+
+    Args:
+        link: Its connection.
+        writes: Its writes.
+        identity: The `Facts.identity` of its server.
+        name: What the application calls it. Empty: not known.
+        number: See `transaction_id`.
+        is_marked: Whether it contains its markers. Otherwise, they follow its end.
+        is_partial: Whether an earlier part of the writes may be committed already.
+    """
+
+    def __init__(
+        self,
+        link: Link,
+        writes: Sequence[Write],
+        *,
+        identity: str,
+        name: str,
+        number: str,
+        is_marked: bool,
+        is_partial: bool,
+    ) -> None:
+        self.name, self.writes, self._is_marked = name, writes, is_marked
+        self._needs_marker = is_partial or not is_marked
+        """Whether a marker has to follow its end, whichever that is."""
+        for write in writes if is_partial else ():
+            write.marker_is_due(is_committed=False)
+        self._identity, self._number = identity, number
+        self._reopen, self._is_async = reopener(link), link.is_async
+        self._ids = [branch_id for write in writes for _, branch_id in write.markers]
+        self._is_over, self._lock = False, threading.Lock()
+        pending.update(dict.fromkeys(self._ids, self))
+        if link.is_async:
+            loop = asyncio.get_running_loop()
+            loop.call_later(WATCH_AFTER_S, self._watch, loop, context=Context())
+        else:
+            self._watch(None)
+
+    def belongs_to(self, session: Session) -> bool:
+        """Returns whether a request has written in the transaction."""
+        return any(write.session.identity is session.identity for write in self.writes)
+
+    def end(self, *, is_committed: bool) -> list[Write]:
+        """Notes the second phase. Returns the writes whose markers the first caller must write."""
+        with self._lock:
+            if self._is_over:
+                return []
+            for write in self.writes:
+                if self._needs_marker:
+                    write.marker_is_due(is_committed=False)
+                elif is_committed:
+                    write.committed()
+                else:
+                    write.rolled_back()
+            self._is_over = True
+            for branch_id in self._ids:  # last, so that no read takes them for open
+                pending.pop(branch_id, None)
+        return [write for write in self.writes if self._needs_marker or write.is_awaited]
+
+    async def catch_up(self, *, is_async: bool) -> None:
+        """Ends the writes if the transaction has ended. Without an answer, its requests wait."""
+        if is_async or not self._is_async:
+            with ignore(Exception), suppress():  # tidy: allow swallowing: the request waits
+                await self._ask()
+                return
+        for write in self.writes:
+            write.marker_is_due(is_committed=False)
+
+    def _watch(self, loop: asyncio.AbstractEventLoop | None) -> None:
+        if not self._is_over:  # in a queue of its own, so that it delays no failed marker
+            place = f"{self.writes[0].server} (prepared)", loop
+            retries.add(place, self._ids[0], None, self._require_end)
+
+    async def _require_end(self) -> None:
+        if not self._is_over:
+            await self._ask()
+        if not self._is_over:
+            raise RuntimeError("its transaction is still prepared")
+
+    async def _ask(self) -> None:
+        async with self._reopen() as link:
+            aside = Aside.apart(link)
+            if not self._identity or (await aside.facts()).identity != self._identity:
+                raise RuntimeError("the server has restarted, or another one has its address")
+            outcome = await self._outcome(link, aside)
+            if outcome is not Outcome.PENDING:
+                for write in self.end(is_committed=outcome is Outcome.COMMITTED):
+                    await self._mark(aside, write)
+
+    async def _mark(self, aside: Aside, write: Write) -> None:
+        try:
+            await aside.insert([write])
+        except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
+            retry = partial(
+                insert_elsewhere, self._reopen, self._identity, Unwritten(write.markers)
+            )
+            write.marker_failed(error, retry, checks_server=True)
+        else:
+            write.committed()
+
+    async def _outcome(self, link: Link, aside: Aside) -> Outcome:
+        if self._number:
+            rows = await aside.query(f"SELECT coalesce(txid_status({int(self._number)}), '')")
+            return _OUTCOMES[rows[0][0]]
+        if not (self._is_marked and link.dialect.is_mysql):
+            raise RuntimeError("the server cannot say whether its transaction has ended")
+        # XA RECOVER needs a privilege. The marker itself tells: a dirty read sees it until the end.
+        rule, branch_id = self.writes[0].markers[0]
+        look = link.dialect.look((await aside.facts()).schema(rule), [branch_id], is_ordered=True)
+        if await aside.query(look):
+            return Outcome.COMMITTED
+        await link.run("SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
+        return Outcome.PENDING if await aside.query(look) else Outcome.ROLLED_BACK

@@ -1,0 +1,1 @@
+"""Runs a read on the primary while its replica lags. Start with `read.py`."""

@@ -1,0 +1,159 @@
+"""The cursor that Django and SQLAlchemy get for a moved read. See `read.py`.
+
+A moved read fetches its whole result at once. So its twin is free again when the call returns, and
+a primary that fails cannot leave the application with half of the rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Any
+
+from rendezvous_raft.instrument.sql.connection.link import Link, Status
+from rendezvous_raft.instrument.sql.pool.session_settings import Different
+from rendezvous_raft.shims.sql_drivers import error_code, unwrapped
+
+STREAMED_ROWS_MAX = 10_000
+"""The application streams a result to save memory. A longer one waits for the replica."""
+_OPTIONS = (
+    *("row_factory", "tzinfo_factory", "format", "_adapters"),
+    *("_inputsizes", "_invalidate_schema_cache_asof"),  # of SQLAlchemy for asyncpg
+)
+"""What the application or its library may have set on a cursor."""
+_RESULTS = (
+    *("description", "rowcount", "lastrowid", "statusmessage", "pgresult", "warning_count"),
+    *("query", "_query", "_executed"),  # the statement, for the log of Django
+)
+_STATEMENTS = ("executemany", "callproc", "copy", "stream")
+"""The beginnings of the names of methods that replace a cursor's result."""
+_PARAMETER_ERRORS = {"DataError", "LookupError", "ProgrammingError", "TypeError", "ValueError"}
+"""The classes with which drivers refuse parameters. Each driver has its own of the DB-API."""
+
+
+@dataclass(slots=True)
+class Result:
+    """What a query has left in a cursor."""
+
+    rows: Any
+    """A list or a tuple, as the driver has it."""
+    attributes: dict[str, Any]
+    returned: Any
+    """The result of `execute`. `Ellipsis` stands for the cursor."""
+    position: int = 0
+    refusal: Exception | None = None
+    """Why the driver has not sent the query. It would not send it to the replica either."""
+    is_closed: bool = False
+
+
+def fetch(twin: Link, cursor: Any, like: Any, execute: Callable[[Any], Any]) -> Result:
+    """Runs a query with a new cursor of a twin, which gets the options of the application's."""
+    kind = type(unwrapped(like)).__name__
+    if type(unwrapped(cursor)).__name__ != kind:
+        raise Different(f"the connection makes cursors of the class {kind}")
+    for name in _OPTIONS:
+        if (value := getattr(like, name, None)) is not None and not hasattr(value, "__self__"):
+            setattr(cursor, name, value)
+    with closing(cursor):
+        try:
+            returned = execute(cursor)
+        except Exception as error:
+            classes = {one.__name__ for one in type(error).__mro__}
+            if error_code(error) is None and classes & _PARAMETER_ERRORS:
+                return Result((), {}, None, refusal=error)
+            raise
+        if getattr(cursor, "name", None) or twin.status() is Status.BUSY:
+            rows = cursor.fetchmany(STREAMED_ROWS_MAX + 1)
+            if len(rows) > STREAMED_ROWS_MAX:
+                raise Different(f"a streamed result has more than {STREAMED_ROWS_MAX:,} rows")
+        else:
+            rows = cursor.fetchall()
+        attributes = {name: getattr(cursor, name) for name in _RESULTS if hasattr(cursor, name)}
+    return Result(rows, attributes, ... if returned is cursor else returned)
+
+
+class MovedCursor:
+    """Serves the result of a moved read. Everything else goes to the application's own cursor.
+
+    Args:
+        own: That cursor.
+        result: None: the result is in that cursor.
+        execute: Runs a statement in place of `own.execute`, and may return a `Result`.
+    """
+
+    __slots__ = ("__weakref__", "_execute", "_result", "own")
+
+    def __init__(
+        self, own: Any, result: Result | None = None, execute: Callable[..., Any] | None = None
+    ) -> None:
+        self.own, self._result, self._execute = own, result, execute or own.execute
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith(_STATEMENTS):
+            self._result = None
+        elif (result := self._result) is not None:
+            if name in result.attributes:
+                return result.attributes[name]
+            if name in {"fetchone", "fetchmany", "fetchall", "scroll", "nextset", "rownumber"}:
+                return getattr(self.own if result.is_closed else _Fetches(result, self.own), name)
+        return getattr(self.own, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name in self.__slots__:
+            object.__setattr__(self, name, value)
+        else:
+            setattr(self.own, name, value)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.own) if self._result is None else self
+
+    def __next__(self) -> Any:
+        return next(iter(self.fetchmany(1)))
+
+    def execute(self, *arguments: Any, **options: Any) -> Any:
+        """Runs a statement."""
+        self._result = None
+        if not isinstance(result := self._execute(*arguments, **options), Result):
+            return result
+        self._result = result
+        return self if result.returned is ... else result.returned
+
+    def close(self) -> None:
+        """Frees the rows."""
+        if self._result is not None:
+            self._result.rows, self._result.is_closed = (), True
+        self.own.close()
+
+
+@dataclass(frozen=True, slots=True)
+class _Fetches:
+    """The methods of the DB-API that read a result."""
+
+    result: Result
+    own: Any
+
+    @property
+    def rownumber(self) -> int:
+        return self.result.position
+
+    def fetchone(self) -> Any:
+        return next(iter(self.fetchmany(1)), None)
+
+    def fetchmany(self, size: int | None = None) -> Any:
+        first = self.result.position
+        rows = self.result.rows[first : first + (size or self.own.arraysize)]
+        self.result.position += len(rows)
+        return rows
+
+    def fetchall(self) -> Any:
+        return self.fetchmany(len(self.result.rows))
+
+    def scroll(self, value: int, mode: str = "relative") -> None:
+        position = value + (self.result.position if mode == "relative" else 0)
+        if not 0 <= position < len(self.result.rows):
+            raise IndexError("position out of bound")
+        self.result.position = position
+
+    def nextset(self) -> None:
+        """Returns None, because only single statements move."""

@@ -1,0 +1,695 @@
+"""Runs a query on the primary while its replica is late. The read differs only in its server.
+
+No connection of the application is used, so a moved read can neither gain its rights nor touch its
+transactions.
+
+1. `pool/primary_pool.py` has a connection to another of the application's servers, as the reader's user.
+2. `pool/session_settings.py` gives it the role and the settings of that connection, and makes it read-only.
+3. `connection/replication_proof.py` proves that the replica follows this server.
+4. The read looks for its markers there, and `cursor.py` fetches its result.
+
+A request pays for these steps once. The twin keeps its settings, the process shares the proof, and
+the request remembers what both servers have shown. So a further read sends only its query.
+
+If a step fails or the time runs out, the read returns to its replica, and waits there. The query
+itself may take as long as the primary works on it (`progress.py`). The application sees an error of
+the primary only if the query itself is its cause.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+from collections.abc import Awaitable, Callable, Hashable, Sequence
+from dataclasses import dataclass
+from functools import lru_cache, partial
+from weakref import WeakKeyDictionary, ref
+
+from rendezvous_raft.context import Session, current_session
+from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.sql.connection import database_aliases, replication_proof
+from rendezvous_raft.instrument.sql.connection.factories import (
+    Factory,
+    Misfit,
+    RepeatedCall,
+    Target,
+    check_fit,
+    factories_of,
+    is_bad_login,
+    is_refusal,
+    made_by,
+)
+from rendezvous_raft.instrument.sql.connection.internal_statements import Aside
+from rendezvous_raft.instrument.sql.connection.known_primaries import Route, Visit
+from rendezvous_raft.instrument.sql.connection.link import Address, Link, Peer, Status
+from rendezvous_raft.instrument.sql.connection.replication_proof import (
+    Replica,
+    Verdict,
+    as_replica,
+)
+from rendezvous_raft.instrument.sql.connection.tracked import Owner
+from rendezvous_raft.instrument.sql.fallback import progress
+from rendezvous_raft.instrument.sql.fallback.cursor import Result
+from rendezvous_raft.instrument.sql.language import statements
+from rendezvous_raft.instrument.sql.language.statements import Step
+from rendezvous_raft.instrument.sql.marker_check import Lookout
+from rendezvous_raft.instrument.sql.pool.connection_budget import NO_ROOM, NoRoom, is_full
+from rendezvous_raft.instrument.sql.pool.primary_connection import Twin
+from rendezvous_raft.instrument.sql.pool.primary_pool import twins
+from rendezvous_raft.instrument.sql.pool.session_settings import (
+    BEGIN,
+    Different,
+    MysqlSettings,
+    PostgresSettings,
+)
+from rendezvous_raft.shims.sql_drivers import error_code
+from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.tracking.backoff import PAUSE_S_MAX
+from rendezvous_raft.tracking.blocks import is_suppressed, suppress
+from rendezvous_raft.tracking.sources import Witness
+from rendezvous_raft.tracking.sync_async import resolved
+from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
+
+ROUTES_MAX = 1_000
+QUEUE_S = 1.0
+"""How long a read waits for a busy twin before it looks at its replica again."""
+QUEUE_PAUSE_S = 0.003
+TRANSACTION_S_MAX = 1.0
+"""How long further reads join the transaction of a twin, which keeps its locks."""
+NO_PROOF = "nothing shows that the replica follows it"
+NO_LOGIN = "The replica's user must be able to log in there"
+NO_ROUTE = (
+    "the process knows of no other server. Add the primary to its databases or engines, and to the"
+    " rule's `servers`, and check the rule's `pairs`"
+)
+NO_REPLICA = (
+    "the server is a logical subscriber, or follows no primary. Raise the rule's `timeout`, or send"
+    " such reads to the primary yourself"
+)
+IS_BOUND = "the query takes locks, or is about its own connection. Send it to the primary yourself"
+
+_is_bound_name = re.compile(
+    r"pg_(try_)?advisory_.*|(get|release|is_free|is_used)_lock|pg_(notify|export_snapshot|last_.*)"
+    r"|pg_(cancel|terminate)_backend|pg_wal_.*|pg_is_wal_.*|txid_.*|pg_current_.*|setseed|currval"
+    r"|lastval|last_insert_id|found_rows|pg_stat_.*|pg_locks|pg_cursors|pg_prepared_statements"
+    r"|processlist|performance_schema|set_config|ts_stat|ts_rewrite"
+).fullmatch
+"""Functions and views that are about one connection or one server, or that run any text."""
+_TRANSACTION_TIMES = frozenset(
+    {"now", "age", "transaction_timestamp", "localtime", "localtimestamp"}
+    | {"current_date", "current_time", "current_timestamp"}
+)
+_OUTDATED_PLAN = "0A000"
+"""The error of a prepared statement whose table has changed."""
+_QUERY_ERRORS = re.compile(r"(?!08|0A|25P|26|28|40|5[3578]|XX)").match
+"""The errors of PostgreSQL, without those of the connection, the server and other sessions.
+
+A statement's timeout is one of those, because a lock or the load of the primary can cause it.
+"""
+_MYSQL_SERVER_ERRORS = {
+    *(0, 1021, 1037, 1038, 1041, 1053, 1114, 1146, 1205, 1213, 1226, 1317, 1927),
+    *(1028, 1969, 3024),  # a statement's timeout
+}
+"""Errors that the replica may not have. It can have tables of its own."""
+
+_log = Logger("rendezvous_raft.instrument.sql.primary")  # the released name
+
+Send = Callable[[Link], Result | Awaitable[Result]]
+"""Runs the application's query on a twin."""
+
+
+@dataclass(slots=True)
+class _Findings:
+    """What a connection to a replica has told one request. They keep neither of them alive."""
+
+    request: ref[Session]
+    until_s: float
+    replica: Hashable
+    """Its `identity`. None: the server is no replica."""
+    settings: PostgresSettings | MysqlSettings | None = None
+    settings_key: Hashable = None
+
+
+_findings: WeakKeyDictionary[Peer, _Findings] = WeakKeyDictionary()
+
+
+def may_move(owner: Owner, connection: object = None) -> bool:
+    """Returns whether a read on a connection may have to wait. It is quicker than a `Move`."""
+    if (tracked := owner.known(connection)) is not None and tracked.is_settled(owner):
+        return False
+    session = current_session()
+    return not (session is None or owner.reader.is_idle(session) or is_suppressed())
+
+
+class Move:
+    """One query of the application, which may move.
+
+    Args:
+        owner: The instrumentor.
+        link: The connection that the application has chosen.
+        text: The statement.
+    """
+
+    def __init__(self, owner: Owner, link: Link, text: str) -> None:
+        self._owner, self._link = owner, link
+        self._statement = statements.describe(text, is_mysql=link.dialect.is_mysql)
+        self._tracked = owner.tracked(link)
+        self._aside = _aside(owner, link)
+        self._settings: PostgresSettings | MysqlSettings | None = None
+        self._check = ""
+        """See `PostgresSettings.check_for`."""
+        self._replica: Replica | None = None
+        """What the replica has said during the current attempt, if it was asked."""
+        self._chosen: tuple[Twin, Route, Rule] | None = None
+        self._identity: Hashable = None
+        self._obstacle: str | None = None
+        """Why no server will do for this query. Empty: that is not worth a warning."""
+        self._factories: dict[str, list[Factory]] = {}
+        """Those of the application, by `Address.server`."""
+        self._deadline_s = 0.0
+
+    async def is_due(self) -> bool:
+        """Waits as long as the rules say, and returns whether the read should move."""
+
+        async def interrupt(*_: object) -> bool:
+            raise _Due
+
+        try:
+            await self._wait(interrupt)
+        except _Due:
+            return True
+        return False
+
+    async def run(self, send: Send, *, streams: bool = False) -> Result | None:
+        """Waits as the rules say, and may read the primary. None: read the replica.
+
+        Args:
+            send: Runs the query.
+            streams: Whether it declares a cursor of PostgreSQL.
+
+        Raises:
+            RendezvousError: Do not read.
+            Exception: The error of the query.
+        """
+        rules = await self._wait(self._choose)
+        return await self._run_chosen(rules, send, streams=streams, may_repeat=True)
+
+    async def _run_chosen(
+        self, rules: Sequence[Rule], send: Send, *, streams: bool, may_repeat: bool
+    ) -> Result | None:
+        """Step 4."""
+        if self._chosen is None:
+            return None
+        (twin, route, rule), began_s, self._chosen = self._chosen, clock.monotonic(), None
+        aside = _aside(self._owner, twin.link, is_ours=True)
+        lookout, is_sent = Lookout(self._owner, twin.link, aside), False
+        try:
+            with twin.within(self._step_s() + ATTEMPT_S_MIN):
+                await lookout.wait(rules, None, is_lazy=False)
+            watch = progress.while_working(
+                twin, route.visit(_request()), deadline_s=self._deadline_s, step_s=ATTEMPT_S_MIN
+            )
+            with watch, suppress():
+                is_sent = True
+                result = await self._read(twin, send, streams=streams)
+        except Exception as error:
+            is_lost = twin.link.status() is Status.LOST
+            if not (is_lost or twin.has_expired) and (
+                _is_of_query(error) if is_sent else isinstance(error, RendezvousError)
+            ):
+                if self._check and twin.link.dialect.is_mysql:  # No rollback undoes a variable.
+                    twin.is_unwanted = True
+                await self._release(twin, route, rolls_back=True, is_wrapped=lookout.is_wrapped)
+                raise
+            # The message of a query's error can quote the application's data.
+            is_safe = not is_sent or isinstance(error, Different | TimeoutError)
+            self._give_up(twin, route, error if is_safe else Different(_summary(error)))
+            is_outdated = not twin.is_new and (is_lost or error_code(error) == _OUTDATED_PLAN)
+        except BaseException:
+            twins.discard(twin)
+            raise
+        else:
+            route.answered_s = clock.monotonic()
+            route.backoff.note_success()
+            await self._release(twin, route, is_wrapped=lookout.is_wrapped)
+            if result.refusal is not None:
+                raise result.refusal
+            return result
+        if twin.has_expired:
+            if not (twin.is_blocked or twin.has_yielded) and route.answered_s < began_s:
+                route.backoff.note_timeout()
+        elif is_outdated and may_repeat and clock.monotonic() < began_s + ATTEMPT_S_MIN:
+            twins.close_idle(twin.address)  # That happened while they were idle.
+            if await self._try(rule, twin.address, route):
+                return await self._run_chosen(rules, send, streams=streams, may_repeat=False)
+        self._owner.reader.charge(began_s)
+        _warn_once(self._tracked.address.server, route.cause)
+        return None
+
+    async def _read(self, twin: Twin, send: Send, *, streams: bool) -> Result:
+        """Runs the query. One that changes a setting belongs on the application's connection."""
+        link, check = twin.link, self._check
+        if link.dialect.is_mysql:
+            twin.checked = check, []
+        # A commit would hide a local setting, and make the server compute all rows of a cursor.
+        elif (check or streams) and twin.transaction is None:
+            await link.run(BEGIN)
+            self._note_transaction(twin)
+        if check and not (twin.checked and twin.checked[0] == check):
+            twin.checked = check, await link.run(check)
+        try:
+            result = await resolved(send(link))
+        finally:
+            if link.status() is Status.READY:
+                await self._link.adopt_diagnostics(link)
+        if check and twin.checked != (check, await link.run(check)):
+            raise Different("a function of the query changes a setting or a variable")
+        return result
+
+    async def _wait(self, move: Callable[..., Awaitable[bool]]) -> Sequence[Rule]:
+        """Looks and waits on the replica until `move` succeeds. Returns the rules of the read."""
+        link, tracked, aside = self._link, self._tracked, self._aside
+        if self._statement.only_step is not Step.QUERY or tracked.writes or not aside.is_free():
+            return ()
+        if tracked.may_be_alias:
+            await database_aliases.resolve(self._owner, tracked, aside)
+        rules = self._owner.select(tracked.address.server)
+        is_within = tracked.state.is_open or not link.has_autocommit()
+        if rules and not (is_within and await aside.is_fixed()):
+            reach = await aside.catalog.reach(self._statement, rules, aside.ask)
+            if (rules := list(reach.read)) and not reach.written:
+                source = Lookout(self._owner, link, aside).source(None, move=move)
+                await self._owner.reader.wait(rules, source, is_async=link.is_async, decides=False)
+        if aside.fatal is not None and self._chosen is None and not link.is_async:
+            raise aside.fatal  # the query would only report a closed connection
+        return rules
+
+    async def _choose(self, rule: Rule, left_s: float) -> bool:
+        """See `Source.move`."""
+        if self._obstacle is None:
+            if self._is_bound():
+                self._obstacle = IS_BOUND
+            elif not (routes := self._routes(rule)):
+                self._obstacle = NO_ROUTE
+            elif await self._choose_among(routes, rule, left_s):
+                return True
+        if self._obstacle and left_s <= 0:
+            facts = await self._aside.facts()
+            if facts.is_read_only or facts.is_subscriber:
+                _warn_once(self._tracked.address.server, self._obstacle)
+        return False
+
+    async def _choose_among(self, routes: dict[Address, Route], rule: Rule, left_s: float) -> bool:
+        now_s, server = clock.monotonic(), self._tracked.address.server
+        open_routes = {one: route for one, route in routes.items() if route.is_open(_request())}
+        if open_routes:
+            if not await self._examine(rule):
+                self._obstacle = NO_REPLICA if self._identity is None else ""
+                return False
+            self._deadline_s = max(now_s + left_s, clock.monotonic() + ATTEMPT_S_MIN)
+            for address, route in open_routes.items():
+                if clock.monotonic() < self._deadline_s and await self._try(rule, address, route):
+                    return True
+                if route.is_open(_request()) and now_s < route.chosen_s + replication_proof.PROOF_S:
+                    break  # this is the primary, and its twins are only busy
+        if left_s <= 0 or not open_routes:
+            _warn_once(server, "; ".join(filter(None, (one.cause for one in routes.values()))))
+        return False
+
+    def _is_bound(self) -> bool:
+        """Returns whether the query reads or changes the state of its connection or server."""
+        words = self._statement.words
+        return self._statement.keeps_state or any(map(_is_bound_name, words))
+
+    def _routes(self, rule: Rule) -> dict[Address, Route]:
+        """Returns the servers that may be the primary, the most likely one first."""
+        own, known = self._tracked.address, self._owner.routes
+        if len(known) > ROUTES_MAX:
+            known.clear()
+        written = [one._replace(role="") for one, _ in list(self._owner.writers.values())]
+        places = {one[:2] for one in written}
+        addresses: dict[str, Address] = {}
+        is_mysql, self._factories = self._link.dialect.is_mysql, {}
+        for one, factory in self._owner.primaries.targets(own, is_mysql=is_mysql):
+            if one.server != own.server or self._may_lead_elsewhere(factory):
+                self._factories.setdefault(one.server, []).append(factory)
+                if not isinstance(factory, RepeatedCall) or one[:2] in places:
+                    addresses.setdefault(one.server, one)
+        for given in written:
+            one = given._replace(database=own.database) if is_mysql else given
+            if one.server != own.server:
+                addresses.setdefault(one.server, one)
+        served = [one for one in addresses.values() if rule in self._owner.rules_of(one.server)]
+        routes = {
+            one: known.get((own, one)) or known.setdefault((own, one), Route())
+            for one in replication_proof.allowed_by_pairs(rule, own, served, is_mysql=is_mysql)
+        }
+
+        def rank(one: Address) -> tuple[float, bool, bool, bool]:
+            is_other = one.database != own.database
+            return -routes[one].chosen_s, is_other, one[:2] not in places, one[:2] == own[:2]
+
+        return {one: routes[one] for one in sorted(routes, key=rank)}
+
+    def _may_lead_elsewhere(self, factory: Factory) -> bool:
+        """Returns whether a pooler or a connector may give the reader's address another server."""
+        is_own = factory is made_by.get(self._link.of_driver().connection)
+        return not is_own and (factory.is_opaque or factory.user != self._tracked.address.user)
+
+    async def _examine(self, rule: Rule) -> bool:
+        """Asks the application's connection what the request does not know. False: do not move."""
+        link, peer, session = self._link, self._tracked.peer, _request()
+        known, now_s, self._replica = _findings.get(peer), clock.monotonic(), None
+        if known is None or known.request() is not session or now_s >= known.until_s:
+            replica = await self._ask_replica(rule)
+            until_s = now_s + replication_proof.SHARED_S
+            known = _findings[peer] = _Findings(ref(session), until_s, replica and replica.identity)
+        self._identity = known.replica
+        if known.replica is None:
+            return False
+        variables = peer.variables | self._statement.variables
+        # Between two changes of the request, queries that need no wait pass the hooks unnoticed.
+        key = peer.settings_version, session.changes, variables, link.options()
+        if key != known.settings_key or not (link.shows_all_calls() or self._settings):
+            try:
+                kind = MysqlSettings if link.dialect.is_mysql else PostgresSettings
+                known.settings = await kind.of(self._aside, variables)
+            except Different as error:
+                _warn_once(self._tracked.address.server, str(error))
+                known.settings = None
+            known.settings_key = key
+        self._settings = known.settings
+        if known.settings is None:
+            return False
+        try:
+            self._check = await known.settings.check_for(self._aside, self._statement)
+        except Different as error:
+            _warn_once(self._tracked.address.server, str(error))
+            return False
+        return True
+
+    async def _ask_replica(self, rule: Rule) -> Replica | None:
+        if self._replica is None:
+            self._replica = await as_replica(self._aside, rule)
+        return self._replica
+
+    async def _try(self, rule: Rule, address: Address, route: Route) -> bool:
+        """Steps 1 to 3. Returns whether it has chosen a twin."""
+        visit = route.visit(_request())
+        if visit.proof_backoff.is_active and route.primary_of(self._identity) is None:
+            replica = await self._ask_replica(rule)
+            if replica is None or not replica.is_promising(route.proof):
+                return False
+        try:
+            twin = await self._take(address, visit)
+        except NoRoom:
+            self._note_no_room(address, route)
+            return False
+        if twin is None:
+            route.cause = f"{address.server}: all our connections to it are busy"
+            return False
+        began_s = clock.monotonic()
+        try:
+            with suppress():
+                if twin.is_new:
+                    await self._connect(twin, route)
+                with twin.within(self._step_s()):
+                    await self._prepare(twin)
+                follows = await self._prove(rule, twin, route)
+        except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
+            is_timeout = _is_timeout(twin, error)
+            is_lost = twin.factory is None or twin.link.status() is Status.LOST
+            was_lost = is_lost and not (twin.is_new or is_timeout)
+            # Without an answer from both servers, nothing says that this one does not qualify.
+            is_brief = (is_lost or self._aside.fatal) and not (is_timeout or is_bad_login(error))
+            self._give_up(twin, route, error)
+            # Neither an idle twin that was lost nor one too many says anything about the others.
+            is_refused = not (twin.is_admitted or is_timeout)
+            if was_lost or (is_refused and twins.do_without(twin, is_full=is_full(error))):
+                return await self._try(rule, address, route)
+            if is_full(error):
+                self._note_no_room(address, route)
+                return False
+            # A request with little time left says nothing about a server that answers others.
+            if not (is_timeout and route.answered_s > began_s):
+                route.factory = None
+                route.backoff.note_failure(clock.monotonic() - began_s if is_brief else math.inf)
+            return False
+        except BaseException:
+            twins.discard(twin)
+            raise
+        if follows:
+            self._chosen, route.chosen_s = (twin, route, rule), clock.monotonic()
+            tracked = self._owner.tracked(twin.link)
+            if twin.identity and not twin.is_pooled:
+                witness = visit.witnesses.setdefault(twin.identity, Witness(twin.identity))
+                tracked.peer.witness = witness
+            tracked.peer.witness.is_primary = True
+        else:
+            await self._release(twin, route, rolls_back=True)
+        return follows
+
+    async def _take(self, address: Address, visit: Visit) -> Twin | None:
+        """Step 1. Waits for a twin if the server has no room for another one."""
+        link, peer, began_s = self._link, self._tracked.peer, clock.monotonic()
+        assert self._settings is not None  # noqa: S101 - see `_examine`
+        kind = (
+            self._tracked.address,
+            link.options(),
+            link.of_driver().startup(),
+            self._settings.kind,
+        )
+        state = self._state(in_transaction=address.server in self._owner.pooled)
+        take = partial(twins.take, address, kind, is_async=link.is_async, state=state, user=peer)
+        account = self._tracked.address.user
+        while not (twin := take(account=account, waited_s=clock.monotonic() - began_s)):
+            if (now_s := clock.monotonic()) >= min(began_s + QUEUE_S, self._deadline_s):
+                if now_s >= self._deadline_s:
+                    visit.backoff.note_timeout()
+                return None
+            await resolved((clock.sleep_async if link.is_async else time.sleep)(QUEUE_PAUSE_S))
+        twin.user, twin.request = ref(peer), ref(_request())
+        return twin
+
+    def _state(self, *, in_transaction: bool) -> tuple[Hashable, ...]:
+        """Returns the `Twin.state` or the `Twin.transaction` that the read needs."""
+        settings, session = self._settings, _request()
+        assert settings is not None  # noqa: S101 - see `_examine`
+        if in_transaction:  # The time of the transaction must not precede a write that it shows.
+            block = session.fresh_block
+            return settings, ref(session), session.changes, block and block.began_s
+        # What code has set must not reach another request. It can be newer than the `setters`.
+        return settings, ref(session)
+
+    async def _connect(self, twin: Twin, route: Route) -> None:
+        """Opens a new twin with the first factory that makes a fitting connection."""
+        errors: list[Exception] = []
+        refused: set[str] = set()
+
+        def keep(late: Twin) -> None:
+            twins.keep_late(late)
+            route.backoff.note_success()
+
+        for factory in self._factories_for(twin.address, twin.factory or route.factory):
+            if factory.user in refused:
+                continue
+            try:
+                await twin.open(Target(twin.address, factory), self._step_s(), keep)
+            except TimeoutError:
+                raise
+            except Exception as error:  # noqa: BLE001 - the application's code can raise anything
+                errors.append(error)
+                if is_refusal(error):
+                    refused.add(factory.user)
+                    if factory == route.factory:
+                        break
+                continue
+            try:
+                with twin.within(self._step_s()):
+                    await self._admit(twin, factory)
+            except Misfit as error:
+                errors.append(error)
+                twin.close()
+            else:
+                route.answered_s, route.factory = clock.monotonic(), factory
+                twins.admit(twin)
+                return
+        if any(map(is_full, errors)):
+            raise NoRoom(NO_ROOM)
+        cause = next(filter(is_refusal, errors), errors[0] if errors else "no factory leads there")
+        raise Different(str(cause).partition("\n")[0] + f". {NO_LOGIN}")
+
+    def _factories_for(self, address: Address, last: Factory | None) -> list[Factory]:
+        """Returns the ways to a server, the best one first.
+
+        The server's own factory knows best how to reach it, but may log in as another user. Then it
+        comes last, because only a pooler that routes by the name gives both names the same user.
+        """
+        link, own = self._link, self._tracked.address
+        theirs = self._factories.get(address.server, ())
+        theirs = [one for one in theirs if one.is_usable and one.is_async == link.is_async]
+        alike = [
+            one
+            for one in theirs
+            if one.user in {"", own.user} and not isinstance(one, RepeatedCall)
+        ]
+        is_unknown = not address.host and any(one.is_opaque for one in theirs)
+        ours = [] if is_unknown or address.server == own.server else factories_of(link, own)
+        others = [one for one in theirs if one.user != own.user]
+        return sorted(dict.fromkeys([*alike, *ours, *others]), key=lambda one: one != last)
+
+    async def _admit(self, twin: Twin, factory: Factory) -> None:
+        """Examines a new twin. Raises `Misfit`, `Different`, or the error of the driver."""
+        owner, link = self._owner, twin.link
+        assert self._settings is not None  # noqa: S101 - see `_examine`
+        if factory != RepeatedCall(self._link, self._tracked.address):
+            check_fit(link, self._link)
+            if owner.tracked(link).peer.variables - self._tracked.peer.variables:
+                raise Misfit("the application's factory sets variables that the reader lacks")
+        await self._link.equip(link)
+        twin.is_pooled = twin.address.server in owner.pooled
+        await self._settings.admit(twin)
+        link.may_prepare = not twin.is_pooled
+        if twin.is_pooled:
+            owner.pooled.update((twin.address.server, owner.tracked(link).address.server))
+
+    async def _prepare(self, twin: Twin) -> None:
+        """Step 2. Sends nothing if the twin has the settings already."""
+        settings, owner, link = self._settings, self._owner, twin.link
+        assert settings is not None  # noqa: S101 - see `_examine`
+        state, tracked = self._state(in_transaction=twin.is_pooled), owner.tracked(link)
+        asks_time = not _TRANSACTION_TIMES.isdisjoint(self._statement.words)
+        if asks_time or twin.transaction != self._state(in_transaction=True):
+            await twin.roll_back()
+        if twin.transaction is None:
+            tracked.state.observe(Status.IDLE)
+        if twin.state != state:
+            if isinstance(twin.state, tuple) and twin.state[0] != settings:
+                link.may_prepare = False
+            await settings.apply(twin)
+            twin.state = state
+            if twin.is_pooled:
+                self._note_transaction(twin)
+        await self._link.equip(link)
+        tracked.state.session_isolation = "read committed"
+
+    def _note_transaction(self, twin: Twin) -> None:
+        twin.note_transaction(self._state(in_transaction=True))
+        self._owner.tracked(twin.link).state.observe(Status.OPEN)  # drivers of MySQL do not say
+
+    async def _prove(self, rule: Rule, twin: Twin, route: Route) -> bool:
+        """Step 3. Sends nothing if the process has a recent proof for both servers."""
+        if route.primary_of(self._identity) == twin.identity:
+            if self._replica is not None:
+                self._replica.renew(route.proof)
+            return True
+        if (replica := await self._ask_replica(rule)) is None:
+            return False
+        with twin.within(self._step_s()):
+            verdict = await replica.follows(
+                _aside(self._owner, twin.link).ask_if_allowed,
+                route.proof,
+                is_named=replication_proof.is_named(
+                    rule, primary=twin.address, replica=self._tracked.address
+                ),
+                written=self._owner.primaries.markers(twin.identity, rule.service),
+            )
+        doubt = NO_PROOF if verdict is Verdict.UNKNOWN else ""
+        if verdict is Verdict.FOLLOWS_UNLESS_RIVAL:
+            if clock.monotonic() >= route.rival[1]:
+                upstream = Lookout(self._owner, self._link, self._aside).upstream()
+                look = replica.look_for_newest()
+                rival = await upstream.rival_of(rule, twin, look, ATTEMPT_S_MIN)
+                lasts_s = (
+                    PAUSE_S_MAX if rival else replication_proof.PROOF_S
+                )  # A silent server is a rival.
+                route.rival = rival, clock.monotonic() + lasts_s
+            doubt = route.rival[0] and f"the replica may also follow {route.rival[0]}"
+        if doubt:
+            route.cause = f"{twin.address.server}: {doubt}. {replica.remedy}"
+        route.note_proof(_request(), replica.identity, None if doubt else twin.identity)
+        return not doubt
+
+    async def _release(
+        self, twin: Twin, route: Route, *, rolls_back: bool = False, is_wrapped: bool = False
+    ) -> None:
+        """Gives a twin back. The request's next read may join its transaction."""
+        rolls_back |= clock.monotonic() >= twin.began_s + TRANSACTION_S_MAX or twin.must_close()
+        try:
+            if is_wrapped or (rolls_back and twin.transaction is not None):
+                with twin.within(ATTEMPT_S_MIN):
+                    await (twin.link.end("ROLLBACK") if is_wrapped else twin.roll_back())
+        except BaseException as error:
+            self._give_up(twin, route, error)
+            if not isinstance(error, Exception):
+                raise
+        else:
+            twins.give_back(twin)
+
+    def _step_s(self) -> float:
+        """Returns the time for a step. A busy server is not silent, so each step has a minimum."""
+        return max(self._deadline_s - clock.monotonic(), ATTEMPT_S_MIN)
+
+    def _note_no_room(self, address: Address, route: Route) -> None:
+        route.cause = f"{address.server}: {NO_ROOM}"
+        _warn_once(self._tracked.address.server, route.cause)
+
+    def _give_up(self, twin: Twin, route: Route, error: BaseException) -> None:
+        twins.discard(twin)
+        cause = str(error).partition("\n")[0]
+        if _is_timeout(twin, error):
+            cause = "it has not answered within the time that the request had left"
+            if twin.has_yielded:
+                cause = NO_ROOM
+            elif twin.address.server in self._owner.pooled:
+                cause += ". Its pooler may have no free connection"
+            route.visit(_request()).backoff.note_timeout()
+        route.cause = f"{twin.address.server}: {cause}"
+
+
+class _Due(Exception):
+    """The read should move."""
+
+
+def _request() -> Session:
+    session = current_session()
+    assert session is not None  # noqa: S101 - see `may_move`
+    return session
+
+
+def _aside(owner: Owner, link: Link, *, is_ours: bool = False) -> Aside:
+    """Returns what runs our statements on a connection that is not within a call."""
+    tracked = owner.tracked(link)
+    tracked.conclude(tracked.state.observe(link.status()))
+    catalog = owner.catalog(link.dialect, tracked.address)
+    return Aside(link, tracked.state, catalog, is_ours=is_ours)
+
+
+def _is_of_query(error: Exception) -> bool:
+    """Returns whether the replica would answer the query with the same error."""
+    code = error_code(error)
+    if isinstance(code, int):
+        return code not in _MYSQL_SERVER_ERRORS and not 2000 <= code < 3000
+    return code is not None and bool(_QUERY_ERRORS(code))
+
+
+def _is_timeout(twin: Twin, error: BaseException) -> bool:
+    return twin.has_expired or isinstance(error, TimeoutError)
+
+
+def _summary(error: Exception) -> str:
+    return (
+        f"the query has failed there with {type(error).__name__} {error_code(error) or ''}".strip()
+    )
+
+
+@lru_cache(maxsize=100)
+def _warn_once(server: str, cause: str) -> None:
+    if cause:
+        _log.warning(
+            "%s lags, and a read waits because it cannot fall back to the primary: %s",
+            server,
+            cause,
+        )

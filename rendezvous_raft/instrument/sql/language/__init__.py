@@ -1,0 +1,1 @@
+"""Knows SQL: what an application's statement does, and which statements Rendezvous sends."""

@@ -1,0 +1,269 @@
+"""Remembers what a database has said about itself, and finds the rules of a statement.
+
+A process asks once for each name, and forgets the answers after `FRESH_S`. Where it gets no answer,
+a statement counts as relevant to every rule.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from rendezvous_raft.errors import InvalidArgument
+from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.sql.language.dialects import (
+    COMMIT_ORDER,
+    ISOLATION,
+    Dialect,
+    batches,
+    is_plain,
+    literals,
+)
+from rendezvous_raft.instrument.sql.language.statements import Statement, Step
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.writes import ServerClock
+
+FRESH_S = 60.0
+"""How long a change of the schema by another process can go unnoticed."""
+NAMES_MAX = 20_000
+"""Names of one database that a process remembers."""
+ASKED_MAX = 1_000
+"""New names in one statement of the application. One with more counts as relevant."""
+
+Rows = Sequence[Sequence[str]]
+Ask = Callable[[str], Awaitable[Rows | None]]
+"""Runs a query. Returns None if the server cannot answer it now."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SqlRule(Rule):
+    """A `Rule` for SQL. Its patterns are tables: `posts` or `blog.posts`."""
+
+    schema: str = ""
+    """The schema, in MySQL the database, of the table of markers. Needed if there are several."""
+    pairs: Sequence[Sequence[str]] = ()
+    """Which replica follows which primary, each as `["primary:port", "replica:port"]`. It lets late
+    reads move where the servers hide their replication."""
+
+    def __post_init__(self) -> None:
+        Rule.__post_init__(self)
+        if type(self.schema) is not str or not self.schema.isprintable():
+            raise InvalidArgument.for_field("schema", "must be the name of a schema")
+        if not (isinstance(self.pairs, list | tuple) and all(map(_is_pair, self.pairs))):
+            raise InvalidArgument.for_field(
+                "pairs",
+                'must be a list such as [["primary:5432", "replica:5432"]], without a scheme, a'
+                " user or a database",
+            )
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    """What a database says about itself. The defaults stand for no answer."""
+
+    origin: str = ""
+    """See `Source.origin`."""
+    identity: str = ""
+    """Changes in a failover."""
+    isolation: str = ""
+    """The level of a new connection."""
+    is_read_only: bool = False
+    schemas: tuple[str, ...] = ()
+    """Those that have a table of markers."""
+    with_horizon: tuple[str, ...] = ()
+    """Those whose table has `HORIZON_COMMENT`."""
+    is_subscriber: bool = False
+    """Whether it is a logical replica."""
+    is_galera: bool = False
+    """Whether it is a Galera node. All nodes commit in one order, so any can take a checkpoint."""
+    is_unordered_group: bool = False
+    """Whether it is one of several primaries in Group Replication, and its reads do not wait for
+    the others. It can commit a checkpoint before it has applied their earlier writes."""
+    is_ordered: bool = True
+    """False: a marker proves earlier writes only under `Dialect.is_complete`."""
+    may_mark: bool = True
+    """Whether the role that has asked may write markers."""
+    has_triggers: bool = True
+    """Whether a table of markers runs more code for a new row than for one that it has."""
+    clock: ServerClock = field(default_factory=ServerClock)
+
+    @property
+    def may_lag(self) -> bool:
+        """Whether it applies the writes of other servers, even if it also takes writes itself."""
+        return self.is_read_only or self.is_subscriber or self.is_galera or self.is_unordered_group
+
+    def allows_horizon(self, schema: str) -> bool:
+        """Returns whether writers may delete old markers. Empty: in any schema."""
+        return schema in self.with_horizon or (not schema and self.with_horizon == self.schemas)
+
+    def schema(self, rule: Rule) -> str:
+        """Returns where the markers of a rule are. Empty: in the connection's current schema."""
+        if isinstance(rule, SqlRule) and rule.schema:
+            return rule.schema
+        if len(self.schemas) == 1:
+            return self.schemas[0]
+        # The migrations of tenants may copy the table. Monitors find the one in `public`.
+        return "public" if rule.is_whole and "public" in self.schemas else ""
+
+
+@dataclass(frozen=True, slots=True)
+class Reach:
+    """The rules whose data a statement may touch."""
+
+    read: Sequence[Rule]
+    written: Sequence[Rule]
+    tables: Sequence[str]
+    """What was compared with their patterns."""
+
+
+class Catalog:
+    """The answers of one database to one user. Threads can share it."""
+
+    def __init__(self, dialect: Dialect, database: str) -> None:
+        self.expires_s = clock.monotonic() + FRESH_S
+        self.known_facts: Facts | None = None
+        self._dialect = dialect
+        self.database = database
+        self.origins: dict[str, str] = {}
+        """What contexts say of writes, by the schema of the markers."""
+        self.lasting_notes: dict[str, str] = {}
+        """A row that each table of markers has for good, by its schema."""
+        self.checkpoints: dict[tuple[str, str], tuple[str, int]] = {}
+        """By schema and service, the last checkpoint, and how many in a row have been new."""
+        self.refused: set[str] = set()
+        """The questions that the server does not answer to this user. They do not expire."""
+        self.is_split = False
+        """Whether a proxy sends queries to a replica, and writes to a primary."""
+        self.has_looked = False
+        """Whether the last look for markers has run without an error."""
+        self.tidy: set[str] = set()
+        """The schemas whose table of markers needs no work until these answers expire."""
+        self._names: dict[str, tuple[Sequence[str], str]] = {}
+        """For each word, the names of its tables and what it hides. See `Dialect.names`."""
+        self._has_tables: dict[tuple[str, ...], bool] = {}
+
+    async def facts(self, ask: Ask) -> Facts:
+        """Returns the facts, for which only the first call asks the server."""
+        for query in self._dialect.facts if self.known_facts is None else ():
+            if (rows := await ask(query)) and _is_readable(rows):
+                variables = await ask(self._dialect.variables) if self._dialect.variables else ()
+                if variables is None:
+                    break
+                values = {row[0]: row[1] for row in variables}
+                origin, identity, isolation, is_read_only, now_s, is_subscriber, *_ = rows[0]
+                self.known_facts = Facts(
+                    origin,
+                    identity,
+                    next((values[name] for name in ISOLATION if name in values), isolation),
+                    is_read_only == "1",
+                    schemas=tuple(row[-1] for row in rows if row[-1]),
+                    with_horizon=tuple(row[-1] for row in rows if row[-2] == "1"),
+                    is_subscriber=is_subscriber == "1",
+                    is_galera=_is_galera(values),
+                    is_unordered_group=_is_unordered_group(values),
+                    is_ordered=is_subscriber != "1" and COMMIT_ORDER not in values,
+                    may_mark=any(row[-3] == "1" for row in rows),
+                    has_triggers=any(row[-4] == "1" for row in rows),
+                    clock=ServerClock(int(float(now_s) * 1_000)),
+                )
+                break
+        return self.known_facts or Facts(is_ordered=not self._dialect.is_mysql)
+
+    def forget_facts(self) -> None:
+        """Makes `facts` ask again."""
+        self.known_facts, self.origins, self.lasting_notes = None, {}, {}
+
+    def forget_names(self) -> None:
+        """Notes that this process has changed the schema."""
+        self._names, self._has_tables = {}, {}
+
+    async def reach(self, statement: Statement, rules: Sequence[Rule], ask: Ask) -> Reach:
+        """Returns those of the rules whose data the statement may read, and may write."""
+        is_opaque = Step.UNKNOWN in statement.steps or Step.DEFINITION in statement.steps
+        changes = is_opaque or Step.CHANGE in statement.steps
+        words = frozenset() if changes else statement.calls
+        if (changes or statement.reads) and not all(rule.is_whole for rule in rules):
+            words = statement.words
+        elif not (words or is_opaque):  # Most statements need no name to find their rules.
+            return Reach(list(rules) if statement.reads else [], list(rules) if changes else [], [])
+        tables, hidden = list(words), "rc" if is_opaque else ""
+        for word, (names, letters) in (await self._look_up(words, ask)).items():
+            tables += names
+            hidden += letters if word in statement.calls else letters.replace("w", "")
+
+        async def select(*, by_name: bool, is_hidden: bool) -> list[Rule]:
+            return [
+                rule
+                for rule in rules
+                if (by_name and (rule.is_whole or any(map(rule.matches, tables))))
+                or (is_hidden and await self._is_here(rule, ask))
+            ]
+
+        may_read = statement.reads or not changes
+        return Reach(
+            await select(by_name=statement.reads, is_hidden=may_read and "r" in hidden),
+            await select(by_name=changes, is_hidden="w" in hidden or (changes and "c" in hidden)),
+            tables,
+        )
+
+    async def runs_code(self, statement: Statement, ask: Ask) -> bool:
+        """Returns whether a statement may call a function that can write with other privileges."""
+        known = await self._look_up(statement.calls, ask)
+        return any("w" in letters and "x" in letters for _, letters in known.values())
+
+    async def _look_up(
+        self, words: frozenset[str], ask: Ask
+    ) -> dict[str, tuple[Sequence[str], str]]:
+        if len(self._names) > NAMES_MAX:
+            self.forget_names()
+        known = self._names
+        unknown = [word for word in words if word not in known and is_plain(word)]
+        for new in batches(unknown) if 0 < len(unknown) <= ASKED_MAX else ():
+            rows = await ask(self._dialect.names.format(names=literals(new)))
+            if rows is not None:
+                tables: dict[str, set[str]] = {word: set() for word in new}
+                hidden: dict[str, set[str]] = {word: set() for word in new}
+                for word, schema, table, letters in rows:
+                    # The server cuts long names, and may ignore accents.
+                    for asked in [word] if word in tables else new:
+                        tables[asked].update((table, f"{schema}.{table}") if table else ())
+                        hidden[asked].update(letters)
+                known.update({word: (tuple(tables[word]), "".join(hidden[word])) for word in new})
+        return {word: known.get(word, ((), "rcwx")) for word in words}
+
+    async def _is_here(self, rule: Rule, ask: Ask) -> bool:
+        """Returns whether the database has tables of a rule. Its monitors watch no other one."""
+        known, patterns = self._has_tables, tuple(rule.patterns)
+        if not rule.is_whole and patterns not in known:
+            rows = await ask(self._dialect.tables)
+            if rows is not None:
+                is_one_database = not (self._dialect.is_mysql and self.database)
+                known[patterns] = any(
+                    rule.matches(f"{schema}.{table}")
+                    or (rule.matches(table) and (is_one_database or schema == self.database))
+                    for schema, table in rows
+                )
+        return known.get(patterns, True)
+
+
+def _is_pair(pair: object) -> bool:
+    if not isinstance(pair, list | tuple) or len(pair) != 2:
+        return False
+    return all(type(one) is str and re.fullmatch(r"(?!.*://)[^@*\s]+:\d{1,5}", one) for one in pair)
+
+
+def _is_galera(variables: Mapping[str, str]) -> bool:
+    """Asks for the provider too, because a server need not list `wsrep_on` as a global variable."""
+    has_provider = variables.get("wsrep_provider", "").lower() not in {"", "none"}
+    return has_provider and variables.get("wsrep_on") != "OFF"
+
+
+def _is_unordered_group(variables: Mapping[str, str]) -> bool:
+    waits = variables.get("group_replication_consistency") in {"BEFORE", "BEFORE_AND_AFTER"}
+    return variables.get("group_replication_single_primary_mode") == "OFF" and not waits
+
+
+def _is_readable(facts: Rows) -> bool:
+    """Returns False if the session has chosen an encoding that the driver does not know of."""
+    return facts[0][3] in {"0", "1"}

@@ -1,0 +1,284 @@
+"""Answers questions to MySQL about the previous statement, if one of ours came in between.
+
+| the server remembers | until | questions |
+|---|---|---|
+| a row count | the next statement | `ROW_COUNT()`, `GET DIAGNOSTICS` |
+| found rows | the next SELECT | `FOUND_ROWS()` |
+| warnings and errors | the next statement; MariaDB: that uses a table | `SHOW WARNINGS` and more |
+
+No statement can set these values. So a link saves them before it sends anything, and a question of
+the application gets them as literals. Most values come from the driver, without a round trip.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from rendezvous_raft.instrument.sql.language.catalog import Rows
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """What a driver knows of its last statement. The defaults stand for an error."""
+
+    row_count: int = -1
+    has_conditions: bool = True
+    """Whether the statement has caused warnings or an error."""
+    rows: int | None = None
+    """How many rows it has returned. None: it has no result set, or they were streamed."""
+
+
+class Diagnostics:
+    """What the server of one connection would remember without our statements."""
+
+    def __init__(self, *, is_mariadb: bool) -> None:
+        self.is_displaced = False
+        """Whether the last statement of the connection is ours."""
+        self.conditions: Rows | None = None
+        """The rows of SHOW WARNINGS. None: the server has the right ones."""
+        self.unseen: str | None = None
+        """The statement of the application whose result `note` has yet to get."""
+        self.latest = ""
+        """The same, also after `note`. A script or a procedure has several results."""
+        self.may_write = False
+        """Whether that statement uses tables, although its text may only show a function."""
+        self._is_mariadb = is_mariadb
+        self._row_count = 0
+        self._has_conditions = False
+        self._query: tuple[str, int] | None = None
+        """The last SELECT and the number of its rows, while the server remembers it."""
+        self._found_rows: int | None = None
+
+    def note(self, result: Result) -> None:
+        """Takes the result of the statement that `answer` has seen last."""
+        text, self.unseen = self.unseen or "", None
+        self._row_count = result.row_count
+        may_write, self.may_write = self.may_write, False
+        if _IS_DIAGNOSTIC(text) and not result.has_conditions:
+            return
+        if not _IS_DIAGNOSTIC(text):
+            if result.rows is not None:
+                self._query, self._found_rows = (text, result.rows), None
+            elif not self._is_mariadb and result.row_count >= 0 and _IS_UPDATE(text):
+                self._query, self._found_rows = ("", result.row_count), None
+            elif result.row_count >= 0 and _HAS_SELECT(text[:4_096]):  # an error changes nothing
+                self._query = self._found_rows = None
+        if result.has_conditions:
+            self._has_conditions, self.conditions = True, None
+        elif (self._has_conditions or self.conditions is not None) and (
+            not self._is_mariadb or may_write or _USES_TABLE(text)
+        ):
+            self._has_conditions, self.conditions = False, None
+
+    async def save(self, send: Callable[[str], Awaitable[Rows]]) -> None:
+        """Saves what the next statement of ours destroys."""
+        self.is_displaced = True
+        if self.conditions is None:
+            self.conditions = await send("SHOW WARNINGS") if self._has_conditions else ()
+        if self._query is not None:
+            (text, rows), self._query = self._query, None
+            if "sql_calc_found_rows" in text.lower():
+                rows = int((await send("SELECT FOUND_ROWS()"))[0][0])
+            elif rows and (skipped := _OFFSET.search(text[-200:])):
+                rows += int(skipped[1] or skipped[2])
+            self._found_rows = rows
+
+    def answer(self, text: str) -> str:
+        """Returns the next statement of the application. Only a question is changed."""
+        was_displaced, self.is_displaced, self.unseen = self.is_displaced, False, text
+        self.latest = text
+        if self.conditions is None and self._found_rows is None and not was_displaced:
+            return text
+        if not _MAY_ASK(text):
+            return text
+        counts = {"found_rows": self._found_rows}
+        if was_displaced:
+            counts["row_count"] = self._row_count
+        if _IS_DIAGNOSTIC(text):
+            if self.conditions is None:
+                return text
+            if shown := _SHOW.fullmatch(text):
+                if self._found_rows is None and self._query:  # our answer is a SELECT
+                    self._found_rows = self._query[1]
+                return _show(shown, self.conditions)
+            return _get(text, self.conditions, self._row_count)
+        if self.conditions is not None and not (self._is_mariadb and _USES_TABLE(text)):
+            counts["warning_count"] = len(self.conditions)
+            counts["error_count"] = sum(level == "Error" for level, *_ in self.conditions)
+        return _fill(text, counts)
+
+
+_COMMENT = r"/\*(?!M?!).*?(?:\*/|\Z)|(?:--\s|\#)[^\n]*"
+_START = rf"(?:\s|{_COMMENT})*+"
+_FLAGS = re.IGNORECASE | re.DOTALL
+_MAY_ASK = re.compile(r"_count|found_rows|warnings|errors|diagnostics", _FLAGS).search
+_IS_DIAGNOSTIC = re.compile(
+    rf"{_START}(?:get\s|show\s+(?:count\s*\(|warnings\b|errors\b))", _FLAGS
+).match
+_IS_UPDATE = re.compile(rf"{_START}update\b", _FLAGS).match
+_HAS_SELECT = re.compile(r"\b(?:select|call|execute|show)\b", _FLAGS).search
+_USES_TABLE = re.compile(
+    r"\bfrom\b(?!\s+dual\b)|\b(?:insert|update|delete|replace|call|tables?|truncate)\b", _FLAGS
+).search
+_OFFSET = re.compile(r"\blimit\s+(?:(\d+)\s*,\s*\d+|\d+\s+offset\s+(\d+))[\w\s;]*$", _FLAGS)
+
+_SHOW = re.compile(
+    rf"{_START}show\s+(?P<count>count\s*\(\s*\*\s*\)\s*)?(?P<kind>warning|error)s"
+    rf"(?P<limit>\s+limit[\d\s,]++(?:offset\s+\d+)?)?{_START};?{_START}",
+    _FLAGS,
+)
+
+
+def _show(shown: re.Match[str], conditions: Rows) -> str:
+    """Returns a query in place of SHOW WARNINGS and its relatives."""
+    kind = shown["kind"].lower()
+    rows = [row for row in conditions if kind == "warning" or row[0] == "Error"]
+    if shown["count"]:
+        return f"SELECT {len(rows)} AS `@@session.{kind}_count`"
+    selects = (
+        f"SELECT {_text(level)} AS Level, {int(code)} AS Code, {_text(message)} AS Message"
+        for level, code, message in rows or [("", "0", "")]
+    )
+    return " UNION ALL ".join(selects) + ((shown["limit"] or "") if rows else " LIMIT 0")
+
+
+def _text(value: str) -> str:
+    return f"_utf8mb4 X'{value.encode(errors='replace').hex()}'"
+
+
+_GET = re.compile(
+    rf"{_START}get\s+(?:current\s+)?diagnostics\s+(?:condition\s+(?P<number>\S+)\s+)?"
+    rf"(?P<items>@[^;]*?(?<!\s)){_START};?{_START}",
+    _FLAGS,
+)
+_ITEM = re.compile(r"""(@(?:[\w$.]+|`[^`]*`|'[^']*'|"[^"]*"))\s*=\s*(\w+)""")
+_SQLSTATES = {
+    code: state
+    for state, codes in {
+        "01000": (1261, 1262, 1265, 1311),
+        "02000": (1329,),
+        "21000": (1242,),
+        "22001": (1406,),
+        "22003": (1264, 1690),
+        "22004": (1263,),
+        "22007": (1292,),
+        "22012": (1365,),
+        "23000": (1022, 1048, 1062, 1169, 1216, 1217, 1451, 1452, 1586, 4025),
+        "25006": (1792,),
+        "40001": (1213,),
+        "42000": (1061, 1064, 1071, 1091, 1142, 1143, 1304, 1305, 1370),
+        "42S01": (1050,),
+        "42S02": (1051, 1146),
+        "42S21": (1060,),
+        "42S22": (1054,),
+        "45000": (1644,),
+    }.items()
+    for code in codes
+}
+"""SHOW WARNINGS has no SQLSTATE. Most other codes have the general one, HY000."""
+
+
+def _get(text: str, conditions: Rows, row_count: int) -> str:
+    """Returns a SET in place of GET DIAGNOSTICS."""
+    if (asked := _GET.fullmatch(text)) is None:
+        return text
+    number, assignments = asked["number"], []
+    for variable, item in _ITEM.findall(asked["items"]):
+        if number is None:
+            value = {"row_count": row_count, "number": len(conditions)}.get(item.lower())
+            if value is None:
+                return text
+            assignments.append(f"{variable} = {value}")
+        else:
+            cases = "".join(
+                f" WHEN {at} THEN {_item(item.lower(), int(code), message)}"
+                for at, (_, code, message) in enumerate(conditions, 1)
+            )
+            chosen = f"CASE {number}{cases} ELSE {variable} END" if cases else variable
+            if number.isdecimal() and 0 < int(number) <= len(conditions):  # CASE mixes the types
+                _, code, message = conditions[int(number) - 1]
+                chosen = _item(item.lower(), int(code), message)
+            assignments.append(f"{variable} = {chosen}")
+    return "SET " + ", ".join(assignments) if assignments else text
+
+
+def _item(name: str, code: int, message: str) -> str:
+    state = _SQLSTATES.get(code, "HY000")
+    if name == "mysql_errno":
+        return str(code)
+    return _text({"message_text": message, "returned_sqlstate": state}.get(name, ""))
+
+
+_TOKEN = re.compile(
+    rf"(?P<ignored>{_COMMENT})"
+    r"|(?P<function>row_count|found_rows)\s*\(\s*\)"
+    r"|@@(?:session\.|local\.)?(?P<variable>warning_count|error_count)\b"
+    r"""|'(?:[^'\\]|\\.|'')*+'|"(?:[^"\\]|\\.|"")*+"|(?:`[^`]*+`)++|[\w$@.]++|\\['"]|\S""",
+    _FLAGS,
+)
+_EVALUATED = {"(", "select", "with", "set", "do", "call", "insert", "replace", "update", "delete"}
+"""The statements that evaluate a question at once. A definition keeps it for later."""
+_BEFORE_COLUMN = {"select", "distinct", "all", "sql_no_cache", "sql_calc_found_rows", ","}
+_AFTER_COLUMN = {*",;)", "from", "into", "union", "where", "order", "limit", "for", "having"}
+_OPERATORS = {"and", "or", "xor", "not", "div", "mod", "like", "is", "between", "collate"}
+_INNER_NAME_LENGTH_MAX = 64
+"""The longest name of a column of a derived table."""
+
+
+@dataclass(slots=True)
+class _Level:
+    """A statement, or what stands in one pair of its parentheses."""
+
+    is_in_columns: bool = False
+    first: int = 0
+    """Where the current column begins."""
+    has_changed: bool = False
+    """Whether that column has a question."""
+
+
+def _fill(text: str, counts: dict[str, int | None]) -> str:
+    """Replaces the questions in the first statement of a text. Its columns keep their names."""
+    tokens = [one for one in _TOKEN.finditer(text) if not one["ignored"]]
+    words = [*(one[0].lower() for one in tokens), ";"]
+    if words[0] not in _EVALUATED:
+        return text
+    edits: list[tuple[int, int, str]] = []
+    levels = [_Level()]
+    for at, word in enumerate(words):
+        level = levels[-1]
+        if level.is_in_columns and word in _AFTER_COLUMN:
+            if level.has_changed and not _has_alias(words[level.first : at]):
+                end = tokens[at - 1].end()
+                name = text[tokens[level.first].start() : end][:255].replace("`", "``")
+                if "%s" not in name and "%(" not in name:  # SQLAlchemy has yet to fill these in
+                    name = name[:_INNER_NAME_LENGTH_MAX].rstrip(" `") if levels[1:] else name
+                    edits.append((end, end, f" AS `{name}`"))
+            level.is_in_columns = word == ","
+        if word == ";":
+            break
+        level.is_in_columns |= word == "select"
+        if word in _BEFORE_COLUMN:
+            level.first, level.has_changed = at + 1, False
+        if word == "(":
+            levels.append(_Level())
+        elif word == ")" and levels[1:]:
+            levels.pop()
+        token = tokens[at]
+        value = counts.get((token["function"] or token["variable"] or "").lower())
+        if value is not None:
+            # After ORDER BY, a bare number would stand for a column.
+            edits.append((token.start(), token.end(), f"({value} + 0)"))
+            for outer in levels:
+                outer.has_changed = True
+    for start, end, replacement in reversed(edits):
+        text = text[:start] + replacement + text[end:]
+    return text
+
+
+def _has_alias(column: list[str]) -> bool:
+    """Returns whether the last word of a column is its name, with or without AS."""
+    if len(column) < 2 or column[-1] in {")", "end"} or column[-2] in _OPERATORS:
+        return False
+    return column[-2][-1].isalnum() or column[-2][-1] in ")'\"`_"

@@ -1,0 +1,247 @@
+"""Finds the evidence for a read on one SQL connection, for `tracking/reads.py`.
+
+A pooler or a proxy can send the statements of one connection to several servers. It shows itself by
+the id of the backend, which then differs from the one in the handshake. Behind it, a look counts
+only within the transaction of the read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress as ignore
+from functools import lru_cache
+from typing import Any
+
+from rendezvous_raft.context import Session, current_session
+from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.sql.checkpoint_writer import SqlUpstream
+from rendezvous_raft.instrument.sql.connection import marker_table, two_phase
+from rendezvous_raft.instrument.sql.connection.factories import reopener
+from rendezvous_raft.instrument.sql.connection.internal_statements import Aside
+from rendezvous_raft.instrument.sql.connection.link import Link, Status
+from rendezvous_raft.instrument.sql.connection.tracked import Owner
+from rendezvous_raft.instrument.sql.language.dialects import batches
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.ids import branch_prefix
+from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
+from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.tracking.sources import Absence, MissingTable, Snapshot, Source, Witness
+from rendezvous_raft.tracking.writes import ledger
+
+LONG_WAIT_S = 1.0
+"""A read that has waited so long for its snapshot says why it has not moved."""
+
+_log = Logger("rendezvous_raft.instrument.sql.lookout")  # the released name
+
+
+class Lookout:
+    """Our looks during one call of the application.
+
+    Args:
+        owner: The instrumentor.
+        link: The connection.
+        aside: Runs our statements on it.
+    """
+
+    def __init__(self, owner: Owner, link: Link, aside: Aside) -> None:
+        self.is_wrapped = False
+        """Whether the read runs in a transaction of ours, which the caller has to end."""
+        self._owner, self._link, self._aside = owner, link, aside
+        self._tracked = owner.tracked(link)
+        self._is_lazy = self._was_refused = False
+
+    @classmethod
+    def on(cls, owner: Owner, link: Link) -> Lookout:
+        """Returns the lookout of a connection that is not within a call."""
+        tracked = owner.tracked(link)
+        tracked.conclude(tracked.state.observe(link.status()))
+        catalog = owner.catalog(link.dialect, tracked.address)
+        return cls(owner, link, Aside(link, tracked.state, catalog))
+
+    async def wait(
+        self, rules: Sequence[Rule], snapshot: Snapshot | None, *, is_lazy: bool
+    ) -> None:
+        """Returns when the server of the connection has the writes of the request.
+
+        Args:
+            rules: The rules for the data of the read.
+            snapshot: That of the transaction, if it keeps the one of its first read.
+            is_lazy: Whether the read outlasts its call, or may write.
+
+        Raises:
+            RendezvousError: Do not read.
+        """
+        reader, is_async = self._owner.reader, self._link.is_async
+        self._is_lazy, began_s = is_lazy, clock.monotonic()
+        if two_phase.pending:
+            await two_phase.catch_up(current_session(), is_async=is_async)
+        if reader.is_standalone and await self._aside.would_fix_snapshot():
+            await self._wait_apart(rules)
+        source = self.source(snapshot, hold=self._hold)
+        is_final = self._link.returns_rows or snapshot is not None
+        decides = is_final or any(rule.on_timeout == "raise" for rule in rules)
+        try:
+            await reader.wait(rules, source, is_async=is_async, decides=decides)
+        finally:
+            facts = self._aside.catalog.known_facts
+            for rule in rules if snapshot and facts and facts.is_read_only else ():
+                is_long = clock.monotonic() - began_s >= min(rule.timeout, LONG_WAIT_S) > 0
+                if is_long and rule.when_late == "primary" and self._aside.may_be_fixed():
+                    _warn_of_snapshot(source.server)
+
+    async def look_ahead(self, rules: Sequence[Rule], session: Session) -> None:
+        """Looks once, without waiting, for the later reads of a pipeline, which cannot look."""
+        requests = (session, *session.earlier.sessions) if session.earlier else (session,)
+        known = {name: origin for one in requests for name, origin in one.markers.items()}
+        for rule in rules:
+            prefix = branch_prefix(rule.service)
+            if markers := {name: known[name] for name in known if name.startswith(prefix)}:
+                await self._owner.reader.look_ahead(session, rule, self.source(None), markers)
+
+    def source(self, snapshot: Snapshot | None, **functions: Any) -> Source:
+        """Returns the connection as `tracking` needs it. `functions` are further fields."""
+        peer, state = self._tracked.peer, self._tracked.state
+        if peer.witness.is_pooled and state.is_open and peer.found_in is not state.snapshot:
+            peer.witness.found.clear()
+            peer.found_in = state.snapshot
+        server, origin = self._tracked.address.server, self._aside.origin
+        return Source(
+            server,
+            self.look,
+            origin,
+            snapshot,
+            peer.witness,
+            self._explain,
+            has_lost=self._has_lost,
+            upstream=self.upstream,
+            is_replica=self.is_replica,
+            **functions,
+        )
+
+    async def look(self, rule: Rule, branch_ids: Sequence[str]) -> list[str]:
+        """See `Source.look`."""
+        own = self._own_markers()
+        if own.issuperset(branch_ids):
+            return list(branch_ids)
+        try:
+            rows = await self._aside.look(rule, branch_ids)
+        except RuntimeError:
+            self._was_refused = True
+            raise
+        except Exception as error:
+            await self._identify_writer(branch_ids)
+            if error_code(error) in MISSING_TABLES:
+                raise MissingTable(str(error).partition("\n")[0]) from error
+            raise
+        if rows:
+            self._note_backend(rows[0][1])
+        return [*(branch_id for branch_id, _ in rows), *own]
+
+    async def is_replica(self) -> bool:
+        """See `Source.is_replica`."""
+        facts = await self._aside.facts()
+        if self._aside.catalog.known_facts is None:  # as in a pipeline, where nobody can ask
+            return self._tracked.address.role.endswith(" on")  # `in_hot_standby`
+        return facts.may_lag
+
+    async def identify(self) -> Witness:
+        """Returns the witness of the connection, which knows its server if that is a primary."""
+        peer = self._tracked.peer
+        if not peer.witness.identity or peer.witness.is_pooled:  # a pooler outlasts a failover
+            peer.witness.identity = ""
+            if rows := await self._aside.ask(self._link.dialect.identify):
+                peer.witness.identity = rows[0][1]
+                self._note_backend(rows[0][0])
+        return peer.witness
+
+    def upstream(self) -> SqlUpstream:
+        """See `Source.upstream`."""
+        return SqlUpstream(self._owner, self._link, self._aside, self.identify)
+
+    async def _explain(self, rule: Rule, missing: Mapping[str, str]) -> dict[str, Absence]:
+        await self._identify_writer(list(missing))
+        absent = await marker_table.explain(self._aside, rule, missing)
+        late = {one: missing[one] for one in absent if absent[one] is Absence.LATE}
+        self._tracked.peer.witness.detached = await marker_table.detached(self._aside, late)
+        return absent
+
+    async def _has_lost(self, _rule: Rule, _branch_ids: Sequence[str]) -> bool:
+        """See `Source.has_lost`. MySQL does not tell most users whether it is a replica."""
+        if self._link.dialect.is_mysql or (await self._aside.facts()).is_read_only:
+            return False
+        takes_writes = bool((await self.identify()).identity)
+        return takes_writes and await marker_table.subscribes_to_nothing(self._aside)
+
+    async def _identify_writer(self, branch_ids: Sequence[str]) -> None:
+        """Finds out whether this is the server that has committed a write without its marker."""
+        if any(ledger.lacks_marker(one, ledger.server_of(one)) for one in branch_ids):
+            await self.identify()
+
+    def _own_markers(self) -> set[str]:
+        # The receiver of a message may run in the sender's transaction, as eager tasks do.
+        return {one for write in self._tracked.writes.values() for _, one in write.markers}
+
+    def _note_backend(self, backend: str) -> None:
+        peer, address = self._tracked.peer, self._tracked.address
+        if self._link.backend() not in {None, int(backend)}:
+            self._owner.pooled.add(address.server)
+        if address.server in self._owner.pooled:
+            if not peer.witness.is_pooled:
+                peer.found_in = self._tracked.state.snapshot
+            peer.witness.is_pooled, peer.witness.is_direct = True, False
+        elif not self._tracked.state.is_open:  # a proxy sends whole transactions to the primary
+            peer.witness.is_direct = True
+
+    async def _hold(self, rule: Rule, branch_ids: Sequence[str]) -> bool:
+        """See `Source.hold`. Repeats the look in the transaction of the read."""
+        link, peer, state = self._link, self._tracked.peer, self._tracked.state
+        if not peer.witness.is_pooled or state.is_open or self.is_wrapped:
+            return True
+        has_autocommit = link.has_autocommit()
+        if (has_autocommit and self._is_lazy) or not self._aside.is_free():
+            raise RuntimeError(
+                "behind a pooler, this read cannot share a transaction with its marker check"
+            )
+        facts, is_held = await self._aside.facts(), False
+        schema, identity = facts.schema(rule), peer.witness.identity
+        missing = {one for one in branch_ids if not ledger.lacks_marker(one, identity)}
+        try:
+            await link.begin()
+            for batch in batches(list(missing)):
+                query = link.dialect.look(schema, batch, is_ordered=facts.is_ordered)
+                missing -= {row[0] for row in await link.run(query)}
+            if missing:
+                stored = [row[0] for row in await link.run(link.dialect.notes(schema))]
+                missing -= set(horizon.covered(missing, horizon.latest(stored)))
+            is_held = not missing
+        finally:
+            if not is_held:
+                await link.end("ROLLBACK")
+        if is_held:
+            self.is_wrapped, state.is_open = has_autocommit, not has_autocommit
+            peer.witness.found.intersection_update(branch_ids)
+            peer.found_in = state.snapshot
+        return is_held
+
+    async def _wait_apart(self, rules: Sequence[Rule]) -> None:
+        """Waits on another connection, for a transaction whose first look fixes its snapshot.
+
+        That connection may reach another server. So the look in the transaction still decides.
+        """
+        reader, is_async = self._owner.reader, self._link.is_async
+        await reader.wait(rules, self.source(None), is_async=is_async, decides=False)
+        if self._was_refused and self._link.status() is not Status.LOST:
+            with ignore(Exception):  # tidy: allow swallowing: the next look reports it
+                async with reopener(self._link)() as other:
+                    source = Lookout.on(self._owner, other).source(None)
+                    await reader.wait(rules, source, is_async=is_async, decides=False)
+            self._tracked.state.note_snapshot()
+
+
+@lru_cache(maxsize=100)
+def _warn_of_snapshot(server: str) -> None:
+    _log.warning(
+        "%s lags, and a read waits because it cannot fall back to the primary: its transaction"
+        " keeps a snapshot. Django and SQLAlchemy can fall back at READ COMMITTED",
+        server,
+    )

@@ -1,0 +1,1 @@
+"""The connections that Rendezvous opens to primaries, for fallback reads and checkpoints."""

@@ -1,0 +1,139 @@
+"""Makes Rendezvous's connections give way to the logins of the application.
+
+If a full server refuses a login, the process closes its own connections there, and may repeat the
+login (rule 4 of `policy.py`). The refusal precedes every statement, so a retry is safe.
+
+A server that still refuses the last attempt is full for other reasons. For as long as its refusals
+continue, logins then fail without waiting for other processes. A login that succeeds in between
+changes nothing, because an overloaded server accepts some logins too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress as ignore
+from fnmatch import fnmatchcase
+from functools import lru_cache
+from typing import Any
+
+from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.sql.connection.factories import addresses_in
+from rendezvous_raft.instrument.sql.connection.link import Address
+from rendezvous_raft.instrument.sql.connection.replication_proof import is_named_as_replica
+from rendezvous_raft.instrument.sql.connection.tracked import Owner
+from rendezvous_raft.instrument.sql.pool.connection_budget import is_full
+from rendezvous_raft.instrument.sql.pool.policy import retry_pause_s
+from rendezvous_raft.instrument.sql.pool.primary_connection import is_in_login
+from rendezvous_raft.instrument.sql.pool.primary_pool import ROOMS_MAX, twins
+from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.tracking.backoff import Backoff
+from rendezvous_raft.tracking.sync_async import resolved
+
+Servers = Callable[[], Iterable[Address]]
+"""Returns where a login goes. Most logins never need to know."""
+
+_log = Logger("rendezvous_raft.instrument.sql.logins")  # the released name
+
+
+async def log_in(
+    owner: Owner,
+    connect: Callable[[], Any],
+    servers: Servers,
+    *,
+    is_async: bool = False,
+    sleep: Callable[[float], None] | None = None,
+) -> Any:
+    """Returns the result of a driver's `connect`. Without asyncio, it never suspends.
+
+    `sleep` pauses a synchronous caller in a way that lets its event loop run.
+    """
+    if is_in_login.get():
+        return await connect() if is_async else connect()
+    token = is_in_login.set(True)
+    try:
+        twins.give_way(lambda: {one.place for one in _addresses(servers)})
+        refusals_s: list[float] = []
+        while True:
+            try:
+                return await connect() if is_async else connect()
+            except Exception as error:
+                if not is_full(error):
+                    raise
+                refusals_s.append(clock.monotonic())
+                blocks_loop = not (is_async or sleep) and _is_on_loop()
+                pause_s = _make_room(
+                    owner, _addresses(servers), refusals_s, blocks_loop=blocks_loop
+                )
+                if pause_s is None:
+                    raise
+            await resolved((clock.sleep_async if is_async else sleep or time.sleep)(pause_s))
+    finally:
+        with ignore(ValueError):  # The garbage collector ends an abandoned task.
+            is_in_login.reset(token)
+
+
+def named_in(options: Callable[[], Mapping[str, Any]], *, is_mysql: bool) -> Servers:
+    """Returns the `Servers` for the arguments of a driver's `connect`."""
+    return lambda: addresses_in(options(), is_mysql=is_mysql)
+
+
+def _is_on_loop() -> bool:
+    return asyncio._get_running_loop() is not None  # noqa: SLF001 - it does not raise
+
+
+def _addresses(servers: Servers) -> list[Address]:
+    try:
+        return list(servers())
+    except Exception:  # noqa: BLE001 - the driver reports invalid arguments
+        return []
+
+
+def _make_room(
+    owner: Owner, servers: list[Address], refusals_s: list[float], *, blocks_loop: bool
+) -> float | None:
+    """Closes our connections after a refusal. Returns the pause before a retry, if one follows."""
+    places, retries = frozenset(one.place for one in servers), len(refusals_s) - 1
+    overload = _overload_of(places)
+    is_used = not owner.reader.observes and any(_may_use(rule, servers) for rule in owner.rules)
+    pause_s = retry_pause_s(
+        retries,
+        refusals_s[-1] - refusals_s[0],
+        has_released=twins.vacate(places, interrupts=retries > 0),
+        others_may_hold=is_used and (retries > 0 or not overload.is_active),
+        blocks_loop=blocks_loop,
+    )
+    if pause_s is not None:
+        _warn_once(places)
+    elif overload.is_active or (retries and not blocks_loop):
+        overload.note_timeout()
+    return pause_s
+
+
+def _may_use(rule: Rule, servers: list[Address]) -> bool:
+    """Returns whether a rule can make processes connect to any database of these servers."""
+
+    def may_be_primary(one: Address) -> bool:
+        names = (name.rpartition("/")[0] or name for name in rule.servers)
+        is_served = any(fnmatchcase(f"{one.host}:{one.port}", name) for name in names)
+        is_served |= rule.serves(one.server) or rule.primary_address == one[:2]
+        return not one.host or (is_served and not is_named_as_replica(rule, one))
+
+    connects = rule.when_late == "primary" or rule.fresh
+    return connects and (not servers or any(map(may_be_primary, servers)))
+
+
+@lru_cache(maxsize=ROOMS_MAX)
+def _overload_of(_places: frozenset[str]) -> Backoff:
+    """Returns what remembers that these servers are full without any connection of ours."""
+    return Backoff()
+
+
+@lru_cache(maxsize=ROOMS_MAX)
+def _warn_once(places: frozenset[str]) -> None:
+    _log.warning(
+        "%s has no connection left for the application. Rendezvous closes its own connections"
+        " there, and repeats the login for up to 0.5 s. Raise the server's connection limit",
+        ", ".join(sorted(places)) or "A SQL server",
+    )

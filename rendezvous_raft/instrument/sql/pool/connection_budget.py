@@ -1,0 +1,75 @@
+"""Describes how full a primary is: the query for its usage, the answer, and its refusal of a login.
+
+`policy.py` decides from these facts how many connections Rendezvous may have there.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from dataclasses import dataclass
+
+NO_ROOM = "few of its connections are left. Raise its limit, or use a pooler"
+
+# Each expression returns `USED/LIMIT` for every limit that applies to the connection.
+POSTGRES_USAGE = """(SELECT concat_ws(' ',
+  count(*) || '/' || current_setting('max_connections')::int
+    - current_setting('superuser_reserved_connections')::int
+    - coalesce(current_setting('reserved_connections', true)::int, 0),
+  count(*) FILTER (WHERE usename = session_user) || '/'
+    || (SELECT rolconnlimit FROM pg_catalog.pg_roles WHERE rolname = session_user),
+  count(*) FILTER (WHERE datname = current_database()) || '/'
+    || (SELECT datconnlimit FROM pg_catalog.pg_database WHERE datname = current_database()))
+FROM pg_catalog.pg_stat_activity WHERE datname IS NOT NULL)"""
+_MYSQL_USAGE = """CONCAT_WS(' ',
+  CONCAT((SELECT variable_value + 0 FROM {schema}.global_status
+    WHERE variable_name = 'Threads_connected'), '/', @@max_connections),
+  IF(@@max_user_connections > 0, CONCAT((SELECT COUNT(*) FROM information_schema.processlist
+    WHERE user = SUBSTRING_INDEX(USER(), '@', 1)), '/', @@max_user_connections), NULL))"""
+_FULL = re.compile(r"(?i)too many (conn|clients)|connection slots|max_(user|client|db)_conn")
+
+
+class NoRoom(Exception):
+    """The server needs its remaining connections for the application."""
+
+
+@dataclass(eq=False, slots=True, weakref_slot=True)
+class Room:
+    """What a process knows about the limits for one user and one database of a server."""
+
+    share: float = 0.0
+    """The part of the connections that is in use."""
+    limit: float = math.inf
+    checked_s: float = -math.inf
+    is_hidden: bool = False
+    """Whether the server has refused to show its connections."""
+    is_pooled: bool = False
+    multiplexed_s: float = -math.inf
+    """When the pooler was last seen to share its server connections among clients."""
+    login_s: float = 0.0
+    """How long the last login took."""
+    fastest_login_s: float = math.inf
+    """It tells the distance. A single login may have waited in a queue."""
+
+    @property
+    def is_visible(self) -> bool:
+        """Whether the server's usage tells if the application can still get a connection."""
+        return not (self.is_pooled or self.is_hidden)
+
+    def note_usage(self, usage: str, now_s: float) -> None:
+        """Takes the server's answer. A limit of 0 or -1 means that there is none."""
+        pairs = [tuple(map(int, one)) for one in re.findall(r"(\d+)/([1-9]\d*)", usage)]
+        self.share = max((used / limit for used, limit in pairs), default=0.0)
+        self.limit = min((limit for _, limit in pairs), default=math.inf)
+        self.checked_s, self.is_hidden = now_s, False
+
+
+def mysql_usage(*, is_mariadb: bool) -> str:
+    """Returns the expression for `Room.note_usage`."""
+    return _MYSQL_USAGE.format(schema="information_schema" if is_mariadb else "performance_schema")
+
+
+def is_full(error: BaseException) -> bool:
+    """Returns whether a login has failed for lack of room. libpq gives no code for that error."""
+    is_known = isinstance(error, NoRoom) or getattr(error, "sqlstate", None) == "53300"
+    return is_known or bool(_FULL.search(str(error)))

@@ -1,0 +1,104 @@
+"""Finds out whether a query of MySQL may run a stored function through a view. See `session_settings.py`.
+
+Such a function can read and set the user variables of its connection, although the query names
+none. Applications use that in place of row security. A query that names a variable or a function
+itself never falls back, so a view is the only other way to them.
+"""
+# ruff: noqa: S608 - only constants, and values that `literals` has checked
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from weakref import WeakKeyDictionary
+
+from rendezvous_raft.instrument.sql.connection.internal_statements import Aside
+from rendezvous_raft.instrument.sql.language import statements
+from rendezvous_raft.instrument.sql.language.catalog import NAMES_MAX, Catalog
+from rendezvous_raft.instrument.sql.language.dialects import literals
+
+DEPTH_MAX = 8
+"""Views within views. A deeper one counts as running a function."""
+_NAMES_PER_QUERY = 50
+"""It keeps a statement below the size at which RDS Proxy pins a connection."""
+
+# Names travel in hexadecimal, because they can contain any character. LIMIT overrides a setting.
+_NAME = "HEX(LOWER({}))"
+_SCHEMAS = f"""SELECT {_NAME.format("schema_name")}, HEX(schema_name)
+FROM information_schema.schemata WHERE {_NAME.format("schema_name")} IN ({{names}}) LIMIT 1000"""
+_AMONG = f"table_schema = {{schema}} AND {_NAME.format('table_name')} IN ({{names}})"
+_TABLES = f"""SELECT {_NAME.format("table_name")}, '{{table}}' FROM information_schema.tables
+WHERE {_AMONG} AND table_type <> 'VIEW' UNION ALL
+SELECT {_NAME.format("table_name")}, COALESCE(HEX(view_definition), '')
+FROM information_schema.views WHERE {_AMONG} LIMIT 1000"""
+_TABLE = "table"
+"""Stands in the place of a definition. That of a view is empty without the privilege SHOW VIEW."""
+_CURRENT = "DATABASE()"
+
+# The server stores a definition in one form: it quotes the names of stored functions, joins with
+# JOIN, and names the database of each table.
+_QUOTED = r"`((?:[^`]|``)++)`"
+_has_call = re.compile(r"`\s*\(").search
+_has_unquoted_source = re.compile(r"(?:from|join) \(*+\w++\.").search
+_sources = re.compile(rf"(?:from|join) \(*+{_QUOTED}\.{_QUOTED}(?!\.)").findall
+
+_answers: WeakKeyDictionary[Catalog, dict[tuple[str, str], list[str]]] = WeakKeyDictionary()
+"""By database and name, what the server has said. The databases themselves have an empty key."""
+
+
+async def may_run_function(aside: Aside, words: Collection[str]) -> bool:
+    """Returns False only if the server shows that no view among these names calls a function."""
+    try:
+        schemas = map(_text, await _look_up(aside, "", words))
+        for schema in (_CURRENT, *schemas):
+            for definition in await _look_up(aside, schema, words):
+                if await _is_opaque(aside, definition, DEPTH_MAX):
+                    return True
+    except _NoAnswer:
+        return True
+    return False
+
+
+class _NoAnswer(Exception):
+    """The server has not answered a question about its schema."""
+
+
+async def _is_opaque(aside: Aside, definition: str, depth: int) -> bool:
+    if definition == _TABLE:
+        return False
+    text = bytes.fromhex(definition).decode(errors="replace")
+    if not (text and depth) or _has_call(text) or _has_unquoted_source(text):
+        return True
+    if await aside.catalog.runs_code(statements.describe(text, is_mysql=True), aside.ask):
+        return True
+    for schema, name in _sources(text):
+        # A source that the user may not see can be another view.
+        for inner in await _look_up(aside, _text(_hex(schema)), [name.lower()]) or [""]:
+            if await _is_opaque(aside, inner, depth - 1):
+                return True
+    return False
+
+
+async def _look_up(aside: Aside, schema: str, words: Collection[str]) -> list[str]:
+    """Returns the definitions of the tables with these names. No schema: such databases."""
+    known = _answers.get(aside.catalog)
+    if known is None or len(known) > NAMES_MAX:
+        known = _answers[aside.catalog] = {}
+    unknown = [word for word in words if (schema, word) not in known]
+    for at in range(0, len(unknown), _NAMES_PER_QUERY):
+        names = {word: _hex(word) for word in unknown[at : at + _NAMES_PER_QUERY]}
+        query = _TABLES if schema else _SCHEMAS
+        query = query.format(schema=schema, names=literals(names.values()), table=_TABLE)
+        if (rows := await aside.ask(query)) is None:
+            raise _NoAnswer
+        for word, name in names.items():
+            known[schema, word] = [row[1] for row in rows if row[0] == name]
+    return [one for word in words for one in known[schema, word]]
+
+
+def _hex(name: str) -> str:
+    return name.replace("``", "`")[:64].encode(errors="replace").hex().upper()
+
+
+def _text(hexadecimal: str) -> str:
+    return f"_utf8mb4 X{literals([hexadecimal])}"

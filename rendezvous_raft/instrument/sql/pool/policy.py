@@ -1,0 +1,240 @@
+"""Decides which connections to a primary a process may have. It has no I/O and no clock.
+
+A process can close only its own connections, and processes do not know of each other. So each one
+asks the server how full it is (`connection_budget.py`), and follows the same rules:
+
+1. The fuller the server is, the fewer connections a process may have (`fits`).
+2. A read reuses an idle connection, opens one if rule 1 allows that, or waits (`choose`).
+3. An idle connection closes after `IDLE_S`, and at once if the server is tight (`must_close`).
+4. If the server refuses a login of the application, the process closes its connections there. It
+   repeats the login for at most `LOGIN_WAIT_S`, if ours can be the cause (`retry_pause_s`).
+
+The invariant is that rule 3 is faster than rule 4. For example, process A has an idle connection to
+a small server, and a burst of requests in process B fills that server. A asks the server within
+`QUICK_CHECK_S`, finds it tight, and closes the connection. B's last attempt then succeeds.
+
+`primary_pool.py` and `application_logins.py` carry the decisions out. Each constant names the goal that it protects:
+*right rows*, *no harm* to requests that work without Rendezvous, or *fresh reads*.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Collection, Hashable, Sequence
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from rendezvous_raft.instrument.sql.pool.connection_budget import Room
+
+# Each share counts all clients of the server, against the limit that is closest to being reached.
+ROOMY_SHARE_MAX = 0.5
+"""Up to here, a process may have `CONNECTIONS_MAX`. No harm: the application keeps the rest."""
+FEW_SHARE_MAX = 0.7
+"""Up to here, `FEW_CONNECTIONS`. Above, the server is *tight*. Fresh reads: the remaining places go
+to processes that have no connection yet."""
+FALLBACK_SHARE_MAX = 0.8
+"""Up to here, one connection for fallbacks. No harm: the read can wait for its replica instead."""
+CHECKPOINT_SHARE_MAX = 0.9
+"""Up to here, one for checkpoints. Fresh reads: waiting is no substitute for a checkpoint."""
+CONNECTIONS_MAX = 100
+"""No harm: each connection takes a file descriptor of the application."""
+FEW_CONNECTIONS = 8
+"""It also limits concurrent logins. No harm: a login takes a place before it learns the usage."""
+REPLACING_SHARE = 0.25
+"""A process with this share of the limit closes an idle connection for each new one. No harm: a
+loop over the databases of many tenants must not fill their server."""
+BURST_CONNECTIONS = 32
+"""No harm: one burst of requests can fill a server that has fewer connections left."""
+
+LIFE_S = 60.0
+"""How long a connection serves. Right rows: the grants and the configuration can change."""
+IDLE_S = 4.0
+"""When an idle connection closes. No harm: a login costs the primary as much as ten requests, but
+PostgreSQL's DROP DATABASE fails if another connection stays for 5 s."""
+GAP_S = 0.1
+"""The longest pause between two reads that does not count as idle. No harm: a page needs no login
+or transaction for each query, and an idle connection soon frees its locks and its place."""
+TURN_S = 1.0
+"""Replaces `IDLE_S` where no check can tell that others need the place, and `LIFE_S` behind a
+pooler in session mode. No harm: the application may be waiting in the pooler's queue."""
+DISTANT_LOGINS = 5
+"""`IDLE_S` and `TURN_S` last at least this many logins. Fresh reads: requests would otherwise use
+up their time on logins to a distant primary."""
+SHARING_S = 0.1
+"""How long a read waits for a busy connection, unless the server is known to be roomy. No harm: a
+burst of quick reads takes one place."""
+STALLED_S = 0.5
+"""Fresh reads: a login or a usage check that takes longer does not hold other reads back."""
+CHECK_S = 1.5
+"""How often a process asks for the usage. No harm: rules 1 and 3 must notice a growing load."""
+QUICK_CHECK_S = 0.2
+"""The same if one burst can fill the server. No harm: see the invariant above."""
+RETRIES_AT_S = (0.05, 0.45)
+"""When a refused login is repeated. No harm: the server has freed the connections of this process
+by the first moment, and those of other processes by the second."""
+LOGIN_WAIT_S = 0.5
+"""No retry begins later. No harm: a waiting login holds a thread that other requests need."""
+
+
+@dataclass(eq=False, slots=True, kw_only=True)
+class Slot:
+    """What the policy knows about one connection of Rendezvous to a primary."""
+
+    kind: Hashable = None
+    """What a read must have in common with the connection's first read, to use it too."""
+    room: Room = field(default_factory=Room)
+    is_for_checkpoints: bool = False
+    """Whether it commits checkpoints. All other connections run the application's queries."""
+    created_s: float = 0.0
+    is_admitted: bool = False
+    """Whether it has logged in, and its server has turned out to have room for it."""
+    is_unwanted: bool = False
+    """Whether it has to close after its current read."""
+    is_in_upkeep: bool = False
+    """Whether the pool is using it for a rollback or a usage check."""
+    idle_since_s: float | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether a read can take it."""
+        return self.idle_since_s is not None
+
+
+SlotT = TypeVar("SlotT", bound=Slot)
+
+
+class Choice(enum.Enum):
+    """What a read does if no idle connection suits it."""
+
+    OPEN = enum.auto()
+    WAIT = enum.auto()
+    GIVE_UP = enum.auto()
+
+
+def fits(slot: Slot, others: Collection[Slot]) -> bool:
+    """Returns whether a process may have a connection beside its others to the same server."""
+    room, has_few = slot.room, len(others) < FEW_CONNECTIONS
+    is_first = _is_first(slot, others)
+    if room.is_pooled and (has_few or is_first):
+        return True  # The usage includes the pooler's idle connections, and ours borrow those.
+    if is_first:
+        share_max = CHECKPOINT_SHARE_MAX if slot.is_for_checkpoints else FALLBACK_SHARE_MAX
+    else:
+        share_max = FEW_SHARE_MAX if has_few else ROOMY_SHARE_MAX
+    return room.share <= share_max
+
+
+def surplus(room: Room, slots: Sequence[SlotT]) -> list[SlotT]:
+    """Returns the connections that do not fit a new usage. The most recently used ones stay."""
+    kept: list[SlotT] = []
+    for one in sorted(slots, key=last_use_s, reverse=True):
+        if not one.is_unwanted and (one.room is not room or fits(one, kept)):
+            kept.append(one)
+    return [one for one in slots if one not in kept]
+
+
+def choose(
+    new: SlotT, slots: Sequence[SlotT], *, now_s: float, waited_s: float, is_paused: bool
+) -> tuple[Choice, SlotT | None]:
+    """Returns whether a read opens a connection, and which idle connection closes in exchange.
+
+    Args:
+        new: The connection that the read would open.
+        slots: All connections of the process to that server.
+        now_s: The time.
+        waited_s: How long the read has been waiting for a connection.
+        is_paused: Whether the server has had no room a moment ago.
+    """
+    alike = [one for one in slots if (one.room, one.kind) == (new.room, new.kind)]
+    if is_paused:
+        return Choice.WAIT if alike else Choice.GIVE_UP, None
+    is_known_roomy = is_roomy(new.room, now_s) and any(one.is_admitted for one in alike)
+    if (alike and not is_known_roomy and waited_s < SHARING_S) or (
+        any(one.is_in_upkeep for one in alike) and waited_s < STALLED_S
+    ):
+        return Choice.WAIT, None
+    may_add = _may_add(new, slots, now_s)
+    limit = min((one.room.limit for one in slots), default=math.inf)
+    enough = FEW_CONNECTIONS if limit == math.inf else max(REPLACING_SHARE * limit, 2)
+    idle = [one for one in spare_for(new, slots) if not may_add or len(slots) >= enough]
+    return Choice.OPEN if may_add or idle else Choice.WAIT, min(idle, key=last_use_s, default=None)
+
+
+def spare_for(new: SlotT, slots: Sequence[SlotT]) -> list[SlotT]:
+    """Returns the idle connections that have the purpose of a new one, but cannot do its work."""
+    idle = (one for one in slots if one.is_idle and (one.room, one.kind) != (new.room, new.kind))
+    return [one for one in idle if one.is_for_checkpoints == new.is_for_checkpoints]
+
+
+def must_close(slot: Slot, now_s: float, *, can_check: bool = True) -> bool:
+    """Returns whether a connection closes now, or after its read if it is busy.
+
+    `can_check` is False if it cannot ask for the usage, because its event loop has stopped.
+    """
+    room = slot.room
+    worth_s = DISTANT_LOGINS * min(room.login_s, room.fastest_login_s)
+    life_s = max(TURN_S, worth_s) if may_queue(room, now_s) else LIFE_S
+    if room.is_visible and room.share > FEW_SHARE_MAX:
+        idle_s = GAP_S
+    else:
+        idle_s = max(IDLE_S if room.is_visible and can_check else TURN_S, worth_s)
+    return slot.is_unwanted or now_s >= min(slot.created_s + life_s, last_use_s(slot) + idle_s)
+
+
+def is_check_due(room: Room, now_s: float) -> bool:
+    """Returns whether a process that has connections must ask their server for its usage."""
+    interval_s = QUICK_CHECK_S if may_fill(room) else CHECK_S
+    return room.is_visible and now_s >= room.checked_s + interval_s
+
+
+def retry_pause_s(
+    retries: int, waited_s: float, *, has_released: bool, others_may_hold: bool, blocks_loop: bool
+) -> float | None:
+    """Returns the pause before the next attempt of a refused login. None: the login fails.
+
+    Args:
+        retries: How often the login has been repeated.
+        waited_s: The time since its first refusal.
+        has_released: Whether this process has just closed connections to the server.
+        others_may_hold: Whether Rendezvous may have connections there in other processes.
+        blocks_loop: Whether a pause would freeze an event loop.
+    """
+    if retries >= len(RETRIES_AT_S) or waited_s >= LOGIN_WAIT_S:
+        return None
+    if blocks_loop:
+        return 0.0 if has_released else None
+    return max(RETRIES_AT_S[retries] - waited_s, 0.0) if has_released or others_may_hold else None
+
+
+def may_fill(room: Room) -> bool:
+    """Returns whether one burst of requests can take all connections that a server has left."""
+    return room.is_visible and (1 - room.share) * room.limit < BURST_CONNECTIONS
+
+
+def may_queue(room: Room, now_s: float) -> bool:
+    """Returns whether a pooler may make the application wait for an idle connection of ours."""
+    return room.is_pooled and now_s >= room.multiplexed_s + LIFE_S
+
+
+def is_roomy(room: Room, now_s: float) -> bool:
+    """Returns whether concurrent requests get a connection each, and need not share one."""
+    return not may_queue(room, now_s) if room.is_pooled else room.share <= ROOMY_SHARE_MAX
+
+
+def last_use_s(slot: Slot) -> float:
+    """Returns when a connection's last read has ended, or infinity while it is busy."""
+    return math.inf if slot.idle_since_s is None else slot.idle_since_s
+
+
+def _is_first(slot: Slot, others: Collection[Slot]) -> bool:
+    return all(one.is_for_checkpoints != slot.is_for_checkpoints for one in others)
+
+
+def _may_add(new: Slot, slots: Collection[Slot], now_s: float) -> bool:
+    """Returns whether a login is worth trying. Without a recent usage, only a login can tell."""
+    since_s = now_s - STALLED_S if is_roomy(new.room, now_s) else -math.inf
+    logins = sum(not one.is_admitted and one.created_s > since_s for one in slots)
+    may_fit = now_s >= new.room.checked_s + 2 * CHECK_S or fits(new, slots)
+    is_within_limits = len(slots) < CONNECTIONS_MAX and logins < FEW_CONNECTIONS
+    return _is_first(new, slots) or (may_fit and is_within_limits)

@@ -1,0 +1,325 @@
+"""One connection of ours to a primary, and the time limits of its login and its statements.
+
+A twin comes from one of the application's factories (`connection/factories.py`), and `primary_pool.py` keeps it.
+
+Drivers have no common way to limit the time of a call, and none that works with a silent server.
+So `Twin.within` shuts the socket down, which ends the call of any driver with an error.
+"""
+
+from __future__ import annotations
+
+import _socket
+import _thread
+import asyncio
+import os
+import sys
+import threading
+from collections.abc import Callable, Generator, Hashable
+from concurrent.futures import Future
+from contextlib import AsyncExitStack, contextmanager
+from contextlib import suppress as ignore
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from rendezvous_raft.context import Session
+from rendezvous_raft.instrument.sql.connection.factories import Factory, Target
+from rendezvous_raft.instrument.sql.connection.link import Address, Link, Reopen
+from rendezvous_raft.instrument.sql.language.catalog import Rows
+from rendezvous_raft.instrument.sql.pool import policy as pool_policy
+from rendezvous_raft.instrument.sql.pool.connection_budget import POSTGRES_USAGE, mysql_usage
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking import primary_liveness
+from rendezvous_raft.tracking.blocks import suppress
+from rendezvous_raft.tracking.sync_async import run_now
+
+CHECKPOINTS = "checkpoints"
+"""The `Address.role` of the twins for checkpoints."""
+LOGIN_S_MAX = 15.0
+"""How long a login with asyncio may continue after its read has given up. Fresh reads: a slow login
+serves the next request. No harm: logins to a silent server must not pile up."""
+WATCH_S = 0.1
+"""By how much a connection can exceed a time limit. No harm: an interrupted query must free its
+place before the last attempt of a refused login."""
+
+is_in_login: ContextVar[bool] = ContextVar("rendezvous_login", default=False)
+"""Whether `application_logins.py` leaves a login alone: it is ours, or an outer hook has seen it."""
+_late_logins: set[object] = set()
+"""An event loop does not keep its tasks alive."""
+
+
+@dataclass(slots=True)
+class Limit:
+    """The time limit of one block. Any thread may change it."""
+
+    deadline_s: float
+    silence_s: float
+    """Each answer of the server moves the deadline to so much later. 0: answers do not count."""
+    began_s: float
+    peer: object = None
+    """The address of the server's socket. It is known from the first alarm on."""
+    alarm: tuple[float, Callable[[], None]] | None = None
+    """A moment, and what the watchdog then calls once. That function must not block."""
+
+
+@dataclass(eq=False, slots=True)
+class Twin(pool_policy.Slot):
+    """A connection that Rendezvous opens to a primary, for fallback reads or checkpoints."""
+
+    address: Address = field(repr=False)
+    loop: asyncio.AbstractEventLoop | None
+    factory: Factory | None = None
+    """What has opened it. None: it is not open."""
+    link: Link = field(init=False)
+    reopen: Reopen = field(init=False, repr=False)
+    state: Hashable = field(default=None, repr=False)
+    """What its last user has prepared it for. None: nothing."""
+    user: Callable[[], object] = lambda: None
+    """A weak reference to that user."""
+    request: Callable[[], Session | None] = lambda: None
+    """A weak reference to the request of that user."""
+    transaction: Hashable = field(default=None, repr=False)
+    """What reads must have in common to share its open transaction. None: it has none."""
+    began_s: float = 0.0
+    """When that transaction began."""
+    checked: tuple[str, Rows] | None = field(default=None, repr=False)
+    """A query of its settings, and what that query returns in this transaction."""
+    defaults: dict[str, str | None] = field(default_factory=dict)
+    """The settings that undo the configuration of its server."""
+    statements: dict[str, str] = field(default_factory=dict, repr=False)
+    """The names of the statements that we have prepared on it, by their text."""
+    identity: str = ""
+    """See `Witness.identity`."""
+    backend: int = 0
+    """The id that its server knows it by. 0: not known."""
+    is_pooled: bool = False
+    last_backend: int = 0
+    """The id of the server connection that has last answered, also behind a pooler."""
+    has_yielded: bool = False
+    """Whether its query was given up to free a connection for the application."""
+    is_blocked: bool = False
+    """Whether its query was last seen waiting for a lock."""
+    is_new: bool = True
+    has_expired: bool = False
+    _stack: AsyncExitStack = field(default_factory=AsyncExitStack)
+
+    def __post_init__(self) -> None:
+        self.created_s = clock.monotonic()
+        self.is_for_checkpoints = self.address.role == CHECKPOINTS
+
+    @property
+    def can_send(self) -> bool:
+        """False while its event loop does not run."""
+        return self.loop is None or self.loop.is_running()
+
+    def must_close(self) -> bool:
+        """Returns whether the policy allows it no further read."""
+        return pool_policy.must_close(self, clock.monotonic(), can_check=self.can_send)
+
+    async def open(self, target: Target, timeout_s: float, keep: Callable[[Twin], None]) -> None:
+        """Logs in, unless it is open already.
+
+        Args:
+            target: The server, and the way to it.
+            timeout_s: How long the server may be silent.
+            keep: Gets another twin with the connection, if the login succeeds too late.
+
+        Raises:
+            TimeoutError: The server was silent.
+            Exception: The error of the driver or of the factory.
+        """
+        if self.factory == target.factory:
+            return
+        self.close()
+        new, context = Twin(self.address, self.loop, kind=self.kind, room=self.room), copy_context()
+        new.reopen, new.factory = partial(target.factory.open, target.address), target.factory
+        login, is_late = new._begin_login(timeout_s), False
+
+        def end(_: object) -> None:
+            _late_logins.discard(login)
+            if not login.cancelled() and login.exception() is None:  # noqa: LOG004 - no logger
+                context.run(keep if is_late else Twin.close, new)
+
+        try:
+            if is_late := not await primary_liveness.wait_for_login(
+                login, *target.address[:2], timeout_s
+            ):
+                raise TimeoutError
+        except BaseException:
+            if not is_late:
+                login.cancel()
+            _late_logins.add(login)
+            login.add_done_callback(end)
+            raise
+        login.result()
+        self.link, self.reopen, self.factory = new.link, new.reopen, new.factory
+        self._stack = new._stack
+
+    def _begin_login(self, timeout_s: float) -> Future[None] | asyncio.Future[None]:
+        """Logs in on another task or thread, with the context that a factory may need."""
+
+        async def connect() -> None:
+            is_in_login.set(True)
+            with suppress():
+                self.link = await self._stack.enter_async_context(self.reopen())
+            self.room.login_s = clock.monotonic() - self.created_s
+            self.room.fastest_login_s = min(self.room.fastest_login_s, self.room.login_s)
+
+        async def in_task() -> None:
+            async with asyncio.timeout(timeout_s + primary_liveness.EXTENSION_S_MAX + LOGIN_S_MAX):
+                await connect()
+
+        def in_thread() -> None:
+            try:
+                run_now(connect())
+            except Exception as error:  # noqa: BLE001 - the reader gets it
+                login.set_exception(error)
+            else:
+                login.set_result(None)
+
+        if self.loop is not None:
+            return self.loop.create_task(in_task())
+        login: Future[None] = Future()
+        login.set_running_or_notify_cancel()
+        threading.Thread(
+            target=copy_context().run, args=(in_thread,), name="rendezvous-connect", daemon=True
+        ).start()
+        return login
+
+    def note_backend(self, backend: str) -> None:
+        """Takes the id of the connection as its server knows it. A pooler invents another one."""
+        self.is_pooled |= self.link.backend() != int(backend)
+        self.backend = 0 if self.is_pooled else int(backend)
+        self.last_backend, self.room.is_pooled = int(backend), self.is_pooled
+
+    def note_transaction(self, transaction: Hashable) -> None:
+        """Notes that a statement has begun a transaction."""
+        self.transaction, self.began_s, self.checked = transaction, clock.monotonic(), None
+
+    async def check_usage(self) -> None:
+        """Asks the server how full it is, outside a transaction. Raises the error of the driver."""
+        link, usage = self.link, POSTGRES_USAGE
+        if link.dialect.is_mysql:
+            usage = mysql_usage(is_mariadb="MariaDB" in link.connection.get_server_info())
+        query = f"SELECT {usage} LIMIT 1"
+        ((answer,),) = await link.run(self.planned_once(query) if self.is_admitted else query)
+        if not link.has_autocommit():
+            await link.end("ROLLBACK")
+        self.room.note_usage(answer, clock.monotonic())
+
+    def planned_once(self, query: str, prefix: str = "rendezvous") -> str:
+        """Returns what runs a query as a prepared statement, because planning costs the most.
+
+        The caller must close the twin after an error, since the statement may not exist then.
+        """
+        if self.is_pooled or not self.link.runs_prepared:
+            return query
+        if query in self.statements:
+            return f"EXECUTE {self.statements[query]}"
+        name = self.statements[query] = f"{prefix}_{len(self.statements)}"
+        return f"PREPARE {name} AS {query}; EXECUTE {name}"
+
+    async def roll_back(self) -> None:
+        """Ends its transaction, if it has one. Behind a pooler, its settings end too."""
+        if self.transaction is not None:
+            self.transaction, self.state = None, None if self.is_pooled else self.state
+            await self.link.run("ROLLBACK")
+
+    @contextmanager
+    def within(self, timeout_s: float) -> Generator[Limit]:
+        """Breaks the connection if the server is silent for so long during the block."""
+        # The driver may close its descriptor, whose number then goes to another socket.
+        copy = _socket.socket(fileno=_socket.dup(self.link.fileno()))
+        try:
+            now_s = clock.monotonic()
+            _watchdog.watch(copy, self, limit := Limit(now_s + timeout_s, timeout_s, now_s))
+            yield limit
+        finally:
+            _watchdog.release(copy)
+
+    def interrupt(self) -> None:
+        """Has the watchdog break the connection, if a statement is running. Any thread may call."""
+        self.has_yielded = True
+
+    def close(self) -> None:
+        """Closes the connection. No driver waits for its server to do that."""
+        self.factory = None
+        with ignore(Exception), suppress():  # tidy: allow swallowing: it is broken already
+            run_now(self._stack.aclose())
+
+
+class _Watchdog:
+    """One thread for all time limits, because a thread for each costs more than a checkpoint."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Starts anew, as in a child process."""
+        self._watched: dict[_socket.socket, tuple[Twin, Limit]] = {}
+        self._lock = unpatched("allocate_lock")()
+        self._is_running = False
+
+    def watch(self, socket: _socket.socket, twin: Twin, limit: Limit) -> None:
+        """Shuts the socket of a twin down at the deadline, unless it was released."""
+        with self._lock:
+            self._watched[socket] = twin, limit
+            if not self._is_running:
+                unpatched("start_new_thread")(self._run, (unpatched("allocate_lock")(),))
+                self._is_running = True
+
+    def release(self, socket: _socket.socket) -> None:
+        """Ends the watch, and closes the socket."""
+        with self._lock:
+            self._watched.pop(socket, None)
+        socket.close()
+
+    def _run(self, never_free: Any) -> None:
+        while True:
+            due_s = clock.monotonic() + WATCH_S
+            never_free.acquire(timeout=WATCH_S)  # `time.sleep` may be that of gevent
+            with self._lock:
+                now_s = clock.monotonic()
+                for socket, (twin, limit) in self._watched.items():
+                    # While the process cannot run, it cannot read an answer either.
+                    limit.deadline_s += max(now_s - due_s, 0.0)
+                    if limit.silence_s and now_s >= limit.deadline_s:
+                        latest_s = limit.began_s + primary_liveness.EXTENSION_S_MAX
+                        answered_s = min(primary_liveness.last_answer_s(socket), latest_s)
+                        limit.deadline_s = answered_s + limit.silence_s
+                    if (alarm := limit.alarm) and now_s >= alarm[0]:
+                        limit.alarm = None
+                        _keep_alive(socket)
+                        with ignore(OSError):
+                            limit.peer = socket.getpeername()
+                        with ignore(RuntimeError):  # without a thread or a loop, the limit stays
+                            alarm[1]()
+                    elif now_s >= limit.deadline_s or twin.has_yielded:
+                        twin.has_expired = True
+                        with ignore(OSError):
+                            socket.shutdown(_socket.SHUT_RDWR)
+                if not self._watched:
+                    self._is_running = False
+                    return
+
+
+def unpatched(name: str) -> Any:
+    """Returns a function for real threads. No greenlet runs while a driver waits in C."""
+    if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("_thread"):
+        return gevent.get_original("_thread", name)
+    eventlet = sys.modules.get("eventlet.patcher")
+    return getattr(eventlet.original("_thread") if eventlet else _thread, name)
+
+
+def _keep_alive(socket: _socket.socket) -> None:
+    """Makes TCP notice within 20 s that the network has dropped this one connection."""
+    with ignore(OSError, AttributeError):  # a Unix socket, or a system without these options
+        socket.setsockopt(_socket.SOL_SOCKET, _socket.SO_KEEPALIVE, 1)
+        for name, value in (("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3), ("TCP_KEEPIDLE", 5)):
+            socket.setsockopt(_socket.IPPROTO_TCP, getattr(_socket, name), value)
+
+
+_watchdog = _Watchdog()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_watchdog.reset)

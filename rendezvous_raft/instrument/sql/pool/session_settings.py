@@ -1,0 +1,365 @@
+"""Gives a twin the role and the settings that a replica's connection has now. See `fallback/read.py`.
+
+A request asks the replica for the values in effect, and again after any statement that could change
+them. So it does not matter whether they come from the server's configuration, the role, the options
+of the connection, or a statement. A twin keeps them, and gets others only if they differ.
+"""
+# ruff: noqa: S608 - only constants, plain names, and values in hexadecimal
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection, Hashable
+from dataclasses import dataclass
+from decimal import Decimal
+from weakref import WeakKeyDictionary
+
+from rendezvous_raft.instrument.sql.connection.factories import Misfit
+from rendezvous_raft.instrument.sql.connection.internal_statements import Aside
+from rendezvous_raft.instrument.sql.language.catalog import Catalog, Rows
+from rendezvous_raft.instrument.sql.language.dialects import literals
+from rendezvous_raft.instrument.sql.language.statements import HIDDEN, Statement
+from rendezvous_raft.instrument.sql.pool import mysql_views
+from rendezvous_raft.instrument.sql.pool.connection_budget import POSTGRES_USAGE, mysql_usage
+from rendezvous_raft.instrument.sql.pool.primary_connection import Twin
+from rendezvous_raft.system import clock
+
+_SETTER = "set_config"
+"""Stands among the variables of a database in which some function changes a setting."""
+_NOT_SHOWN = "the server does not show its settings"
+_HAS_STATE = "the connection has user variables or temporary tables. Use another one for them"
+_OTHER_USER = "the connection has another user there"
+
+
+class Different(Exception):
+    """The read could have another result on the twin."""
+
+
+@dataclass(frozen=True, slots=True)
+class PostgresSettings:
+    """Behind a pooler, the settings last for one transaction, so they reach no other client."""
+
+    values: str
+    """A JSON object, in hexadecimal."""
+    role: str
+    """The role of SET ROLE, in hexadecimal."""
+    kind: tuple[str, ...]
+    """The users, and which custom variables exist: a connection never forgets such a name."""
+    query: str
+    """Reads the settings again."""
+    setters: frozenset[str]
+    """What may change a setting. See `_SETTERS`. Empty: no query can."""
+
+    @classmethod
+    async def of(cls, aside: Aside, variables: Collection[str]) -> PostgresSettings:
+        """Reads the settings of a connection, with these custom variables. Raises `Different`."""
+        in_schema, setters = await _read_schema(aside)
+        names = {*variables, *in_schema}
+        if HIDDEN in names:
+            raise Different(
+                "a statement or a function computes the name of a setting. Use a literal"
+            )
+        query = _READ.format(names=literals(sorted(names - {_SETTER})))
+        if not (rows := await aside.ask(query)):
+            raise Different("the replica does not show its settings")
+        values, role, *kind = rows[0]
+        return cls(values, role, tuple(kind), query, setters)
+
+    async def admit(self, twin: Twin) -> None:
+        """Examines a new twin. Raises `Different`, or the error of the driver."""
+        ((user, used, defaults),) = await twin.link.run(_ADMISSION)
+        if user != self.kind[0]:
+            raise Misfit(_OTHER_USER)
+        twin.room.note_usage(used, clock.monotonic())
+        twin.defaults = json.loads(bytes.fromhex(defaults))
+        ((backend, twin.identity),) = await twin.link.run(IDENTIFY)
+        twin.note_backend(backend)
+
+    async def apply(self, twin: Twin) -> None:
+        """Gives a twin without a transaction these settings, and makes it read-only.
+
+        Behind a pooler, it begins a transaction.
+        """
+        values = twin.defaults | json.loads(bytes.fromhex(self.values))
+        values |= _IDLE_LIMIT if twin.is_pooled else _IDLE_LIMIT | _FOR_SESSION
+        # The user may have the right to a setting that the role lacks. Names ignore their case.
+        values = {"ROLE": "none", **values, "role": bytes.fromhex(self.role).decode()}
+        text = _text(json.dumps(values, ensure_ascii=False).encode().hex())
+        link, query = twin.link, _APPLY.format(values=text, is_local=twin.is_pooled)
+        if twin.is_pooled:
+            await link.run(f"{BEGIN}; RESET ALL")  # other clients may have left settings
+        elif not twin.is_new and link.runs_prepared:
+            # With `may_prepare`, the settings have never changed, so one statement serves for all.
+            query = f"RESET ALL; {twin.planned_once(query) if link.may_prepare else query}"
+        elif not twin.is_new:
+            await link.run("RESET ALL")
+        ((backend, _),) = await link.run(query)
+        if twin.backend not in {0, int(backend)}:
+            twin.room.multiplexed_s = clock.monotonic()
+        twin.backend = twin.last_backend = int(backend)
+
+    async def check_for(self, _: Aside, statement: Statement) -> str:
+        """Returns a query whose result differs if a statement has changed a setting, if it can.
+
+        Raises:
+            Different: The statement may depend on a part of the session that a twin lacks.
+        """
+        names = HIDDEN, *statement.words, *(f"{one}(" for one in statement.calls)
+        return "" if self.setters.isdisjoint(names) else self.query
+
+
+@dataclass(frozen=True, slots=True)
+class MysqlSettings:
+    """MySQL has no settings for one transaction, so a twin keeps those of its first read."""
+
+    values: tuple[tuple[str, str], ...]
+    rights: tuple[str, ...]
+    """A replica has its own accounts, so the same name does not mean the same rights."""
+    setters: frozenset[str] = frozenset()
+    """None, because no call of a stored function moves."""
+
+    @property
+    def kind(self) -> Hashable:
+        """What reads on one twin must have in common."""
+        return self
+
+    @classmethod
+    async def of(cls, aside: Aside, variables: Collection[str]) -> MysqlSettings:
+        """See `PostgresSettings.of`."""
+        if variables:
+            raise Different(_HAS_STATE)
+        values, account, grants, created = [await aside.ask(one) for one in _MYSQL_READ]
+        if not (account and grants and created):
+            raise Different(_NOT_SHOWN)
+        if any(count != "0" for _, count in created):
+            raise Different(_HAS_STATE)
+        return cls(_values(values), (account[0][0], *_privileges(grants)))
+
+    async def admit(self, twin: Twin) -> None:
+        """See `PostgresSettings.admit`. It also applies the settings.
+
+        It sets only the variables that have differed on this server, because a proxy may pin its
+        connection for any other one. The query that follows compares them all.
+        """
+        run, wanted, server = twin.link.run, dict(self.values), twin.address.server
+        is_mariadb = "max_statement_time" in wanted
+        query = _MYSQL_ADMISSION.format(
+            identify=twin.link.dialect.identify,
+            usage=mysql_usage(is_mariadb=is_mariadb),
+            values=", ".join(f"CONCAT_WS('=', '{name}', @@session.{name})" for name in wanted),
+        )
+        names = _differing.get(server, frozenset()) | _MYSQL_FOR_SESSION.keys()
+        while True:  # Each round adds a name. One variable can change another.
+            changes = [_assignment(*one) for one in self.values if one[0] in names]
+            await run(f"SET {', '.join([*changes, 'SESSION autocommit = 1'])}")
+            ((backend, twin.identity, used, account, *shown),) = await run(query)
+            there = (one.partition("=") for one in shown)
+            differing = {name for name, _, one in there if _plain(one) != _plain(wanted[name])}
+            if differing <= names:
+                break
+            if len(_differing) >= _SERVERS_MAX:
+                _differing.clear()
+            names = _differing[server] = names | differing
+        twin.note_backend(backend)
+        if account.partition("@")[0] != self.rights[0].partition("@")[0]:
+            raise Misfit(_OTHER_USER)
+        twin.room.note_usage(used, clock.monotonic())
+        if not twin.identity:  # also if a proxy has let a replica answer for the settings
+            raise Different("it is no primary")
+        rights = account, *_privileges(await run(_MYSQL_GRANTS))
+        if differing or rights != self.rights:
+            raise Different("the user has other grants, roles or settings there. Make them equal")
+
+    async def apply(self, twin: Twin) -> None:
+        """See `PostgresSettings.apply`. All twins of one `kind` have the same settings already."""
+        if twin.is_pooled:  # A proxy keeps one server for a transaction, so one look serves it.
+            await twin.link.run("BEGIN")
+
+    async def check_for(self, aside: Aside, statement: Statement) -> str:
+        """See `PostgresSettings.check_for`. Here, the check must return no rows.
+
+        The reader's server is asked each time, because any query of a view can set a variable.
+        """
+        if not await mysql_views.may_run_function(aside, statement.words):
+            return ""
+        if (variables := await aside.ask_if_allowed(_USER_VARIABLES)) is None:
+            raise Different(
+                "a view of the query may call a stored function, and the server does not list user"
+                " variables. If the view calls none, grant the user SHOW VIEW on its database"
+            )
+        if variables:
+            raise Different(_HAS_STATE)
+        return _USER_VARIABLES
+
+
+_IS_COPIED = (
+    "source <> 'default' AND name !~ '^((default_)?transaction_|tcp_|client_(enc|connection))'"
+)
+_READ = f"""
+SELECT encode(convert_to(json_object_agg(name, setting ORDER BY name)::text, 'UTF8'), 'hex'),
+  encode(convert_to(current_setting('role'), 'UTF8'), 'hex'),
+  session_user::text, current_user::text,
+  coalesce(string_agg(name, ' ' ORDER BY name)
+    FILTER (WHERE strpos(name, '.') > 0 AND setting IS NOT NULL), '')
+FROM (
+  SELECT name, setting FROM pg_catalog.pg_settings
+  WHERE (context = 'user' OR source = 'session') AND {_IS_COPIED} OR name = 'search_path'
+  UNION SELECT name, current_setting(name, true) FROM unnest(ARRAY[{{names}}]::text[]) name
+) one"""
+"""A variable that the replica lacks is null, which resets what a factory has set on the twin."""
+BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED, READ ONLY"
+_FOR_SESSION = {
+    "default_transaction_read_only": "on",
+    "default_transaction_isolation": "read committed",
+}
+_IDLE_LIMIT = {"idle_in_transaction_session_timeout": "2s"}
+"""Ends the transaction of a process that is frozen, or whose other threads cannot run."""
+_APPLY = """SELECT pg_backend_pid()::text, count(set_config(key, value, {is_local}))::text
+FROM json_each_text({values}::json) WHERE value IS DISTINCT FROM current_setting(key, true)"""
+IDENTIFY = """SELECT pg_backend_pid()::text,
+  extract(epoch FROM pg_postmaster_start_time()) || '/' || current_database()"""
+"""`Dialect.identify`, also for a user whose transactions are read-only."""
+# The check of the connection makes the server stop a query that we have given up.
+_ADMISSION = f"""
+SELECT session_user::text, {POSTGRES_USAGE}, (
+  SELECT encode(convert_to(json_object_agg(name, CASE name WHEN 'client_encoding' THEN setting
+    WHEN 'client_connection_check_interval' THEN '100' ELSE boot_val END)::text, 'UTF8'), 'hex')
+  FROM pg_catalog.pg_settings WHERE context = 'user' AND {_IS_COPIED} OR name = 'client_encoding'
+    OR name = 'client_connection_check_interval' AND setting = '0' AND version() ~ 'linux')"""
+_CALLS_CURRENT_SETTING = "':funcid (2077|2078|3294) '"
+"""Finds it and `set_config` in a stored expression. Turning that into text locks its tables."""
+# Objects with smaller ids come with the server. A name that is no literal has no group 2.
+_VARIABLES_IN_SCHEMA = rf"""
+SELECT DISTINCT name FROM (
+  SELECT CASE prosrc WHEN '' THEN pg_get_functiondef(oid) ELSE prosrc END,
+    oid IN (SELECT objid FROM pg_catalog.pg_depend WHERE deptype = 'e')
+  FROM pg_catalog.pg_proc WHERE oid >= 16384
+  UNION ALL SELECT pg_get_expr(polqual, polrelid), false FROM pg_catalog.pg_policy
+  WHERE polqual::text ~ {_CALLS_CURRENT_SETTING}
+  UNION ALL SELECT pg_get_ruledef(oid), false FROM pg_catalog.pg_rewrite
+  WHERE oid >= 16384 AND ev_action::text ~ {_CALLS_CURRENT_SETTING}
+) code (text, is_of_extension), regexp_matches(text,
+  $$(current_setting|set_config)\s*\((?:\s*'+([a-z0-9_.]+)'+(?:::text)?\s*[,)])?$$, 'gi') found,
+unnest(ARRAY[lower(found[1]), lower(found[2]), CASE WHEN found[2] IS NULL
+  AND lower(found[1]) = 'current_setting' AND NOT is_of_extension THEN '{HIDDEN}' END]) name
+WHERE strpos(name, '.') > 0 OR name IN ('{HIDDEN}', '{_SETTER}')"""
+_SETTERS = rf"""
+WITH RECURSIVE stored (catalog, id, relation, tree) AS (
+  SELECT tableoid, oid, ev_class, ev_action::text FROM pg_catalog.pg_rewrite
+  WHERE oid >= 16384 AND ev_type = '1'
+  UNION ALL SELECT tableoid, oid, polrelid, polqual::text FROM pg_catalog.pg_policy
+), code (catalog, id, name, suffix, text) AS (
+  SELECT p.tableoid, p.oid, proname::text, CASE typtype WHEN 'c' THEN '' ELSE '(' END,
+    lower(CASE prosrc WHEN '' THEN pg_get_functiondef(p.oid) ELSE prosrc END)
+  FROM pg_catalog.pg_proc p LEFT JOIN pg_catalog.pg_type t ON t.oid = proargtypes[0]
+  WHERE p.oid >= 16384 AND prorettype NOT IN ('trigger'::regtype, 'event_trigger'::regtype)
+  UNION ALL SELECT catalog, id, relname::text, '',
+    CASE WHEN strpos(tree, ':funcid 2078 ') > 0 THEN '{_SETTER}' END
+  FROM stored JOIN pg_catalog.pg_class c ON c.oid = relation AND relkind <> 'm'
+), uses (name, suffix, text) AS (
+  SELECT name, suffix, text FROM code
+  UNION ALL
+  SELECT coalesce(name, '{HIDDEN}'), coalesce(suffix, ''), lower(coalesce(proname, relname))
+  FROM pg_catalog.pg_depend LEFT JOIN code ON (classid, objid) = (catalog, id)
+  LEFT JOIN pg_catalog.pg_proc p ON (refclassid, refobjid) = (p.tableoid, p.oid)
+  LEFT JOIN pg_catalog.pg_class c ON (refclassid, refobjid) = (c.tableoid, c.oid)
+  WHERE objid >= 16384 AND (name IS NOT NULL
+    OR classid IN ('pg_operator'::regclass, 'pg_cast'::regclass)
+    OR objid IN (SELECT oid FROM pg_catalog.pg_constraint WHERE contypid <> 0))
+), words (name, suffix, word) AS MATERIALIZED (
+  SELECT name, suffix, unnest(regexp_split_to_array(text, $$\W+$$)) FROM uses
+), setters (name, suffix) AS (
+  SELECT name, suffix FROM code
+  WHERE text ~ $x$set_config|(^|[;'$/]|--[^\n]*|begin|then|else|loop)\s*(re)?set\s$x$
+  UNION SELECT words.name, words.suffix FROM words JOIN (
+    SELECT DISTINCT unnest(ARRAY['execute', substring(lower(name), $$\w+$$)]) FROM setters
+  ) found (word) USING (word)
+) SELECT name || suffix FROM setters"""
+"""The functions, views and tables with policies that have `set_config`, SET or RESET, and those
+that name them or run any text. A name ends in a parenthesis if only a call can use it: `row.name`
+calls a function too. `HIDDEN` stands for an operator, a cast or a domain, which any query may use.
+"""
+
+_MYSQL_SETTINGS = (
+    "block_encryption_mode|character_set_(client|results)|collation_connection"
+    "|cte_max_recursion_depth|default_regex_flags|default_week_format|div_precision_increment"
+    "|group_concat_max_len|lc_.*(messages|names)|(innodb_)?lock_wait_timeout|max_error_count"
+    "|max_(execution|statement)_time|max_join_size|max_recursive_iterations|max_sort_length"
+    "|old_mode|sql_(auto_is_null|big_selects|mode|notes|select_limit)|system_versioning_asof"
+    "|time_zone"
+)
+"""The variables that change the result of a query, or limit it."""
+_MYSQL_FOR_SESSION = {
+    f"{prefix}_{name}": value
+    for prefix in ("tx", "transaction")
+    for name, value in (("read_only", "1"), ("isolation", "READ-COMMITTED"))
+}
+"""What every twin gets. A server knows the old names, the new ones, or both."""
+# SET timestamp stops the clock of a session, but not that of SYSDATE().
+_MYSQL_ACCOUNT = """CONCAT_WS(' ', CURRENT_USER(), DATABASE(),
+  IF(@@time_zone = 'SYSTEM', @@system_time_zone, ''),
+  IF(ABS(TIMESTAMPDIFF(SECOND, NOW(), SYSDATE())) > 5, NOW(6), ''))"""
+_USER_VARIABLES = (
+    "SELECT '' FROM information_schema.user_variables WHERE variable_value IS NOT NULL LIMIT 1"
+)
+"""Only MariaDB has it. Reading an unknown variable can add it, with the value NULL."""
+_MYSQL_GRANTS = "SHOW GRANTS"
+_RESOURCE_LIMITS = re.compile(r"( WITH)?( MAX_[A-Z_]+ [-\d.]+)+$")
+_MYSQL_NAMES = "|".join([_MYSQL_SETTINGS, *_MYSQL_FOR_SESSION])
+_MYSQL_READ = (
+    f"SHOW SESSION VARIABLES WHERE Variable_name REGEXP '^({_MYSQL_NAMES})$'",
+    f"SELECT {_MYSQL_ACCOUNT} LIMIT 1",
+    _MYSQL_GRANTS,
+    # No server lists temporary tables for ordinary users. These counters include procedures.
+    "SHOW SESSION STATUS LIKE 'Com_create%table'",
+)
+_MYSQL_ADMISSION = f"{{identify}}, {{usage}}, {_MYSQL_ACCOUNT}, {{values}} LIMIT 1"
+_is_number = re.compile(r"\d+(\.\d+)?").fullmatch
+_SERVERS_MAX = 1_000
+
+_differing: dict[str, frozenset[str]] = {}
+"""By `Address.server`, the variables of MySQL in which a new twin has differed from its reader."""
+_schemas: WeakKeyDictionary[Catalog, tuple[set[str], frozenset[str]]] = WeakKeyDictionary()
+
+
+async def _read_schema(aside: Aside) -> tuple[set[str], frozenset[str]]:
+    """Returns the custom variables of functions, policies and views, and the `setters`."""
+    if aside.catalog not in _schemas:
+        variables, functions = await aside.ask(_VARIABLES_IN_SCHEMA), await aside.ask(_SETTERS)
+        if variables is None or functions is None:
+            raise Different("the replica does not show its functions, policies and views")
+        names = {name for (name,) in variables}
+        setters = frozenset(name for (name,) in functions) | (names & {_SETTER})
+        _schemas[aside.catalog] = names, setters
+    return _schemas[aside.catalog]
+
+
+def _values(rows: Rows | None) -> tuple[tuple[str, str], ...]:
+    values = {name: _MYSQL_FOR_SESSION.get(name, value) for name, value in rows or ()}
+    if "tx_read_only" in values:  # The primary may be older, and lack the new names.
+        values = {name: values[name] for name in values if not name.startswith("transaction_")}
+    # `sql_select_limit` can cut the list before its last names.
+    if "time_zone" not in values or len(values.keys() & _MYSQL_FOR_SESSION.keys()) != 2:
+        raise Different(_NOT_SHOWN)
+    return tuple(sorted(values.items()))
+
+
+def _privileges(grants: Rows) -> list[str]:
+    """Returns the grants without MariaDB's resource limits, which do not affect a query's rows."""
+    return sorted(_RESOURCE_LIMITS.sub("", row[0]) for row in grants)
+
+
+def _plain(value: str) -> Decimal | str:
+    """Returns a variable of MySQL in one form, whether SHOW or an expression has given it."""
+    value = {"ON": "1", "OFF": "0"}.get(value, value)
+    return Decimal(value) if _is_number(value) else value
+
+
+def _text(hexadecimal: str) -> str:
+    return f"convert_from(decode({literals([hexadecimal])}, 'hex'), 'UTF8')"
+
+
+def _assignment(name: str, value: str) -> str:
+    literal = value if _is_number(value) else f"_utf8mb4 X'{value.encode().hex()}'"
+    return f"SESSION {name} = {literal}"

@@ -1,0 +1,1 @@
+"""Carries the context through HTTP clients, Kafka and thread pools."""

@@ -1,0 +1,327 @@
+"""Makes HTTP clients send the context to trusted hosts, and hold their calls to other hosts.
+
+A header would also reach a host that a trusted one redirects to. So the hooks replace the methods
+that send one call to one host, after the library has decided to follow a redirect. The host is that
+of the URL, never that of a proxy. After a call, the application's headers are as they were.
+
+A hold comes earlier, before the library takes a connection or starts a timeout. Otherwise the
+server could close the idle connection, or the hold could use up the time of the call.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from copy import copy
+from dataclasses import dataclass, replace
+from math import inf
+from typing import Any
+from urllib.parse import urlsplit
+from weakref import WeakSet
+
+from rendezvous_raft.context import CONTEXT_HEADER, RendezvousContext, current_session
+from rendezvous_raft.instrument.patching.patcher import Hook, Library
+from rendezvous_raft.instrument.patching.versions import OLDEST
+from rendezvous_raft.instrument.request.holds import HeldPaths, Hold
+from rendezvous_raft.propagation import baggage, update_context
+from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async
+from rendezvous_raft.propagation.dropped_contexts import report_drop
+
+_SIGNATURES = ("authorization", "signature", "signature-input")
+"""The headers in which AWS and HTTP message signatures list the headers that they cover."""
+_RELEVANT = frozenset({CONTEXT_HEADER, "baggage", *_SIGNATURES})
+
+_is_handled = ContextVar("rendezvous_call_is_handled", default=False)
+"""Whether the hook of a library on top of urllib3 has decided about the current call."""
+_is_held = ContextVar("rendezvous_call_is_held", default=False)
+"""Whether the current call has had its hold, which also serves its retries and redirects."""
+_awaited_responses: WeakSet[Any] = WeakSet()
+"""The responses of aiohttp whose calls have carried the context."""
+
+
+def library_of(name: str, trusted: re.Pattern[str], held: Sequence[HeldPaths]) -> Library:
+    """Returns the hooks of a client for the hosts that get the context, and those that are held."""
+    library = SENDERS[name]
+    if held:
+        library = replace(library, hooks={**library.hooks, **_HOLDS.get(name, {})})
+    return library.bind(_Hosts(trusted, held))
+
+
+@dataclass(frozen=True, slots=True)
+class _Hosts:
+    trusted: re.Pattern[str]
+    """Its group `baggage` matches the hosts that get baggage too."""
+    held: Sequence[HeldPaths]
+
+    def hold_of(self, host: str, timeout_s_max: float = inf) -> Hold | None:
+        """Returns the hold of a call, if the call gets one."""
+        hosts = next((one for one in self.held if one.matches(host)), None)
+        if hosts is None or not host or self.trusted.match(host) or _is_held.get():
+            return None
+        return Hold(current_session(), min(hosts.timeout_s, timeout_s_max))
+
+    def call_to(self, host: str, headers: Mapping[Any, Any]) -> _Call | None:
+        """Returns None if a call with these headers of the application gets no context."""
+        if not (match := self.trusted.match(host)):
+            return None
+        call = _Call(headers.items(), adds_baggage=bool(match["baggage"]))
+        return call if call.takes_context() else None
+
+
+class _Call:
+    """A call to a trusted host."""
+
+    def __init__(self, headers: Iterable[tuple[Any, Any]], *, adds_baggage: bool) -> None:
+        self._adds_baggage = adds_baggage
+        self._own: dict[str, str] = {}
+        for key, value in headers:
+            if (name := _text(key).lower()) in _RELEVANT:
+                before = f"{self._own[name]}," if name in self._own else ""
+                self._own[name] = before + _text(value)
+
+    def takes_context(self) -> bool:
+        # The application may send another context itself. Or it passes on the header that it has
+        # received, which lacks its own writes.
+        if CONTEXT_HEADER not in self._own:
+            return True
+        sent, session = RendezvousContext.decode(self._own[CONTEXT_HEADER]), current_session()
+        return bool(sent and session and sent.request_id == session.request_id)
+
+    @contextmanager
+    def changes(self, context: RendezvousContext | None) -> Generator[dict[str, str]]:
+        """Gives the headers to set, by their lower-case names. Send the call within the block."""
+        own, new = self._own, dict(self._own)
+        if context is not None:
+            if CONTEXT_HEADER in own:
+                both = [(CONTEXT_HEADER, text) for text in (context.encode(), own[CONTEXT_HEADER])]
+                context = RendezvousContext.from_headers(both) or context
+            new[CONTEXT_HEADER] = context.encode()
+        pairs = [("baggage", own.get("baggage", ""))]
+        with baggage.in_metadata(pairs, context, adds=self._adds_baggage) as metadata:
+            new["baggage"] = _text(dict(metadata).get("baggage", ""))
+            changed = {name: text for name, text in new.items() if text != own.get(name, "")}
+            signed = " ".join(own.get(name, "") for name in _SIGNATURES).lower()
+            for name in [one for one in changed if one in signed]:
+                del changed[name]
+                report_drop("http", f"the application has signed the header {name}")
+            yield changed
+
+
+# requests and httpx
+
+
+def _send(
+    hosts: _Hosts, original: Hook, http: Any, request: Any, *arguments: Any, **options: Any
+) -> Any:
+    host = _host_of(request.url)
+    if hold := hosts.hold_of(host):
+        hold.wait()
+    with _setting(_is_handled):
+        if (call := hosts.call_to(host, request.headers)) is None:
+            return original(http, request, *arguments, **options)
+        with call.changes(context_to_send()) as changes, _changing(request.headers, changes):
+            response = original(http, request, *arguments, **options)
+    update_context(response.headers)
+    return response
+
+
+async def _send_async(hosts: _Hosts, original: Hook, http: Any, request: Any) -> Any:
+    host = _host_of(request.url)
+    if hold := hosts.hold_of(host):
+        await hold.wait_async()
+    if (call := hosts.call_to(host, request.headers)) is None:
+        return await original(http, request)
+    context = await context_to_send_async()
+    with call.changes(context) as changes, _changing(request.headers, changes):
+        response = await original(http, request)
+    update_context(response.headers)
+    return response
+
+
+# urllib and urllib3
+
+
+def _send_urllib(
+    hosts: _Hosts, original: Hook, handler: Any, kind: Any, request: Any, /, **options: Any
+) -> Any:
+    host = _host_of(request.full_url)
+    if hold := hosts.hold_of(host):
+        hold.wait()
+    if (call := hosts.call_to(host, dict(request.header_items()))) is None:
+        return original(handler, kind, request, **options)
+    request = copy(request)  # threads may share it
+    with call.changes(context_to_send()) as changes:
+        request.headers = _changed(request.headers, changes)
+        request.unredirected_hdrs = _changed(request.unredirected_hdrs, changes)
+        response = original(handler, kind, request, **options)
+    update_context(response.headers.items())
+    return response
+
+
+def _send_urllib3(
+    hosts: _Hosts,
+    original: Hook,
+    pool: Any,
+    connection: Any,
+    method: str,
+    url: str,
+    /,
+    *arguments: Any,
+    **options: Any,
+) -> Any:
+    host, headers = _host_of_pool(hosts, pool, url), options.get("headers") or {}
+    if not host or arguments or (call := hosts.call_to(host, headers)) is None:
+        return original(pool, connection, method, url, *arguments, **options)
+    with call.changes(context_to_send()) as changes:
+        options["headers"] = _changed(headers, changes)
+        response = original(pool, connection, method, url, **options)
+    # Stand-ins for a connection, which tests install, may return a response without headers.
+    update_context(getattr(response, "headers", {}).items())
+    return response
+
+
+def _hold_urllib3(
+    hosts: _Hosts,
+    original: Hook,
+    pool: Any,
+    method: str,
+    url: str,
+    /,
+    *arguments: Any,
+    **options: Any,
+) -> Any:
+    if (hold := hosts.hold_of(_host_of_pool(hosts, pool, url))) is None:
+        return original(pool, method, url, *arguments, **options)
+    hold.wait()
+    with _setting(_is_held):
+        return original(pool, method, url, *arguments, **options)
+
+
+def _host_of_pool(hosts: _Hosts, pool: Any, url: str) -> str:
+    """Returns where a call of urllib3 goes. Empty: the call stays as it is."""
+    # botocore calls datastores and queues. A hold would wait for the write that it is sending.
+    if _is_handled.get() or type(pool).__module__.startswith("botocore."):
+        return ""
+    if url.startswith("/") or not (pool.proxy or hosts.trusted.match(pool.host)):
+        return str(pool.host)
+    return _host_of(url)
+
+
+# aiohttp
+
+
+async def _send_aiohttp(hosts: _Hosts, original: Hook, request: Any, connection: Any) -> Any:
+    is_for_proxy = request.method == "CONNECT"
+    if is_for_proxy or (call := hosts.call_to(_host_of(request.url), request.headers)) is None:
+        return await original(request, connection)
+    context = await context_to_send_async()
+    with call.changes(context) as changes, _changing(request.headers, changes):
+        response = await original(request, connection)
+    _awaited_responses.add(response)
+    return response
+
+
+async def _receive_aiohttp(_: _Hosts, original: Hook, response: Any, connection: Any) -> Any:
+    result = await original(response, connection)
+    if response in _awaited_responses:
+        update_context(response.headers)
+    return result
+
+
+async def _hold_aiohttp(
+    hosts: _Hosts, original: Hook, http: Any, method: str, url: Any, /, **options: Any
+) -> Any:
+    if (hold := hosts.hold_of(_host_of(url) or _host_of(getattr(http, "_base_url", "")))) is None:
+        return await original(http, method, url, **options)
+    await hold.wait_async()
+    with _setting(_is_held):
+        return await original(http, method, url, **options)
+
+
+async def _hold_redirect(
+    hosts: _Hosts, original: Hook, connector: Any, request: Any, traces: Any, limits: Any
+) -> Any:
+    """The timeout of the call is already running, so the hold takes at most half of it."""
+    if hold := hosts.hold_of(_host_of(request.url), (limits.total or inf) / 2):
+        await hold.wait_async()
+    return await original(connector, request, traces, limits)
+
+
+def _host_of(url: object) -> str:
+    try:
+        return urlsplit(str(url)).hostname or ""
+    except ValueError:  # The library raises its own error.
+        return ""
+
+
+def _changed(headers: Any, changes: Mapping[str, str]) -> Any:
+    """Returns a copy of headers with changes. A class that allows repeated names keeps them."""
+    headers = headers.copy() if hasattr(headers, "getlist") else dict(headers)
+    for name in [one for one in headers if _text(one).lower() in changes]:
+        del headers[name]
+    headers.update(changes)
+    return headers
+
+
+@contextmanager
+def _changing(headers: Any, changes: Mapping[str, str]) -> Generator[None]:
+    """Changes case-insensitive headers during the block. A redirect copies them after it."""
+    names = (CONTEXT_HEADER, "baggage")
+    own = [(name, value) for name, value in headers.items() if name.lower() in names]
+    headers.update(changes)
+    try:
+        yield
+    finally:
+        # A later hook of OpenTelemetry may have put the context into the baggage.
+        for name in names if baggage.has_context(headers.get("baggage") or "") else changes:
+            if name in headers:
+                del headers[name]
+            restore = getattr(headers, "extend", headers.update)  # aiohttp repeats names
+            restore([pair for pair in own if pair[0].lower() == name])
+
+
+@contextmanager
+def _setting(flag: ContextVar[bool]) -> Generator[None]:
+    token = flag.set(True)
+    try:
+        yield
+    finally:
+        flag.reset(token)
+
+
+def _text(value: object) -> str:
+    return value.decode("latin-1") if isinstance(value, bytes) else str(value)
+
+
+SENDERS = {
+    "requests": Library(OLDEST["requests"], {"requests.adapters:HTTPAdapter.send": _send}),
+    "httpx": Library(
+        OLDEST["httpx"],
+        {
+            "httpx:HTTPTransport.handle_request": _send,
+            "httpx:AsyncHTTPTransport.handle_async_request": _send_async,
+        },
+    ),
+    "aiohttp": Library(
+        OLDEST["aiohttp"],
+        {
+            "aiohttp:ClientRequest.send": _send_aiohttp,
+            "aiohttp:ClientResponse.start": _receive_aiohttp,
+        },
+    ),
+    "urllib": Library("0", {"urllib.request:AbstractHTTPHandler.do_open": _send_urllib}),
+    "urllib3": Library(
+        OLDEST["urllib3"],
+        {"urllib3.connectionpool:HTTPConnectionPool._make_request": _send_urllib3},
+    ),
+}
+"""The methods with which each client sends one call, and their hooks. See `library_of`."""
+_HOLDS: dict[str, dict[str, Hook]] = {
+    "aiohttp": {
+        "aiohttp:ClientSession._request": _hold_aiohttp,
+        "aiohttp:BaseConnector.connect": _hold_redirect,
+    },
+    "urllib3": {"urllib3.connectionpool:HTTPConnectionPool.urlopen": _hold_urllib3},
+}

@@ -1,0 +1,77 @@
+"""Carries the context into the work that a request hands to thread pools and greenlets.
+
+A new greenlet starts with empty context variables. It gets the request of the code that spawns it,
+and none of the application's own variables. In a patched process, each thread is such a greenlet.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import Any
+
+from rendezvous_raft.context import bind_context, current_session, use_session, variables_of
+from rendezvous_raft.instrument.patching.patcher import Hook, Library
+
+
+def _submit(
+    _: object, original: Hook, pool: object, function: Hook, /, *rest: Any, **options: Any
+) -> Any:
+    def run() -> Any:  # `bind_context` refuses some functions that a pool accepts
+        return function(*rest, **options)
+
+    bound = bind_context(run)
+    with use_session(None):  # The pool may start a worker, which serves other requests too.
+        interpreters = sys.modules.get("concurrent.futures.interpreter")
+        if isinstance(pool, getattr(interpreters, "InterpreterPoolExecutor", ())):
+            return original(pool, function, *rest, **options)  # It pickles, and shares no objects.
+        return original(pool, bound)
+
+
+def _spawn_in_thread(
+    _: object, original: Hook, pool: object, /, func: Hook, *rest: Any, **options: Any
+) -> Any:
+    return _submit(_, original, pool, func, *rest, **options)  # gevent accepts it by this name too
+
+
+def _pass_on(greenlet: Any) -> None:
+    """Gives the current request to a greenlet, unless the application has chosen its variables."""
+    session = current_session()
+    if session is not None and greenlet.gr_context is None:
+        greenlet.gr_context = variables_of(session)
+
+
+@contextmanager
+def _following_gevent() -> Generator[None]:
+    kind = sys.modules["gevent.greenlet"].Greenlet  # It is compiled, so it cannot be patched.
+    kind.add_spawn_callback(_pass_on)
+    try:
+        yield
+    finally:
+        kind.remove_spawn_callback(_pass_on)
+
+
+def _create_green_thread(
+    _: object, original: Hook, greenlet: object, *rest: Any, **options: Any
+) -> None:
+    original(greenlet, *rest, **options)
+    _pass_on(greenlet)
+
+
+def _spawn_bare_greenlet(_: object, original: Hook, *arguments: Any) -> Any:
+    timer, greenlet = original(*arguments)
+    _pass_on(greenlet)
+    return timer, greenlet
+
+
+THREADS = Library(
+    "0",
+    {
+        "concurrent.futures.thread:ThreadPoolExecutor.submit": _submit,
+        "gevent.threadpool:ThreadPool.spawn": _spawn_in_thread,
+        "eventlet.greenthread:GreenThread.__init__": _create_green_thread,
+        "eventlet.greenthread:_spawn_n": _spawn_bare_greenlet,
+    },
+    {"gevent.greenlet": _following_gevent},
+)

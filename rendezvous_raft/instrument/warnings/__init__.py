@@ -1,0 +1,1 @@
+"""Warns of libraries and rules that leave an application's reads unprotected."""

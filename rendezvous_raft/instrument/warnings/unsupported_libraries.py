@@ -1,0 +1,80 @@
+"""Names the drivers and web frameworks that Rendezvous does not instrument, and warns of them.
+
+No hook sees the calls of such a driver, so its import counts once in place of its reads. The reads
+under such a framework are counted one by one, as are those under one that this module lacks.
+`unsupported_queues.py` does the same for task queues. Both load at the start of every process.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection
+from functools import partial
+
+from rendezvous_raft.instrument.patching.imports import after_import
+from rendezvous_raft.system import Logger
+
+_AWS = ("aiobotocore",)
+DRIVERS = {
+    "postgres": ("adbc_driver_postgresql", "aiopg", "pg8000", "pgdb", "psqlpy", "psycopg2cffi"),
+    "mysql": ("aiomysql", "asyncmy", "cymysql", "mariadb", "mysql.connector"),
+    "redis": ("aioredis", "aredis", "asyncio_redis", "coredis", "glide", "glide_sync", "valkey"),
+    "mongodb": ("txmongo",),
+    "dynamodb": (*_AWS, "aiodynamo"),
+    "s3": (*_AWS, "minio"),
+}
+"""For each table, the modules of the drivers that it leaves alone."""
+FRAMEWORKS = (
+    *("aiohttp.web", "blacksheep.server", "bottle", "channels.consumer", "cherrypy", "falcon.app"),
+    *("litestar.app", "pyramid.router", "quart.app", "robyn", "sanic.app", "tornado.web"),
+    "twisted.web.server",
+)
+"""The modules with which these frameworks serve requests."""
+SERVERS = (
+    *("cheroot.wsgi", "daphne.cli", "granian", "gunicorn.arbiter", "hypercorn", "mod_wsgi"),
+    *("aiohttp.web", "robyn", "sanic.app", "tornado.web", "twisted.web.server"),
+    *("uvicorn.lifespan", "uwsgi", "waitress"),
+)
+"""The modules of web servers. `outside_requests.py` notices those of the standard library."""
+
+_DRIVER = (
+    "[[%s]] does not cover %s, which %s imports, so its writes are not tracked and its reads do not"
+    " wait. %s"
+)
+_WITH_SQL = "With SQLAlchemy, rename the table to [[sqlalchemy]]; see docs/datastores/sql.md"
+_OTHERWISE = "docs/instrumentation.md lists the drivers that Rendezvous supports"
+_FRAMEWORK = (
+    "Rendezvous does not cover %s, so its handlers belong to no request, and a user's next page can"
+    " be stale. Unless you pass the context yourself, see docs/outside-requests.md"
+)
+
+_log = Logger("rendezvous_raft.instrument.uncovered")  # the released name
+
+
+def warn_after_import(tables: Collection[str]) -> None:
+    """Arranges one warning for each imported library that rules with these tables leave alone."""
+    for table in tables:
+        is_sql = table in {"postgres", "mysql"}
+        for module in () if is_sql and "sqlalchemy" in tables else DRIVERS.get(table, ()):
+            advice = _WITH_SQL if is_sql else _OTHERWISE
+            after_import(module, partial(_report_driver, module, table, advice))
+    for module in FRAMEWORKS:
+        after_import(module, partial(_log.warning, _FRAMEWORK, module.partition(".")[0]))
+
+
+def _report_driver(module: str, table: str, advice: str) -> None:
+    from rendezvous_raft.client import evidence  # noqa: PLC0415 - these would slow down each start
+    from rendezvous_raft.system.callers import place_in_application  # noqa: PLC0415
+    from rendezvous_raft.tracking import observations  # noqa: PLC0415
+
+    place = place_in_application()
+    _log.warning(_DRIVER, table, module, place, advice)
+    if observations.is_on():
+        observations.note(observations.Finding.UNCOVERED, module, place)
+    else:
+        evidence.count(evidence.Reason.UNKNOWN_DRIVER)
+
+
+def has_server() -> bool:
+    """Returns whether this process has loaded a web server."""
+    return not sys.modules.keys().isdisjoint(SERVERS)

@@ -1,0 +1,118 @@
+"""Names the task queues that Rendezvous knows, and warns of those that carry no context.
+
+A task without a context reads whatever its replica has. Its sender cannot notice that, so a process
+says so when it imports the queue. This module loads at the start of every process, and `tasks/`
+with the hooks only when a process needs it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from functools import cache, partial
+from importlib.metadata import distributions
+
+from rendezvous_raft.instrument.patching.imports import after_import
+from rendezvous_raft.settings import inputs
+from rendezvous_raft.system import Logger
+
+COVERED = {
+    "celery": ("celery",),
+    "rq": ("rq",),
+    "dramatiq": ("dramatiq",),
+    "huey": ("huey",),
+    "arq": ("arq",),
+    "django-tasks": ("django.tasks", "django_tasks"),
+}
+"""The name of each queue in the rules, and the modules whose import shows that it is in use."""
+MODULES = (
+    *("rq.callbacks", "rq.job", "rq.worker.base"),
+    *("dramatiq.broker", "dramatiq.brokers.redis", "dramatiq.message"),
+    *(
+        "dramatiq.rate_limits.barrier",
+        "dramatiq.results.backend",
+        "dramatiq.results.backends.redis",
+    ),
+    *("huey.api", "huey.serializer", "huey.signals"),
+    *("arq.connections", "arq.jobs", "arq.worker"),
+    *(
+        "django.tasks.base",
+        "django_tasks.base",
+        "django_tasks_db.backend",
+        "django_tasks_db.models",
+    ),
+    "django_tasks_db.management.commands.db_worker",
+)
+"""The modules with hooks, apart from Celery's. The import of each starts the instrumentors.
+
+Their packages would not do. A module that imports a driver starts the instrumentors before its own
+import has ended, and `after_import` waits for that end only if it knew of the module beforehand.
+"""
+NOT_COVERED = {
+    "apscheduler": "apscheduler",
+    "dbos": "dbos",
+    "django-background-tasks": "background_task",
+    "django-q": "django_q",
+    "django-q2": "django_q",
+    "hatchet-sdk": "hatchet_sdk",
+    "pgqueuer": "pgqueuer",
+    "procrastinate": "procrastinate",
+    "pydocket": "docket",
+    "saq": "saq",
+    "streaq": "streaq",
+    "taskiq": "taskiq",
+    "tasktiger": "tasktiger",
+    "temporalio": "temporalio",
+}
+"""Other queues and schedulers by their names on PyPI, each with its module."""
+
+_log = Logger("rendezvous_raft.instrument.queues")  # the released name
+
+
+def warn_after_import(tables: Mapping[str, object]) -> None:
+    """Arranges one warning for each imported queue whose tasks get no context by these rules."""
+    entries = tables.get("propagate")
+    rules = entries if isinstance(entries, list) else ()
+    sending = {str(name) for rule in rules for name in _clients(rule)}
+    for name, modules in COVERED.items():
+        for module in () if name in sending else modules:
+            after_import(module, partial(_warn_of_missing_rule, name))
+    for name, module in NOT_COVERED.items():
+        after_import(module, partial(_warn_if_installed, name))
+
+
+def installed(names: Iterable[str]) -> list[str]:
+    """Returns those of the packages that are installed. Imports none."""
+    return [name for name in names if any(distributions(name=name))]
+
+
+@cache
+def warn_not_covered(what: str) -> None:
+    """Says once that the tasks of a queue, or of one of its settings, get no context."""
+    _log.warning(
+        "Rendezvous does not cover %s, so its tasks do not wait for the writes of their senders."
+        " Pass the context yourself; see docs/workers.md",
+        what,
+    )
+
+
+def _clients(entry: object) -> Iterable[object]:
+    """Returns the clients of a rule. Its mistakes are reported when it is loaded."""
+    for key, names in entry.items() if isinstance(entry, dict) else ():
+        if inputs.find_keyword(key, ["clients"]) == "clients":
+            return names if isinstance(names, list) else inputs.parse_list(str(names))
+    return ()
+
+
+@cache
+def _warn_of_missing_rule(name: str) -> None:
+    _log.warning(
+        "Rendezvous sends no context with the tasks of %s, so they do not wait for the writes of"
+        ' their senders. Add "%s" to `clients` in [[propagate]]',
+        name,
+        name,
+    )
+
+
+def _warn_if_installed(name: str) -> None:
+    if installed([name]):  # Otherwise the application has a module of that name.
+        warn_not_covered(name)

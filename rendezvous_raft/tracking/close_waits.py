@@ -1,0 +1,158 @@
+"""Waits until some branches of a request are closed in all regions, for holds and for work.
+
+A wait at a node selects branches by their service, and fails for a service that the request has not
+used. Here the caller selects single branches, and may select none. So a description of the request
+decides, and a wait only fills the time until the next description.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from rendezvous_raft.client.evidence import Reason
+from rendezvous_raft.context import FIRST_REVISION, LOST, UNCONFIRMED, Session, use_session
+from rendezvous_raft.context.lineage import ANY_SERVICE
+from rendezvous_raft.errors import (
+    DeadlineExceeded,
+    RendezvousError,
+    RequestExpired,
+    RequestNotFound,
+    UnknownName,
+    VisibilityUnknown,
+)
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.cluster_outages import ANSWER_S, NO_ANSWER, Outage
+from rendezvous_raft.tracking.sync_async import resolved
+from rendezvous_raft.types import Status, Verdict
+
+if TYPE_CHECKING:
+    from rendezvous_raft.client import AsyncClient, Client
+    from rendezvous_raft.client.results import BranchDescription
+
+PAUSE_S_MAX = 1.0
+"""The longest wait between two descriptions."""
+PAUSE_S_MIN = 0.02
+"""The first one, if the wait may cover more branches than the caller has selected."""
+
+
+class Closes:
+    """Asks one client's node. After an outage, it does not ask for a few seconds."""
+
+    def __init__(self, client: Client | AsyncClient) -> None:
+        self.client: Any = client
+        self.outage = Outage()
+
+    async def wait(
+        self,
+        session: Session,
+        named: Iterable[str],
+        selects: Callable[[BranchDescription], bool],
+        timeout_s: float,
+    ) -> None:
+        """Returns when no selected branch is open. With a `Client`, it never suspends.
+
+        Args:
+            session: The request. It learns the revision at which that is so.
+            named: Branches to consider although they may not be registered yet.
+            selects: Returns whether to wait for an open branch.
+            timeout_s: How long to wait. The node is asked at least once.
+
+        Raises:
+            RendezvousError: There is no evidence.
+        """
+        if ANY_SERVICE in session.unnamed and {LOST, UNCONFIRMED} & set(session.unacknowledged):
+            raise VisibilityUnknown("a context of this request was lost, or had no room")
+        if self.outage.is_known(session):
+            details = {"evidence": Reason.UNAVAILABLE.value}
+            raise VisibilityUnknown(NO_ANSWER, details=details)
+        began_s = clock.monotonic()
+        try:
+            with use_session(session):
+                required = sorted(set(named) - {UNCONFIRMED})
+                late = await self._first_open(session, required, selects, began_s + timeout_s)
+        except RendezvousError as error:
+            await self.outage.note_failure(self.client, session, error, began_s)
+            raise
+        if late:
+            raise DeadlineExceeded(f"the branch {late}", details={"evidence": Reason.TIMEOUT.value})
+
+    async def _first_open(
+        self,
+        session: Session,
+        required: list[str],
+        selects: Callable[[BranchDescription], bool],
+        deadline_s: float,
+    ) -> str:
+        """Says which branch is missing or open at the deadline. Empty: there is none."""
+        began_s = clock.monotonic()
+        while True:
+            some = required[:REQUIRED_BRANCHES_MAX]
+            timeout_s = max(deadline_s - clock.monotonic(), ANSWER_S)
+            branches, missing = await self._describe(session, some, timeout_s)
+            required = missing + required[len(some) :]
+            selected = [one for one in branches if selects(one)]
+            if not (selected or missing):
+                if required:
+                    continue
+                return ""
+            if (left_s := deadline_s - clock.monotonic()) <= 0:
+                return _still_open(selected[0]) if selected else f"{missing[0]} is not registered"
+            services = {one.service for one in selected}
+            is_exact = not missing and len(selected) == sum(b.service in services for b in branches)
+            services.update(horizon.split(one)[0][:-1] for one in missing)
+            pause_s = PAUSE_S_MAX if is_exact else PAUSE_S_MIN + (clock.monotonic() - began_s) / 2
+            with suppress(DeadlineExceeded, RequestNotFound, UnknownName):  # see the next round
+                await resolved(
+                    self.client.wait_request(
+                        services=sorted(services - {""}),
+                        region="",
+                        required_branches=missing,
+                        timeout=min(left_s, pause_s, PAUSE_S_MAX),
+                        on_timeout="raise",
+                        continues=True,
+                    )
+                )
+                required = required[len(missing) :]
+
+    async def _describe(
+        self, session: Session, required: list[str], timeout_s: float
+    ) -> tuple[list[BranchDescription], list[str]]:
+        """Returns the open branches of the request, and the required ones that it lacks."""
+        from rendezvous_raft.client.results import ScopeDescription  # noqa: PLC0415 - loads slowly
+
+        branches: list[BranchDescription] = []
+        missing: list[str] = []
+        # A registration may be acknowledged while an older answer is on its way.
+        unacknowledged, revision, token = session.unacknowledged, session.min_revision, ""
+        try:
+            while True:
+                page = await resolved(
+                    self.client.describe_request(
+                        scope=ScopeDescription(),
+                        required_branches=() if token else required,
+                        open_only=True,
+                        page_token=token,
+                        timeout=timeout_s,
+                    )
+                )
+                branches += (one for one in page.branches if one.verdict in (Verdict.HOLDS, None))
+                missing += page.missing_branches
+                session.fold(page.revision, page.cluster_identity)
+                if not (token := page.next_page_token):
+                    return branches, missing
+        except (RequestExpired, RequestNotFound) as error:
+            if error.details.get("settled") == "true":
+                return [], [one for one in required if one in unacknowledged]
+            # Without an acknowledged write, the first registration may still be in flight.
+            if isinstance(error, RequestNotFound) and revision <= FIRST_REVISION:
+                return [], required
+            raise VisibilityUnknown(f"{error}, so its branches are not known") from error
+
+
+def _still_open(branch: BranchDescription) -> str:
+    regions = [one.region for one in branch.regions if one.region and one.status is Status.OPEN]
+    return f"{branch.branch_id} is still open" + (f" in {', '.join(regions)}" if regions else "")

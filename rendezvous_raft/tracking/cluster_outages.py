@@ -1,0 +1,99 @@
+"""Remembers that no node answers, so that not every request pays for finding that out.
+
+Anybody can send a context, and a node waits in vain for a false revision. So a call that depends on
+its context proves no outage. A second call without that context has to fail too.
+"""
+
+from __future__ import annotations
+
+import mmap
+import zlib
+from typing import Any
+
+from rendezvous_raft.client.evidence import Reason, reason_of
+from rendezvous_raft.context import FIRST_REVISION, Session, use_session
+from rendezvous_raft.errors import LimitExceeded, RendezvousError
+from rendezvous_raft.protocol.shard_map import shard_of
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking import backoff
+from rendezvous_raft.tracking.sync_async import resolved
+
+ANSWER_S = 1.0
+"""How long a request waits for a node if it can do without."""
+RETRY_S = 0.2
+"""The same for the first request after the pause of an outage."""
+THOROUGH_S = 30.0
+"""How often one of them gets `ANSWER_S` again, which a distant node may need."""
+_USED_SHARE = 0.25
+"""A call that fails after this share of its timeout has used it up.
+
+A client gives up when its next pause would end too late. The pauses double, and jitter may halve
+each, so that can happen after a third of the time.
+"""
+SHARDS_MAX = 256
+"""Shards that an `Outage` tells apart, by a hash of their name."""
+NO_ANSWER = "no node answers: a recent call has used up its time"
+
+
+class Outage:
+    """The outages of the shards of one cluster.
+
+    The times are in memory that forked processes share, because a worker may fork for each job.
+    So this class keeps the pause of `Backoff.note_timeout` itself.
+    """
+
+    def __init__(self) -> None:
+        times = memoryview(mmap.mmap(-1, 2 * 8 * SHARDS_MAX)).cast("d")
+        self._until_s, self._thorough_s = times[:SHARDS_MAX], times[SHARDS_MAX:]
+
+    def is_known(self, session: Session) -> bool:
+        """Returns whether a request need not ask its shard."""
+        return clock.monotonic() < self._until_s[_slot(session)]
+
+    def patience_s(self, session: Session) -> float:
+        """Returns the timeout for a call that a request can do without."""
+        return RETRY_S if clock.monotonic() < self._thorough_s[_slot(session)] else ANSWER_S
+
+    def begin(self, session: Session) -> None:
+        """Notes that the shard of a request does not answer."""
+        slot, now_s = _slot(session), clock.monotonic()
+        self._until_s[slot] = now_s + backoff.PAUSE_S_MAX
+        if now_s >= self._thorough_s[slot]:
+            self._thorough_s[slot] = now_s + THOROUGH_S
+
+    def end(self, session: Session) -> None:
+        """Notes that the shard of a request has answered."""
+        slot = _slot(session)
+        self._until_s[slot] = self._thorough_s[slot] = 0.0
+
+    async def note_failure(
+        self, client: Any, session: Session, error: RendezvousError, began_s: float
+    ) -> bool:
+        """Notes a failed call. Returns whether it has used up its time without an answer."""
+        is_quick = clock.monotonic() - began_s < self.patience_s(session) * _USED_SHARE
+        if is_quick or not _is_silence(error):
+            return False
+        if session.min_revision > FIRST_REVISION or session.cluster_identity or session.unnamed:
+            await self.check(client, session)
+        else:
+            self.begin(session)
+        return True
+
+    async def check(self, client: Any, session: Session) -> None:
+        """Asks the shard of a request without its context, and notes an outage if that fails."""
+        timeout_s = min(self.patience_s(session), ANSWER_S / 2)
+        try:
+            with use_session(None):
+                await resolved(client.check_request(session.request_id, timeout=timeout_s))
+        except RendezvousError as error:
+            if _is_silence(error):
+                self.begin(session)
+
+
+def _slot(session: Session) -> int:
+    return zlib.crc32(shard_of(session.request_id).encode()) % SHARDS_MAX
+
+
+def _is_silence(error: RendezvousError) -> bool:
+    """Returns False for an answer about one request, such as that its data is late."""
+    return reason_of(error) is Reason.UNAVAILABLE and not isinstance(error, LimitExceeded)

@@ -1,0 +1,423 @@
+"""Says which writes of one request a read needs: those that the context names, and those of others.
+
+Without a cluster, the context is all there is. With one, a node supplies the ids of the writes that
+the context may lack, and the monitors vouch for writes that the reader cannot check itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from copy import copy
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from rendezvous_raft.client.evidence import Reason, reason_of
+from rendezvous_raft.context import FIRST_REVISION, LOST, UNCONFIRMED, Session, use_session
+from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, UNREPORTED
+from rendezvous_raft.context.session import is_placeholder
+from rendezvous_raft.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    RendezvousError,
+    RequestExpired,
+    RequestNotFound,
+    Unavailable,
+    UnknownName,
+    VisibilityUnknown,
+)
+from rendezvous_raft.protocol.ids import branch_prefix
+from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
+from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.backoff import Backoff
+from rendezvous_raft.tracking.checkpoints import Checkpoint, Line
+from rendezvous_raft.tracking.cluster_outages import ANSWER_S, NO_ANSWER, Outage
+from rendezvous_raft.tracking.decision import Gap
+from rendezvous_raft.tracking.required_checkpoints import Cause
+from rendezvous_raft.tracking.sources import Absence, Rule, policy_of
+from rendezvous_raft.tracking.sync_async import resolved
+from rendezvous_raft.tracking.writes import ledger
+from rendezvous_raft.types import Verdict
+
+if TYPE_CHECKING:
+    from rendezvous_raft.client import AsyncClient, Client
+    from rendezvous_raft.client.results import BranchDescription
+
+GLANCE_S = 0.001
+"""The timeout of a wait that only asks for the state."""
+AGAIN_S = 0.25
+"""How often a blocked read asks the node again. A branch may be withdrawn."""
+
+
+@dataclass(slots=True)
+class Answer:
+    """What a node has said about the branches of one service in one request."""
+
+    revision: int = 0
+    required: frozenset[str] = frozenset()
+    """The unacknowledged branches of the context at that time, other than its markers."""
+    markers: dict[str, str] = field(default_factory=dict)
+    """The origin of each write with a marker beside it."""
+    others: dict[str, bool] = field(default_factory=dict)
+    """The other branches, such as those of shims, and whether a monitor looks for their marker."""
+    closed: set[str] = field(default_factory=set)
+    withdrawn: set[str] = field(default_factory=set)
+    needs_wait: bool = False
+    """Whether only a wait can tell what is missing."""
+
+
+@dataclass(slots=True)
+class Asked:
+    """What the reads of a request remember of the cluster."""
+
+    answers: dict[tuple[object, str], Answer] = field(default_factory=dict)
+    """By request and service."""
+    outage: RendezvousError | None = None
+    """The error of a call that has used up its time. Later reads do not pay for it again. It is a
+    copy that nobody raises, as a traceback would tie the application's objects to the session."""
+    backoff: Backoff = field(default_factory=Backoff)
+    """While it is active, that error stands for the node's answer."""
+
+
+class Cluster:
+    """A client, and what all its reads remember."""
+
+    def __init__(self, client: Client | AsyncClient, *, is_async: bool) -> None:
+        self.client: Any = client
+        self.is_async = is_async
+        self.outage = Outage()
+        self.known_services: set[str] = set()
+        """Those whose name a wait has accepted. Only a wait reports a mistyped one."""
+
+
+class Needs:
+    """The writes of one request that one read needs.
+
+    Args:
+        session: The request. It is the current one, or one that the current one follows.
+        rule: The rule of the read.
+        cluster: None: standalone.
+        asked: That of the current request.
+    """
+
+    def __init__(self, session: Session, rule: Rule, cluster: Cluster | None, asked: Asked) -> None:
+        cluster = None if session.is_lasting else cluster
+        self.session, self._rule, self._cluster, self._asked = session, rule, cluster, asked
+        self._prefix = prefix = branch_prefix(rule.service)
+        named = session.markers
+        self._named = {one: named[one] for one in named if one[: one.rfind("-") + 1] == prefix}
+        self.error: RendezvousError | None = None
+        """Why no node can help."""
+        self._answer: Answer | None = None
+        self._again_s = 0.0
+        unnamed = session.unnamed
+        self._has_unnamed = bool(unnamed) and not {prefix, *_ANY}.isdisjoint(unnamed)
+        self._required = frozenset(session.unacknowledged).difference(named) if unnamed else _NONE
+        # Until a registration is acknowledged, the context lists the id of every write.
+        is_listed = (
+            session.min_revision <= FIRST_REVISION
+            and _ANY.isdisjoint(unnamed)
+            and not any(map(is_placeholder, self._required))
+        )
+        self.is_complete = not self._has_unnamed or is_listed
+        """Whether the context names all writes that it knows of."""
+        if cluster is None and unnamed and not self.is_complete:
+            self.is_complete = {prefix, ANY_SERVICE, CUT_OFF}.isdisjoint(unnamed)
+
+    def repair_since_s(self) -> float | None:
+        """See `Session.repair_since_s`. None also if a node can name the writes."""
+        has_node = self._cluster is not None and self._required.isdisjoint((LOST, UNCONFIRMED))
+        return None if has_node else self.session.repair_since_s(self._prefix)
+
+    def note_repair(self) -> None:
+        """Notes that a checkpoint or the primary itself covers the writes without a name."""
+        self._cluster, self._required, self.is_complete = None, self._required - {LOST}, True
+
+    def wanted(self, *, in_snapshot: bool) -> dict[str, str | None]:
+        """Returns the origin of each branch to look for. None: it may have no marker there.
+
+        Args:
+            in_snapshot: Whether a closed branch may still be missing, because a snapshot is older.
+        """
+        answer = self._answer
+        wanted: dict[str, str | None] = {}
+        if answer is not None:
+            for branch_id, is_monitored in answer.others.items():
+                if branch_id not in answer.closed or (in_snapshot and is_monitored):
+                    wanted[branch_id] = None
+            wanted.update(answer.markers)
+        elif self._has_unnamed:
+            wanted = {one: "" for one in self._required if one.startswith(self._prefix)}
+        wanted.update(self._named)
+        withdrawn = answer.withdrawn if answer else _NONE
+        return {
+            branch_id: origin
+            for branch_id, origin in wanted.items()
+            if branch_id not in withdrawn and ledger.is_needed(branch_id, self.session)
+        }
+
+    def blockers(self, absent: Mapping[str, Absence]) -> list[str]:
+        """Returns the absent branches that may arrive, and for which no monitor vouches."""
+        return [
+            one
+            for one, absence in absent.items()
+            if absence is not Absence.PROBABLY_FOREIGN
+            and (absence is Absence.LATE or not self.is_closed(one))
+        ]
+
+    def is_closed(self, branch_id: str) -> bool:
+        """Returns whether the monitors of this region have found a write."""
+        return self._answer is not None and branch_id in self._answer.closed
+
+    def has_marker(self, branch_id: str) -> bool:
+        """Returns False for a branch that the application closes itself."""
+        return self._answer is None or self._answer.others.get(branch_id, True)
+
+    @property
+    def has_node(self) -> bool:
+        """Whether the monitors can still vouch for a write."""
+        return self._cluster is not None and self.error is None
+
+    @property
+    def needs_wait(self) -> bool:
+        """See `Answer.needs_wait`."""
+        return self.has_node and self._answer is not None and self._answer.needs_wait
+
+    def may_have_more(self, *, is_on_primary: bool) -> bool:
+        """Returns whether the request may have writes that its context does not name.
+
+        Whoever has seen the context may have written without saying so. A primary has that too.
+        """
+        if self._has_unnamed:
+            return True
+        is_own = is_on_primary and self.session.begun_here() is not None
+        return not (self.session.is_private or is_own)
+
+    def doubt(self) -> RendezvousError | None:
+        """Returns why a read has no evidence, even if its server has all that is `wanted`."""
+        if LOST in self._required:
+            return VisibilityUnknown(
+                "the writes of this request are not known: a call, a message or a response arrived"
+                " without a readable rendezvous-context. Check its sender, and the proxies in"
+                " between",
+                details={"evidence": Reason.CONTEXT_LOST.value},
+            )
+        if self._cluster is None and not self.is_complete:
+            return VisibilityUnknown(
+                f"the request may have written to {self._rule.service!r}, but its context does not"
+                " name the write, and a standalone process cannot ask a cluster. An earlier"
+                " service uses shims or an older SDK, or the context had no room for all markers"
+            )
+        return self.error
+
+    def gap_of(self, error: RendezvousError) -> Gap:
+        """Returns the gap that the result of `doubt` or `wait_for_monitors` stands for."""
+        if error is self.error and self.is_complete and not self.is_mistaken:
+            return Gap.NO_NODE
+        if reason_of(error) is None:
+            return Gap.REFUSED
+        is_cut = self._cluster is None and CUT_OFF in self.session.unnamed
+        return Gap.OVERFLOW if is_cut else Gap.UNKNOWN
+
+    def names(self, branch_ids: Iterable[str]) -> bool:
+        """Returns whether all these branches are markers of the context."""
+        return all(one in self._named for one in branch_ids)
+
+    @property
+    def is_mistaken(self) -> bool:
+        """Whether the node has refused the names of the rule."""
+        return isinstance(self.error, UnknownName | InvalidArgument)
+
+    # The cluster
+
+    async def ask(self, left_s: float, *, is_blocked: bool) -> None:
+        """Learns the branches of the service from a node, unless a recent answer has them."""
+        session, key = self.session, (self.session.identity, self._rule.service)
+        if not self.has_node or LOST in self._required or clock.monotonic() < self._again_s:
+            return
+        known = self._answer = self._asked.answers.get(key)
+        is_current = known and session.min_revision and session.others_revision <= known.revision
+        if known and is_current and self._required <= known.required and not is_blocked:
+            return
+        self._again_s = clock.monotonic() + AGAIN_S
+        assert self._cluster is not None  # noqa: S101 - for the type checker
+        outage = self._cluster.outage
+        timeout_s = outage.patience_s(session) if self._can_do_without() else max(left_s, ANSWER_S)
+        answer = self._answer = await self._call(self._describe, timeout_s)
+        if answer is None:
+            return
+        outage.end(session)
+        if known is not None:
+            answer.closed |= known.closed
+        is_unchecked = self._rule.service not in self._cluster.known_services
+        will_wait = is_blocked or answer.needs_wait or not answer.closed.issuperset(answer.others)
+        if not will_wait and (self._has_unnamed or is_unchecked):
+            await self.wait(GLANCE_S, continues=True)  # only a wait knows of evicted requests
+        if self.error is None:
+            self._asked.answers[key] = answer
+
+    async def wait(self, timeout_s: float, *, continues: bool) -> None:
+        """Waits until the monitors have closed all branches of the service, or the time is over."""
+        answer = self._answer
+        waited_for = {*self._named, *((*answer.others, *answer.markers) if answer else ())}
+        if await self._call(self._wait, timeout_s, continues=continues) and answer is not None:
+            answer.closed |= waited_for
+            answer.needs_wait = False
+
+    async def wait_for_monitors(self, left_s: float) -> RendezvousError | None:
+        """Serves a read that cannot look for markers. Returns why it has no evidence."""
+        session, key = self.session, (self.session.identity, f"closed {self._rule.service}")
+        if not (self._named or self.may_have_more(is_on_primary=False)):
+            return None
+        known, required = self._asked.answers.get(key), frozenset(session.unacknowledged)
+        if known and 0 < session.min_revision <= known.revision and required <= known.required:
+            return None  # visible data stays visible (V4)
+        self.is_complete = False
+        began_s, timeout_s = clock.monotonic(), max(left_s, min(self._rule.timeout, GLANCE_S))
+        if self._has_outage():
+            return self.error
+        try:
+            revision = await self._granted(timeout_s, continues=False)
+        except RendezvousError as error:
+            await self._note_failure(error, began_s)
+            return error
+        self._asked.answers[key] = Answer(revision, required)
+        return None
+
+    async def _call(self, function: Any, timeout_s: float, **options: Any) -> Any:
+        """Returns the result of a call to the node, or notes its error and returns None."""
+        began_s = clock.monotonic()
+        try:
+            if not self._has_outage():
+                return await function(timeout_s, **options)
+        except RendezvousError as error:
+            await self._note_failure(error, began_s)
+        self._answer = None
+        return None
+
+    def _has_outage(self) -> bool:
+        assert self._cluster is not None  # noqa: S101 - for the type checker
+        if self._asked.backoff.is_active:
+            self.error = copy(self._asked.outage)
+        elif self._can_do_without() and self._cluster.outage.is_known(self.session):
+            self.error = Unavailable(NO_ANSWER)
+        return self.error is not None
+
+    def _can_do_without(self) -> bool:
+        has_other_evidence = self.is_complete and self._rule.trust_connection
+        return has_other_evidence or policy_of(self._rule).never_fails
+
+    async def _note_failure(self, error: RendezvousError, began_s: float) -> None:
+        assert self._cluster is not None  # noqa: S101 - for the type checker
+        self.error, cluster, asked = error, self._cluster, self._asked
+        if await cluster.outage.note_failure(cluster.client, self.session, error, began_s):
+            asked.outage = copy(error)
+            asked.backoff.note_timeout()
+
+    async def _wait(self, timeout_s: float, *, continues: bool) -> bool:
+        assert self._cluster is not None  # noqa: S101 - for the type checker
+        try:
+            await self._granted(timeout_s, continues=continues)
+            is_granted = True
+        except DeadlineExceeded as error:
+            if not _is_late(error):
+                raise
+            is_granted = False
+        self._cluster.known_services.add(self._rule.service)
+        return is_granted
+
+    async def _granted(self, timeout_s: float, *, continues: bool) -> int:
+        """Returns the revision at which a wait was granted. Raises if it was not."""
+        assert self._cluster is not None  # noqa: S101 - for the type checker
+        client = self._cluster.client
+        gate = self._rule.gate(client.region)
+        with use_session(self.session):
+            ask = gate.ask_async if self._cluster.is_async else gate.ask
+            result = await resolved(ask(client, timeout_s, continues=continues))
+        return 0 if result is None else result.revision
+
+    async def _describe(self, timeout_s: float) -> Answer:
+        """Returns all branches of the service. The result of a wait lists only ten open ones."""
+        from rendezvous_raft.client.results import ScopeDescription  # noqa: PLC0415 - loads slowly
+
+        assert self._cluster is not None  # noqa: S101 - for the type checker
+        client, service = self._cluster.client, self._rule.service
+        region = self._rule.gate(client.region).region or ""
+        required = sorted(self._required) if self._has_unnamed else []
+        answer = Answer(self.session.min_revision, self._required)
+        branches: list[BranchDescription] = []
+        unregistered, token = required[REQUIRED_BRANCHES_MAX:], ""
+        try:
+            while True:
+                with use_session(self.session):
+                    page = await resolved(
+                        client.describe_request(
+                            scope=ScopeDescription((service,), region),
+                            required_branches=() if token else required[:REQUIRED_BRANCHES_MAX],
+                            page_token=token,
+                            timeout=timeout_s,
+                        )
+                    )
+                branches += (one for one in page.branches if one.service == service)
+                unregistered += page.missing_branches
+                answer.revision = answer.revision if token else page.revision
+                if not (token := page.next_page_token):
+                    break
+        except (RequestExpired, RequestNotFound) as error:
+            # Without an acknowledged write, the first registration may still be in flight.
+            is_early = isinstance(error, RequestNotFound) and answer.revision <= FIRST_REVISION
+            is_settled = is_early or error.details.get("settled") == "true"
+            answer.needs_wait, unregistered = self._has_unnamed and not is_settled, required
+            answer.revision = self.session.others_revision
+        answer.others = {one: one.startswith(self._prefix) for one in unregistered}
+        _sort(branches, region, answer)
+        return answer
+
+
+class CheckpointNeeds(Needs):
+    """All that was committed before a checkpoint. No node knows of it.
+
+    Args:
+        session: The current request.
+        rule: The rule of the read.
+        line: Where the checkpoint comes from. None: the datastore has none.
+        checkpoint: It may have failed.
+        cause: Why the read needs it.
+    """
+
+    def __init__(
+        self, session: Session, rule: Rule, line: Line | None, checkpoint: Checkpoint, cause: Cause
+    ) -> None:
+        super().__init__(session, rule, None, Asked())
+        self.line, self.checkpoint, self.cause = line, checkpoint, cause
+        self._named = {checkpoint.branch_id: ""} if checkpoint.branch_id else {}
+        self._has_unnamed, self._required, self.is_complete = False, _NONE, True
+
+
+_ANY = frozenset({ANY_SERVICE, CUT_OFF, UNREPORTED})
+_NONE: frozenset[str] = frozenset()
+
+
+def _is_late(error: RendezvousError) -> bool:
+    """Returns whether a node has answered that data is late, rather than not at all."""
+    return error.details.get("evidence") == Reason.TIMEOUT.value
+
+
+def _sort(branches: Sequence[BranchDescription], region: str, answer: Answer) -> None:
+    """Adds the branches that a node has described to its answer."""
+    writers = {one.branch_id: one.writer for one in branches}
+    for branch in branches:
+        kind, colon, rest = branch.locator.partition(b":")
+        text = rest.decode(errors="replace")
+        if kind + colon == WITHDRAWN:
+            if writers.get(text, "") in ("", branch.writer):  # any client can register a notice
+                answer.withdrawn.add(text)
+            continue
+        is_for_region = not region or any(one.region in (region, "") for one in branch.regions)
+        if kind + colon in (BESIDE, COUNTED):
+            answer.markers[branch.branch_id] = text
+        else:
+            answer.others[branch.branch_id] = branch.monitored and is_for_region
+        # A branch without this region may have a mistyped one, which only a wait reports.
+        if is_for_region and branch.verdict not in (Verdict.HOLDS, None):
+            answer.closed.add(branch.branch_id)

@@ -1,0 +1,202 @@
+"""The session of code that belongs to no request, such as a script or a scheduler.
+
+Such code can run for weeks. So its session keeps nothing that grows or stays wrong:
+
+- It holds only markers, which belong to no request and no user. They expire, and have a limit.
+  Beyond the limit, its contexts say that they are incomplete, so their readers take a checkpoint.
+- Readers also take a checkpoint after the session has got a response that may omit writes.
+- It never talks to a cluster, like a standalone process.
+- Each context that leaves it begins a new request, so the receivers do not wait for each other.
+- Its reads may need the writes of anybody, so each takes a checkpoint or is counted. None fails.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from itertools import islice
+from weakref import WeakSet
+
+from rendezvous_raft.client.evidence import Reason
+from rendezvous_raft.context import FIRST_REVISION, UNCONFIRMED, RendezvousContext, Session
+from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, UNREPORTED, Lineage
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.script_budget import ScriptBudget
+from rendezvous_raft.tracking.sources import LOOK_MAX
+
+LIFETIME_S = 600.0
+"""How long a marker stays at least, as in the cookie of `init`. A failover may lose its write."""
+SWEEP_S = 10.0
+"""How often a session looks for expired markers. Otherwise each call would visit all markers."""
+
+
+@dataclass(slots=True)
+class _LostResponse:
+    """When a response last omitted writes. A session shares this with its `fresh()` blocks."""
+
+    at_s: float = -math.inf
+
+
+class LastingSession(Session):
+    """Lets code outside of a request see its own writes, and pass them on.
+
+    Args:
+        new_id: Returns the id of a new request.
+        markers: The writes that the code inherits, each with its origin.
+        serves_others: Returns whether the code may work for requests that it does not know.
+        has_served: Returns whether its process is known to have taken a call or a message.
+    """
+
+    __slots__ = (
+        "_expiries_s",
+        "_has_served",
+        "_lost_response",
+        "_new_id",
+        "_serves_others",
+        "_sweep_s",
+        "budgets",
+    )
+    is_lasting = True
+    unprotected = Reason.NO_REQUEST
+
+    def __init__(
+        self,
+        new_id: Callable[[], str],
+        markers: Mapping[str, str],
+        serves_others: Callable[[], bool],
+        has_served: Callable[[], bool] = lambda: True,
+    ) -> None:
+        super().__init__(RendezvousContext(new_id()), is_new=True)
+        self._progress.is_private = self.proceeds = True
+        self._new_id, self._serves_others, self._has_served = new_id, serves_others, has_served
+        self.budgets: dict[str, ScriptBudget] = {}
+        """The budget for checkpoints, by replica."""
+        self._lost_response = _LostResponse()
+        self._expiries_s: dict[str, float] = {}
+        self._sweep_s = -math.inf
+        self.inherit(markers)
+        _all.add(self)
+
+    @property
+    def is_script(self) -> bool:
+        """Whether nothing suggests that the code works for requests that it does not know."""
+        return not self._serves_others()
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether `startup_reads.py` takes care of its reads."""
+        return self.fresh_block is None and not self._has_served()
+
+    @property
+    def context(self) -> RendezvousContext:
+        """The context of a new request, which follows the writes so far."""
+        own = self.context_for_cookie()
+        unacknowledged, lineage = own.unacknowledged, own.lineage
+        if self.lacks_markers:
+            unacknowledged = (UNCONFIRMED,)  # no node knows the missing writes either
+            lineage = replace(lineage or Lineage(), unnamed=(CUT_OFF,))
+        if self.lacks_response:
+            # As after a full cookie, the receiver takes a checkpoint, and none of its reads fails.
+            # `learn` ignores this field, so a response that repeats it does not prolong the loss.
+            lineage = replace(lineage or Lineage(), earlier_requests=(CUT_OFF,))
+        revision = FIRST_REVISION if lineage else 0
+        return RendezvousContext(self._new_id(), None, revision, unacknowledged, "", lineage)
+
+    @property
+    def lacks_markers(self) -> bool:
+        """Whether a marker has found no room, and would not have expired yet."""
+        lost_s = self._progress.lost_s
+        return lost_s is not None and clock.monotonic() < lost_s + LIFETIME_S
+
+    @property
+    def lacks_response(self) -> bool:
+        """Whether a response may have omitted a marker that would not have expired yet."""
+        return clock.monotonic() < self._lost_response.at_s + LIFETIME_S
+
+    def note_overflow(self) -> None:
+        """Notes that a marker has found no room, here or on its way here."""
+        self._progress.lost_s = clock.monotonic()
+
+    def repair_since_s(self, prefix: str) -> None:
+        """Returns None: each read of this session takes its own checkpoint, or is counted."""
+
+    def swept(self) -> LastingSession:
+        """Returns this session, without the markers that have expired."""
+        if (now_s := clock.monotonic()) >= self._sweep_s:
+            self._sweep_s, progress = now_s + SWEEP_S, self._progress
+            with progress.lock:
+                self._expiries_s = expiries_s = {
+                    one: self._expiries_s.get(one, now_s + LIFETIME_S)
+                    for one in self.markers
+                    if one not in progress.open
+                }
+                self.drop_markers(one for one in expiries_s if expiries_s[one] <= now_s)
+                progress.others_open &= bool(progress.markers)
+        return self
+
+    def inherit(self, markers: Mapping[str, str]) -> None:
+        """Adds the writes of others."""
+        for branch_id, origin in markers.items():
+            self.name_marker(branch_id, origin, is_registered=False)
+
+    def name_marker(
+        self, branch_id: str, origin: str, *, is_registered: bool, is_open: bool = False
+    ) -> None:
+        """See `Session.name_marker`. If one look cannot take them all, the oldest gives way."""
+        with self._progress.lock:
+            super().name_marker(branch_id, origin, is_registered=is_registered, is_open=is_open)
+            if len(self._progress.markers) > LOOK_MAX:
+                self.drop_markers(list(islice(self._progress.markers, 1)))
+                self.note_overflow()
+
+    def learn(self, answer: RendezvousContext) -> None:
+        """Adds the markers in a response or a result, whichever request it belongs to."""
+        other = Session(answer)
+        self.inherit(other.markers)
+        self.drop_markers((answer.lineage or Lineage()).replaced)
+        self._progress.others_open |= other.others_open
+        if not {ANY_SERVICE, CUT_OFF, UNREPORTED}.isdisjoint(other.unnamed):
+            self.note_loss(in_response=True)
+
+    def note_loss(self, *, in_response: bool = False, may_repair: bool = True) -> None:
+        """Makes later reads, tasks and calls cover the writes that a response has omitted."""
+        del may_repair  # A checkpoint is the only evidence that such code has.
+        if in_response:
+            self._lost_response.at_s = now_s = clock.monotonic()
+            if self.fresh_block is not None:  # The block's checkpoint is older than those writes.
+                self.fresh_block.began_s = now_s
+                self.note_change()
+
+    def end(self) -> None:
+        """Does nothing: the session ends with its process or thread."""
+
+    def continue_in_child(self) -> None:
+        """Drops what stays with the parent in a fork: its lock, and its open transactions."""
+        self._progress.lock = threading.RLock()
+        self.drop_markers(list(self._progress.open))
+        self._progress.open.clear()
+        self.budgets = {}
+
+
+def committed_markers(sessions: Iterable[Session]) -> dict[str, str]:
+    """Returns the markers of sessions, without those of their open transactions. Takes no lock."""
+    return {
+        branch_id: origin
+        for session in sessions
+        for branch_id, origin in session.markers.items()
+        if branch_id not in session._progress.open  # noqa: SLF001 - a base class of this module
+    }
+
+
+_all: WeakSet[LastingSession] = WeakSet()
+
+
+def _after_fork() -> None:
+    for session in list(_all):
+        session.continue_in_child()
+
+
+os.register_at_fork(after_in_child=_after_fork)

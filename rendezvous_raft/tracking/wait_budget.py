@@ -1,0 +1,62 @@
+"""What the reads and holds of one request share: above all, the time that they may wait."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import cast
+
+from rendezvous_raft.context import Session
+from rendezvous_raft.tracking.checkpoints import Checkpoint, Line
+from rendezvous_raft.tracking.required_writes import Asked
+from rendezvous_raft.tracking.sources import Witness
+
+ATTEMPT_S_MIN = 1.0
+"""The time for a move when the request has less left. A request runs out of it only once."""
+RENEWAL_S = 60.0
+"""After this time, a request that lasts, such as a websocket, gets a new budget."""
+
+
+class Budget:
+    """The time that a request has spent waiting. Waits that overlap count once."""
+
+    __slots__ = ("_counted_until_s", "_renewal_s", "_spent_s")
+
+    def __init__(self) -> None:
+        self._spent_s = self._counted_until_s = self._renewal_s = 0.0
+
+    def spent_s(self, now_s: float) -> float:
+        """Returns what a read that begins now finds used up."""
+        return self._spent_s if now_s < self._renewal_s else 0.0
+
+    def charge(self, began_s: float, now_s: float) -> None:
+        """Adds a wait that has ended."""
+        if began_s >= self._renewal_s:
+            self._spent_s, self._renewal_s = 0.0, now_s + RENEWAL_S
+        self._spent_s += now_s - max(began_s, self._counted_until_s)
+        self._counted_until_s = now_s
+
+
+@dataclass(slots=True)
+class Memory:
+    """What the reads of one request share."""
+
+    budget: Budget = field(default_factory=Budget)
+    cookie_budget: Budget = field(default_factory=Budget)
+    """Used where a read can fail, so that a cookie cannot be the cause."""
+    asked: Asked = field(default_factory=Asked)
+    witnesses: dict[str, Witness] = field(default_factory=dict)
+    """For sources without one, by server."""
+    other_budgets: dict[str, Budget] = field(default_factory=dict)
+    """For each kind of work by its name, and for holds under the empty name."""
+    checkpoints: dict[Line, Checkpoint] = field(default_factory=dict)
+    """Also those that have failed, for which a request pays only once."""
+    last_used: Checkpoint | None = None
+    """See `Line.note_use`."""
+    has_warned: bool = False
+
+
+def memory_of(session: Session) -> Memory:
+    """Returns what the reads of a request share."""
+    if session.reads is None:
+        session.reads = Memory()
+    return cast("Memory", session.reads)

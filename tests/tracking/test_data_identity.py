@@ -1,0 +1,55 @@
+"""Whether a server that lacks a marker is late, or holds other data."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from tracking_bench import new_id
+
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.tracking.data_identity import Origin
+from rendezvous_raft.tracking.sources import Absence
+
+PRIMARY = Origin(kind="p", servers=["a"], database="shop", ids=["xx0123456789"])
+NAMELESS = {"servers": [""], "ids": ["other"]}
+
+
+def test_the_text_of_an_origin_stays_readable_for_other_versions():
+    assert replace(PRIMARY, database="").text == "p.e8b7be43..0123456789"
+
+
+@pytest.mark.parametrize(
+    ("writer", "reader", "absence", "is_detached"),
+    [
+        ({}, {}, "LATE", False),
+        ({}, {"kind": "m"}, "FOREIGN", False),
+        ({}, {"servers": ["b", "a"], "ids": []}, "LATE", False),
+        ({}, {"is_copy": True, "ids": []}, "LATE", False),
+        ({}, {"database": "mail"}, "FOREIGN", False),
+        ({}, {"database": "mail", "is_copy": True}, "LATE", False),
+        ({}, {"servers": ["b"]}, "LATE", True),
+        ({}, {"servers": ["b"], "ids": [], "may_lose_ids": True}, "FOREIGN", True),
+        ({}, {"servers": ["b"], "ids": [], "is_copy": True}, "UNCLEAR", False),
+        ({}, NAMELESS, "FOREIGN", False),
+        ({}, {**NAMELESS, "may_lose_ids": True}, "PROBABLY_FOREIGN", False),
+        ({}, {**NAMELESS, "may_lose_ids": True, "database": "mail"}, "FOREIGN", False),
+        ({}, {"servers": [], "ids": []}, "UNCLEAR", False),
+        ({"servers": [], "ids": []}, {}, "UNCLEAR", False),
+        ({"servers": [], "ids": []}, NAMELESS, "UNCLEAR", False),
+        ({"servers": [], "ids": []}, {"database": "mail"}, "FOREIGN", False),
+    ],
+)
+def test_any_sign_of_the_same_data_counts(writer, reader, absence, is_detached):
+    text, here, marker = replace(PRIMARY, **writer).text, replace(PRIMARY, **reader), new_id()
+    assert here.explain({marker: text}, "") == {marker: Absence[absence]}
+    assert here.is_detached_from(text) == is_detached
+    covered = Absence.DELETED if absence == "LATE" else Absence.DELETED_OR_FOREIGN
+    assert here.explain({marker: text}, horizon.as_digits(horizon.time_ms(marker))) == {
+        marker: covered
+    }
+
+
+@pytest.mark.parametrize("text", ["", "a.b.c", "a.b.c.d.e", "127.0.0.1/shop"])
+def test_other_forms_are_left_to_the_caller(text):
+    assert PRIMARY.explain({"shop-1": text}, "") == {}

@@ -1,0 +1,302 @@
+"""The session outside of requests keeps nothing that grows, and unprotected reads are counted."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from support.process_state import run_in_fork
+from tracking_bench import HERE, LENIENT, STRICT, Server, begin_write, context, request
+
+from rendezvous_raft.client.evidence import Reason
+from rendezvous_raft.context import current_session, use_session
+from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.instrument.tasks import jobs
+from rendezvous_raft.propagation import calls
+from rendezvous_raft.tracking import blocks, script_budget, startup_reads, unprotected
+from rendezvous_raft.tracking.script_session import LastingSession, committed_markers
+from rendezvous_raft.tracking.sources import LOOK_MAX, Snapshot, Witness
+
+
+def lasting(*markers):
+    return LastingSession(iter("abcdef").__next__, dict.fromkeys(markers, HERE), bool)
+
+
+def test_each_context_that_leaves_begins_a_request():
+    session = lasting()
+    blank = session.context
+    session.inherit({"shop-1": HERE})
+    assert (blank.request_id, blank.min_revision) == ("b", 0)
+    assert session.context == context("shop-1", request_id="c", unacknowledged=("shop-1",))
+    assert (session.is_private, session.proceeds, session.is_registering) == (True, True, False)
+
+
+def test_markers_expire_after_ten_minutes_unless_their_transaction_is_open(world):
+    _, still_open = begin_write(session := lasting("shop-1"))
+    for pause_s, expected in (0, 2), (590, 2), (10, 1), (9_000, 1):
+        world.sleep(pause_s)
+        assert len(session.swept().markers) == expected
+    assert (list(session.markers), committed_markers([session])) == ([still_open], {})
+    session.continue_in_child()
+    assert not session.markers
+
+
+def test_a_marker_lasts_ten_minutes_from_the_sweep_that_first_finds_it(world):
+    (session := lasting()).swept().inherit({"shop-1": HERE})
+    for pause_s, expected in (9.5, 1), (0.5, 1), (599.5, 1), (9.5, 1), (0.5, 0):
+        world.sleep(pause_s)
+        assert len(session.swept().markers) == expected
+
+
+def test_the_open_transaction_of_a_callee_is_remembered(world):
+    (session := lasting()).learn(context("shop-1"))
+    assert not session.swept().others_open
+    for answer in (context("shop-2", uncommitted=("shop-2",)), context("shop-3")):
+        session.learn(answer)
+        assert session.others_open
+
+
+def test_a_child_of_a_fork_keeps_committed_markers_and_gets_its_own_budget(server, monkeypatch):
+    monkeypatch.setattr(script_budget, "CHECKPOINTS_MAX", 1)
+    session = starting(committed := server.write(), is_server=True)
+    assert [server.read(session)[0] for _ in "12"] == ["read", "busy_script"]
+    begin_write(session)
+
+    def in_child():
+        assert (list(session.markers), session.context.lineage.uncommitted) == ([committed], None)
+        assert server.read(session)[0] == "read"
+
+    run_in_fork(in_child)
+
+
+def test_a_fresh_block_of_a_script_needs_one_checkpoint_for_all_reads(server, world):
+    block = starting().fresh_from_now()
+    world.sleep(1)
+    assert ([server.read(block)[0] for _ in "12"], len(server.checkpoints)) == (["read"] * 2, 1)
+
+
+def test_the_oldest_marker_gives_way():
+    session = lasting(*(f"shop-{n}" for n in range(LOOK_MAX + 1)))
+    assert next(iter(session.markers)) == "shop-1"
+
+
+def task_of(script):
+    with use_session(script):
+        return jobs.arrive(Arrivals(), jobs.fields_to_send())
+
+
+@pytest.mark.parametrize("has_cluster", [False, True])
+def test_a_task_waits_for_a_write_whose_marker_gave_way(world, node, has_cluster):
+    server = Server(world, node if has_cluster else None)
+    script, server.lag_s = lasting(server.write(lag_s=0.5)), 0.5
+    script.fresh_from_now().inherit({server.write(): HERE for _ in range(LOOK_MAX)})
+    assert server.read(task_of(script)) == ("read", 0.5)
+    assert len(server.checkpoints) == 1
+
+
+@pytest.mark.parametrize("has_cluster", [False, True])
+def test_such_a_task_is_counted_if_it_gets_no_checkpoint(world, node, has_cluster):
+    server = Server(world, node if has_cluster else None)
+    script = lasting(server.write(lag_s=9), *(server.write() for _ in range(LOOK_MAX)))
+    server.read(task_of(script), LENIENT, upstream=None)
+    assert (world.counted.total(), server.error) == (1, None)
+
+
+def test_contexts_are_complete_again_when_the_missing_marker_would_have_expired(world):
+    script = lasting(*(f"shop-{n}" for n in range(LOOK_MAX + 1))).swept()
+    world.sleep(599)
+    script.learn(script.context)  # A response repeats that the context was incomplete.
+    assert script.swept().context.lineage.unnamed
+    world.sleep(11)
+    assert not script.swept().context.lineage.unnamed
+    script.learn(script.context)
+    world.sleep(590)  # The first response may have been full itself.
+    assert script.swept().context.lineage is None
+
+
+LOSSES = {
+    "no result": lambda: jobs.learn_end("task", None),
+    "unreadable result": lambda: jobs.learn_end("task", "\\"),
+    "full result": lambda: jobs.learn_end("task", context(unnamed=("+",)).encode()),
+    "lost further down": lambda: jobs.learn_end("task", context(unnamed=("?",)).encode()),
+    "unreadable markers": lambda: jobs.learn_end("task", context("shop-1").encode() + ";u=%"),
+    "unreadable response": lambda: calls.learn(
+        current_session(), dict.fromkeys(context().to_headers(), "\\"), None
+    ),
+}
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+@pytest.mark.parametrize("has_cluster", [False, True])
+def test_the_next_task_sees_the_writes_that_a_response_has_omitted(world, node, has_cluster, loss):
+    server, script = Server(world, node if has_cluster else None), starting()
+    server.lag_s = 0.5
+    with use_session(script.fresh_from_now()):
+        LOSSES[loss]()
+    assert server.read(task_of(script)) == ("read", 0.5)
+    server.read(task_of(script), STRICT, upstream=None)
+    assert (world.counted.total(), server.error) == (1, None), "it is counted, and never fails"
+
+    world.sleep(590)
+    script.learn(task_of(script).context)
+    world.sleep(10)
+    assert server.read(task_of(script)) == ("read", 0)
+    assert len(server.checkpoints) == 1
+
+
+def test_a_fresh_block_takes_another_checkpoint_after_a_lost_result(server, world):
+    block = starting().fresh_from_now()
+    for count in (1, 2):
+        world.sleep(1)
+        assert (server.read(block)[0], len(server.checkpoints)) == ("read", count)
+        world.sleep(1)
+        with use_session(block):
+            jobs.learn_end(count, None)
+
+
+def test_it_learns_from_the_response_of_any_request(world):
+    (session := lasting("shop-1")).learn(context("shop-2", replaced=("shop-1",), uncommitted=()))
+    assert (list(session.swept().markers), session.others_open) == (["shop-2"], True)
+    world.sleep(600)
+    session.learn(context(unnamed=("+",)))
+    assert (session.swept().others_open, session.unnamed) == (False, ())
+
+
+@pytest.mark.parametrize(
+    ("make", "foreign", "forgets"),
+    [(lasting, "", False), (lasting, "a", True), (request, "a", False)],
+)
+def test_a_connection_forgets_what_it_has_shown_to_a_lasting_session(make, foreign, forgets):
+    witness, session = Witness(), make()
+    witness.settle(session, "shop", map(str, range(2 * LOOK_MAX)), 0)
+    witness.foreign.update(foreign)
+    witness.serve(session)
+    assert bool(witness.found) != forgets
+
+
+@pytest.mark.parametrize(
+    ("session", "rule", "is_replica", "counted"),
+    [
+        (None, STRICT, True, ["no_request"]),
+        (None, STRICT, False, []),
+        (request(), STRICT, True, []),
+        (unprotected.Orphan(context()), STRICT, True, ["no_context"]),
+        (unprotected.Orphan(context()).fresh_from_now(), STRICT, True, []),
+        (unprotected.Orphan(context()), replace(STRICT, fresh=True), True, []),
+    ],
+)
+def test_a_read_of_a_replica_without_a_context_is_counted(
+    world, monkeypatch, session, rule, is_replica, counted
+):
+    monkeypatch.setattr(unprotected, "claim_missing_context", bool)
+    with use_session(session):
+        unprotected.note_read([rule], is_replica=is_replica)
+    assert list(world.counted.elements()) == counted
+
+
+def test_only_the_first_read_at_the_first_places_warns(world, monkeypatch, caplog):
+    monkeypatch.setattr(unprotected, "PLACES_MAX", 2)
+    monkeypatch.setattr(unprotected, "place_in_application", iter("aabc").__next__)
+    for _ in range(4):
+        unprotected.count(Reason.OWN_TRANSACTION, "shop")
+    assert world.counted == {"own_transaction": 4}
+    assert ["does not know which writes" in one for one in caplog.messages] == [True] * 2
+
+
+def test_a_block_tracks_only_its_own_service():
+    with blocks.tracking("shop"):
+        assert (blocks.is_tracked("shop"), blocks.is_tracked("mail")) == (True, False)
+    assert not blocks.is_tracked("shop")
+
+
+@pytest.mark.parametrize("fresh", [False, True])
+def test_a_process_that_has_served_needs_only_its_own_markers(server, fresh):
+    session = LastingSession(lambda: "r", {"shop-1": HERE}, lambda: True)
+    rule = replace(STRICT, fresh=fresh, fresh_paths=["/keys"] if fresh else None)
+    assert server.reader.sufficient_markers(session, rule) == ["shop-1"]
+
+
+def starting(*markers, is_server=False):
+    return LastingSession(lambda: "r", dict.fromkeys(markers, HERE), lambda: is_server, bool)
+
+
+@pytest.mark.parametrize(
+    ("has_written", "is_replica", "fresh", "checkpoints"),
+    [
+        (False, True, False, 1),
+        (False, False, False, 0),
+        (True, True, False, 1),
+        (True, True, True, 1),
+    ],
+)
+def test_a_command_takes_a_checkpoint_only_for_a_replica(
+    server, has_written, is_replica, fresh, checkpoints
+):
+    session, rule = starting(*[server.write()] * has_written), replace(STRICT, fresh=fresh)
+    assert server.reader.sufficient_markers(session, rule) is None
+    assert server.read(session, rule, is_replica=lambda: is_replica) == ("read", 0)
+    assert len(server.checkpoints) == checkpoints
+
+
+@pytest.mark.parametrize(
+    ("decides", "pause_s", "checkpoints"), [(False, 0.9, 1), (False, 1.1, 2), (True, 0, 2)]
+)
+def test_the_two_waits_of_one_read_share_a_checkpoint(server, world, decides, pause_s, checkpoints):
+    async def is_primary(_):
+        world.sleep(0.001)
+        return False
+
+    server.is_primary = is_primary
+    server.read(session := starting(), decides=decides)
+    world.sleep(pause_s)
+    server.read(session)
+    assert len(server.checkpoints) == checkpoints
+
+
+def test_waits_that_never_end_a_read_do_not_keep_one_checkpoint_alive(server, world):
+    async def is_primary(_):
+        world.sleep(0.001)
+        return False
+
+    session, server.is_primary = starting(), is_primary
+    for _ in range(3):
+        server.read(session, decides=False)
+        world.sleep(0.6)
+    server.read(session)
+    assert len(server.checkpoints) == 2
+
+
+@pytest.mark.parametrize(("lag_s", "outcome"), [(0.02, "read"), (0.03, "timeout")])
+def test_ordinary_lag_does_not_use_up_the_time_of_a_script(server, lag_s, outcome):
+    session, rule = starting(), replace(STRICT, timeout=0.1)
+    for _ in range(8):
+        session.inherit({server.write(lag_s): HERE})
+        last = server.read(session, rule)[0]
+    assert last == outcome
+
+
+def test_each_replica_has_its_own_budget_and_their_number_is_bounded(server, monkeypatch):
+    monkeypatch.setattr(script_budget, "CHECKPOINTS_MAX", 1)
+    monkeypatch.setattr(startup_reads, "SERVERS_MAX", 2)
+    session, source, outcomes = starting(is_server=True), server.source, []
+    for name in "ababca":
+        server.source = lambda name=name: replace(source(), server=name)
+        outcomes.append(server.read(session)[0] == "read")
+    assert outcomes == [True, True, False, False, True, True]
+
+
+@pytest.mark.parametrize(("lag_s", "outcome"), [(0, "read"), (9, "no_request")])
+def test_the_first_read_of_a_transaction_decides_for_all(server, lag_s, outcome):
+    server.lag_s, session, snapshot = lag_s, starting(is_server=True), Snapshot()
+    assert [server.read(session, snapshot=snapshot)[0] for _ in "123"] == [outcome] * 3
+    assert len(server.checkpoints) == 1
+
+
+@pytest.mark.parametrize(
+    ("make", "options", "count"),
+    [(starting, {}, 0), (starting, {"has_source": False}, 1), (lasting, {}, 1)],
+)
+def test_a_read_that_can_get_a_checkpoint_is_not_counted_beforehand(world, make, options, count):
+    with use_session(make()):
+        unprotected.note_read([STRICT], is_replica=True, **options)
+    assert world.counted.total() == count
