@@ -35,7 +35,7 @@ from rendezvous_raft.instrument.request.cluster_client import (
 )
 from rendezvous_raft.instrument.request.incoming import use_shards_of
 from rendezvous_raft.instrument.rule import NO_REGIONS, Rule
-from rendezvous_raft.instrument.warnings.unmatched_patterns import Unmatched
+from rendezvous_raft.instrument.warnings.unmatched_patterns import UnmatchedPatterns
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.blocks import is_tracked, suppress
@@ -111,7 +111,7 @@ class Instrumentor(Patcher):
         self._async_client: Any = None if standalone else async_client
         self.reader = Reader(self._client, self._async_client, self.rules)
         """Lets reads wait."""
-        self._unmatched = Unmatched(self.rules, "patterns")
+        self._unmatched = UnmatchedPatterns(self.rules, "patterns")
 
     def _patch(self, original: Hook, hook: Hook, patches: Sequence[object]) -> Hook:
         if self.reader.observes:

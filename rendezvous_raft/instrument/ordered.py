@@ -13,7 +13,7 @@ from typing import Any, Self
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.instrumentor import Instrumentor, NotSupported
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.warnings.unmatched_patterns import Unmatched
+from rendezvous_raft.instrument.warnings.unmatched_patterns import UnmatchedPatterns
 from rendezvous_raft.tracking.blocks import is_suppressed, is_tracked, tracks_any
 from rendezvous_raft.tracking.sources import Snapshot, Source, StaleSnapshot
 from rendezvous_raft.tracking.sync_async import resolved, run_now
@@ -80,7 +80,7 @@ class OrderedInstrumentor(Instrumentor):
         self._served_by = self.rules
         self._whole: dict[str, list[Rule]] = {}
         """The same for servers whose rules do not depend on the names of the data."""
-        self._unmatched_servers = Unmatched(self.rules, "servers")
+        self._unmatched_servers = UnmatchedPatterns(self.rules, "servers")
         self.real_names: dict[str, str] = {}
         """For each server that was asked, the same text with the real name of its database."""
 

@@ -4,7 +4,7 @@
 
 | the code | its session |
 |---|---|
-| outside of a request, in any thread | one `LastingSession` for the whole process |
+| outside of a request, in any thread | one `ScriptSession` for the whole process |
 | a thread that a request starts | that request while it lasts, then only its markers |
 | a child process | its own, with the committed markers of the code that has started it |
 | a function in a pool of processes | the same, of the code that has submitted it |
@@ -35,7 +35,7 @@ from rendezvous_raft.instrument.request import incoming
 from rendezvous_raft.instrument.request.fresh_block import fresh
 from rendezvous_raft.instrument.warnings import unsupported_libraries
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking.script_session import LastingSession, committed_markers
+from rendezvous_raft.tracking.script_session import ScriptSession, committed_markers
 
 VARIABLE = "RENDEZVOUS_PARENT_MARKERS"
 """Passes markers to a child process."""
@@ -102,7 +102,7 @@ def _requests_behind(session: Session | None) -> tuple[Session, ...]:
 # Threads
 
 
-class _Loan:
+class _ThreadSession:
     """Returns the session of a thread that a request has started."""
 
     def __init__(self, request: Session, *, is_daemon: bool) -> None:
@@ -111,11 +111,11 @@ class _Loan:
 
     def __call__(self) -> Session:
         session = self._session
-        if isinstance(session, LastingSession):
+        if isinstance(session, ScriptSession):
             return session.swept()
         if session.has_ended or self._is_over() or clock.monotonic() >= self._until_s:
             markers = committed_markers(_requests_behind(session))
-            self._session = LastingSession(incoming.new_request_id, markers, lambda: True)
+            self._session = ScriptSession(incoming.new_request_id, markers, lambda: True)
             self._is_over = bool  # releases the request
         return self._session
 
@@ -125,7 +125,7 @@ def _start_thread(original: Hook, thread: Any) -> Any:
     is_ours = getattr(thread, "_name", "rendezvous").startswith("rendezvous")
     if session is None or session is context.outside_session() or is_ours:
         return original(thread)
-    loan, run = _Loan(session, is_daemon=thread.daemon), thread.run
+    loan, run = _ThreadSession(session, is_daemon=thread.daemon), thread.run
     had_own = "run" in vars(thread)
 
     def restore() -> None:
@@ -155,7 +155,7 @@ def _encoded(*others: Session | None) -> str:
     """Returns the markers for a child. Its parent may wait for it within an open transaction."""
     sessions = [one for one in (*others, current_session()) if one is not None]
     markers = tuple(committed_markers(chain(*map(_requests_behind, sessions))).items())
-    scripts = [one for one in sessions if isinstance(one, LastingSession)]
+    scripts = [one for one in sessions if isinstance(one, ScriptSession)]
     lost = (CUT_OFF,) if any(one.lacks_response for one in scripts) else ()
     if not (markers or lost):
         return ""
@@ -163,16 +163,16 @@ def _encoded(*others: Session | None) -> str:
     return Lineage(markers, unnamed, earlier_requests=lost).encode(MARKERS_BYTES_MAX)
 
 
-def _decoded(text: str, *, is_in_pool: bool = False) -> LastingSession:
+def _decoded(text: str, *, is_in_pool: bool = False) -> ScriptSession:
     lineage = Lineage.decode(text) or Lineage()
     markers, new_id = dict(lineage.markers), incoming.new_request_id
     if is_in_pool:
         # The function is a script, even in the fork of a server. All functions share one budget.
-        session = LastingSession(new_id, markers, lambda: False, lambda: False)
-        if isinstance(of_process := context.outside_session(), LastingSession):
+        session = ScriptSession(new_id, markers, lambda: False, lambda: False)
+        if isinstance(of_process := context.outside_session(), ScriptSession):
             session.budgets = of_process.budgets
     else:
-        session = LastingSession(new_id, markers, _serves_others, incoming.has_received)
+        session = ScriptSession(new_id, markers, _serves_others, incoming.has_received)
     if CUT_OFF in lineage.unnamed:
         session.note_overflow()
     if CUT_OFF in lineage.earlier_requests:
@@ -215,7 +215,7 @@ def _enter_process(original: Hook, process: object, /, *arguments: Any, **option
 
 
 @dataclass(frozen=True, slots=True)
-class _Submitted:
+class _SubmittedFunction:
     """A function for a pool. It gets its markers when it leaves, because `map` may write first."""
 
     function: Hook
@@ -237,7 +237,7 @@ def _submit(original: Hook, pool: object, function: Hook, /, *rest: Any, **optio
     if isinstance(pool, getattr(sys.modules.get("multiprocessing.pool"), "ThreadPool", ())):
         function = partial(_run_in, current_session(), function)
     else:
-        function = _Submitted(function, current_session())
+        function = _SubmittedFunction(function, current_session())
     return original(pool, function, *rest, **options)
 
 

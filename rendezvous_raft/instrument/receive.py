@@ -41,7 +41,7 @@ from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library, L
 from rendezvous_raft.instrument.patching.versions import OLDEST
 from rendezvous_raft.instrument.request import holds
 from rendezvous_raft.instrument.request.cluster_client import is_standalone
-from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.transports import kafka
 from rendezvous_raft.propagation import asgi, wsgi
 from rendezvous_raft.propagation.cookie import BrowserCookie
@@ -158,12 +158,12 @@ class ReceiverInstrumentor(LibraryPatcher):
 
     def libraries(self) -> Mapping[str, Library]:
         """See `LibraryPatcher.libraries`."""
-        policies: dict[str, Arrivals] = {}
+        policies: dict[str, IncomingPolicy] = {}
         for rule in self.rules:
             held = holds.HeldPaths(rule.hold_paths or ["*"], rule.hold_timeout)
             for name in RECEIVERS if rule.libraries is None else rule.libraries:
-                other = policies.get(name, Arrivals())
-                policies[name] = Arrivals(
+                other = policies.get(name, IncomingPolicy())
+                policies[name] = IncomingPolicy(
                     start_requests=rule.start_requests or other.start_requests,
                     on_missing="raise" if rule.on_missing == "raise" else other.on_missing,
                     contexts_from=max(
@@ -181,33 +181,37 @@ class ReceiverInstrumentor(LibraryPatcher):
 
     def _patch(self, original: Hook, hook: Hook, patches: Sequence[object]) -> Hook:
         patch = super()._patch(original, hook, patches)
-        return kafka.Fetch(patch) if patch.__qualname__ in kafka.FETCHES else patch
+        return kafka.FetchMethod(patch) if patch.__qualname__ in kafka.FETCHES else patch
 
 
 def _serve_wsgi(
-    arrivals: Arrivals, original: Hook, app: object, environ: Any, start_response: Any
+    incoming: IncomingPolicy, original: Hook, app: object, environ: Any, start_response: Any
 ) -> Any:
-    middleware = wsgi.ContextMiddleware(partial(original, app), admission=arrivals)
+    middleware = wsgi.ContextMiddleware(partial(original, app), admission=incoming)
     return middleware(environ, start_response)
 
 
 def _serve_asgi(
-    arrivals: Arrivals, original: Hook, app: object, scope: Any, receive: Any, send: Any
+    incoming: IncomingPolicy, original: Hook, app: object, scope: Any, receive: Any, send: Any
 ) -> Awaitable[None]:
-    middleware = asgi.ContextMiddleware(partial(original, app), admission=arrivals)
+    middleware = asgi.ContextMiddleware(partial(original, app), admission=incoming)
     return middleware(scope, receive, send)
 
 
-def _create_server(arrivals: Arrivals, original: Hook, *arguments: Any, **options: Any) -> Any:
+def _create_server(
+    incoming: IncomingPolicy, original: Hook, *arguments: Any, **options: Any
+) -> Any:
     from rendezvous_raft.propagation.grpc import ServerInterceptor  # noqa: PLC0415 - loads gRPC
 
-    return _intercept(ServerInterceptor(admission=arrivals), original, *arguments, **options)
+    return _intercept(ServerInterceptor(admission=incoming), original, *arguments, **options)
 
 
-def _create_aio_server(arrivals: Arrivals, original: Hook, *arguments: Any, **options: Any) -> Any:
+def _create_aio_server(
+    incoming: IncomingPolicy, original: Hook, *arguments: Any, **options: Any
+) -> Any:
     from rendezvous_raft.propagation.grpc import AioServerInterceptor  # noqa: PLC0415 - loads gRPC
 
-    return _intercept(AioServerInterceptor(admission=arrivals), original, *arguments, **options)
+    return _intercept(AioServerInterceptor(admission=incoming), original, *arguments, **options)
 
 
 def _intercept(interceptor: object, original: Hook, *arguments: Any, **options: Any) -> Any:
@@ -220,7 +224,7 @@ def _intercept(interceptor: object, original: Hook, *arguments: Any, **options: 
 
 
 def _consume(
-    arrivals: Arrivals,
+    incoming: IncomingPolicy,
     original: Hook,
     queue: object,
     callback: Callable[..., Any],
@@ -229,7 +233,7 @@ def _consume(
 ) -> Any:
     @wraps(callback)
     async def receive(message: Any) -> Any:
-        with serving(arrivals.of_message(message.headers)):
+        with serving(incoming.of_message(message.headers)):
             result = callback(message)
             return await result if isawaitable(result) else result
 
@@ -238,18 +242,18 @@ def _consume(
 
 @asynccontextmanager
 async def _process(
-    arrivals: Arrivals, original: Hook, message: Any, *arguments: Any, **options: Any
+    incoming: IncomingPolicy, original: Hook, message: Any, *arguments: Any, **options: Any
 ) -> AsyncGenerator[Any]:
-    with serving(arrivals.of_message(message.headers) or entered_session()):
+    with serving(incoming.of_message(message.headers) or entered_session()):
         async with original(message, *arguments, **options) as processed:
             yield processed
 
 
 def _notify(
-    arrivals: Arrivals, original: Hook, transport: object, kind: str, frame: Any = None
+    incoming: IncomingPolicy, original: Hook, transport: object, kind: str, frame: Any = None
 ) -> None:
     if kind == "message":
-        with serving(arrivals.of_message(frame.headers)):
+        with serving(incoming.of_message(frame.headers)):
             original(transport, kind, frame)
     else:
         original(transport, kind, frame)
@@ -301,7 +305,7 @@ RECEIVERS: dict[str, Library] = {
     **tasks.RECEIVERS,
     **kafka.RECEIVERS,
 }
-"""What receives the context in each library. The hooks get its `Arrivals` first."""
+"""What receives the context in each library. The hooks get its `IncomingPolicy` first."""
 
 
 def _count_unsent_cookie() -> None:

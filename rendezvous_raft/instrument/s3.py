@@ -149,9 +149,9 @@ class S3Instrumentor(Instrumentor):
         if "SSECustomerKey" in options:
             self.refuse([f"{bucket}/{key}"], "a write with SSE-C", INSTEAD_OF_SSE_C)
         put = MarkedPut(store, bucket, key, body, options, send=send, is_instrumented=True)
-        room = partial(self._pruner.make_room, bytes_max=put.list_bytes_max)
+        prune = partial(self._pruner.make_room, bytes_max=put.list_bytes_max)
         with self.track([rule], put.is_rejected, locator=locate(key)) as (branch_id,):
-            put.run(new_entry(branch_id), new=False, make_room=room)
+            put.run(new_entry(branch_id), new=False, make_room=prune)
         return put.answer
 
     def _upload(

@@ -24,17 +24,17 @@ from rendezvous_raft.instrument.sql.connection.link import (
     Address,
     Clone,
     Link,
-    Peer,
+    PeerState,
     Reopen,
     Status,
     as_rows,
 )
-from rendezvous_raft.instrument.sql.fallback.cursor import MovedCursor
+from rendezvous_raft.instrument.sql.fallback.cursor import FallbackCursor
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.dialects import MYSQL, POSTGRES
-from rendezvous_raft.instrument.sql.language.statements import Statement, Step
+from rendezvous_raft.instrument.sql.language.statements import Statement, StatementKind
 from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS
 from rendezvous_raft.tracking.blocks import suppress as uninstrumented
 from rendezvous_raft.tracking.sync_async import run_now
@@ -67,7 +67,7 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
     def _execute(
         self, original: Hook, connection: Connection, dialect: Any, context: Any, *more: Any
     ) -> Any:
-        if not _is_supported(connection) or isinstance(context.cursor, MovedCursor):
+        if not _is_supported(connection) or isinstance(context.cursor, FallbackCursor):
             return original(connection, dialect, context, *more)
         link, is_lazy = _SqlAlchemyLink(connection), bool(context._is_server_side)
         text = context.statement
@@ -76,8 +76,8 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
                 context.statement = link.native.with_diagnostics(text)
             result = original(connection, dialect, context, *more)
             if link.dialect.is_mysql and result.returns_rows:
-                step = statements.skim(text, is_mysql=True).only_step
-                link.has_unread = is_lazy or step in {None, Step.UNKNOWN}
+                kind = statements.skim(text, is_mysql=True).only_kind
+                link.has_unread = is_lazy or kind in {None, StatementKind.UNKNOWN}
             return result
 
     def _end(self, name: str, original: Hook, connection: Connection, *arguments: Any) -> None:
@@ -176,8 +176,10 @@ class _SqlAlchemyLink(Link):
         port = url.port or (3306 if self.dialect.is_mysql else 5432)
         return Address(host, port, url.database or "", url.username or "")
 
-    def peer(self) -> Peer:
-        peer: Peer = self.connection.info.setdefault("rendezvous", Peer())  # it outlasts a checkout
+    def peer(self) -> PeerState:
+        peer: PeerState = self.connection.info.setdefault(
+            "rendezvous", PeerState()
+        )  # it outlasts a checkout
         return peer
 
     def status(self) -> Status:
@@ -249,9 +251,9 @@ class _SqlAlchemyLink(Link):
     def options(self) -> Hashable:
         return self.native and self.native.options()
 
-    async def equip(self, twin: Link) -> None:
+    async def copy_conversions(self, primary: Link) -> None:
         if self.native is not None:
-            await self.native.equip(twin)
+            await self.native.copy_conversions(primary)
 
     async def _with_dbapi(self, function: Hook, *arguments: Any) -> Any:
         with uninstrumented():

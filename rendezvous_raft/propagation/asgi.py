@@ -11,7 +11,7 @@ from rendezvous_raft.propagation.cookie import TOKEN_HEADER
 from rendezvous_raft.propagation.dropped_contexts import counting_drops
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
 from rendezvous_raft.propagation.header_limits import RequestSize, combined, uwsgi_buffer_bytes
-from rendezvous_raft.propagation.nested_applications import Owner, enclosing_call, is_marked
+from rendezvous_raft.propagation.nested_applications import CallOwner, enclosing_call, is_marked
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -62,7 +62,7 @@ class ContextMiddleware:
         if not is_call or is_marked(scope) or (call := self._receive(scope)) is None:
             await self._app(scope, receive, send)
             return
-        owner = Owner(call, scope)
+        owner = CallOwner(call, scope)
 
         async def send_with_context(message: Message) -> None:
             if message["type"] in {"http.response.start", "websocket.accept"}:

@@ -51,7 +51,7 @@ _log = Logger(__name__)
 _find_signatures = re.compile(r"\.[0-9a-f]{16}").findall
 
 
-class Hold(Protocol):
+class ResponseHold(Protocol):
     """Delays a response until the writes of its request are visible everywhere. Never raises."""
 
     def wait(self) -> object:
@@ -80,7 +80,7 @@ class Admission(Protocol):
     def of_call(self, *, is_damaged: bool) -> Session | None:
         """Returns the request of such a call."""
 
-    def hold_of(self, paths: Iterable[str], session: Session) -> Hold | None:
+    def hold_of(self, paths: Iterable[str], session: Session) -> ResponseHold | None:
         """Returns the hold for the response to a call that has just arrived, if it gets one."""
 
 
@@ -95,11 +95,11 @@ def context_headers(*, baggage: str | None = None) -> dict[str, str]:
     Raises:
         LimitExceeded: Too many registrations are in flight. See `RendezvousContext.encode`.
     """
-    context = context_with_room()
+    context = context_with_space()
     return {} if context is None else context.to_headers(baggage=baggage)
 
 
-def context_with_room(*, blocks_loop: bool = False) -> RendezvousContext | None:
+def context_with_space(*, blocks_loop: bool = False) -> RendezvousContext | None:
     """Returns the current context, after a short wait if it names more branches than fit.
 
     `RendezvousContext.encode` handles what still does not fit.
@@ -113,13 +113,13 @@ def context_with_room(*, blocks_loop: bool = False) -> RendezvousContext | None:
     if session.earlier is not None and session.earlier.patience_s is None:
         report_drop("message", "several_requests")
     if blocks_loop or not _is_on_loop():
-        _wait_for_room(session)
+        _wait_for_space(session)
     return current_context()
 
 
 def context_to_send(*, blocks_loop: bool = True) -> RendezvousContext | None:
     """Returns the current context for a call that must not fail because of it. It always fits."""
-    session, context = current_session(), context_with_room(blocks_loop=blocks_loop)
+    session, context = current_session(), context_with_space(blocks_loop=blocks_loop)
     return None if session is None or context is None else _fitting(session, context)
 
 
@@ -127,7 +127,7 @@ async def context_to_send_async() -> RendezvousContext | None:
     """Does the same as `context_to_send`, and waits without blocking the event loop."""
     session = current_session()
     if session is not None and not _may_leave(session):
-        await asyncio.to_thread(_wait_for_room, session)
+        await asyncio.to_thread(_wait_for_space, session)
     return context_to_send(blocks_loop=False)
 
 
@@ -153,7 +153,7 @@ def _is_on_loop() -> bool:
     return True
 
 
-def _wait_for_room(session: Session) -> None:
+def _wait_for_space(session: Session) -> None:
     wait_until(lambda: _may_leave(session), CONFIRMATION_S_MAX)
 
 
@@ -257,7 +257,7 @@ class IncomingCall:
                 on_dropped("refused; see contexts_from in [[receive]]")
         self._cookie: BrowserCookie | None = None
         self._cookies, self._tokens, self._paths = cookies, tokens, tuple(paths)
-        self.hold: Hold | None = None
+        self.hold: ResponseHold | None = None
         """What the response has to wait for."""
         self.session: Session | None = None
         """The request to which the call belongs. None: it belongs to none."""

@@ -36,9 +36,9 @@ from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.propagation import cookie_stamps
 from rendezvous_raft.propagation.caching import Sharing, sharing_of
-from rendezvous_raft.propagation.cookie_delivery import Receipts
+from rendezvous_raft.propagation.cookie_delivery import CookieDelivery
 from rendezvous_raft.propagation.dropped_contexts import count_drop, report_drop
-from rendezvous_raft.propagation.header_limits import RequestSize, room_beside, size_of
+from rendezvous_raft.propagation.header_limits import RequestSize, size_of, space_beside
 from rendezvous_raft.system.clock import time
 
 NAME = "rendezvous"
@@ -65,7 +65,7 @@ FINISHED = ";s=1"
 CUT = "cut"
 CUT_S = 60
 """For how long after a request the cookie says that it has dropped that request."""
-NO_ROOM = (
+NO_SPACE = (
     "the other headers of a request or a response leave too little room for our cookies; see"
     " docs/browsers.md"
 )
@@ -94,18 +94,20 @@ class BrowserCookie:
     """Whether no node knows further writes of a request, so that only its markers matter."""
     on_unsent: Callable[[], None] | None = field(default=None, repr=False, compare=False)
     """Called if a response has no room to report its write, so that the next read may be stale."""
-    _receipts: Receipts = field(default_factory=Receipts, init=False, repr=False, compare=False)
+    _delivery: CookieDelivery = field(
+        default_factory=CookieDelivery, init=False, repr=False, compare=False
+    )
 
     def _cover_unsent(self, request: RequestSize, session: Session) -> None:
         """Gives a request fresh reads if its browser has no room for any cookie of ours."""
-        if request.may_lack_room(_SMALLEST_BYTES, _names(self.secret)):
+        if request.may_lack_space(_SMALLEST_BYTES, _names(self.secret)):
             session.follow_unknown()
             session.follow((), patience_s=self.timeout_s)
 
     def _with_lost(self, header: str) -> str:
         """Returns a `Cookie` header with the values that have not arrived. See `cookie_delivery.py`."""
-        for token in self._receipts.lost(header, self._is_missing):
-            if self._receipts.is_repeated(token, self._is_missing):
+        for token in self._delivery.lost(header, self._is_missing):
+            if self._delivery.is_repeated(token, self._is_missing):
                 report_drop("cookie", LOST_ON_THE_WAY)
             header += f";{NAME}={token}"
         return header
@@ -209,52 +211,54 @@ class BrowserCookie:
         end = set_cookie.index(";")
         token, attributes = set_cookie[len(NAME) + 1 : end], set_cookie[end:]
         private = [("cache-control", "private")] * (sharing is Sharing.POSSIBLE)
-        room = room_beside(own) - (size_of(private) if private else 0)
-        token_room = room - len(f"{TOKEN_HEADER}: \r\n")
-        sent = self._shortened(token, token_room)[0] if has_token else token
+        space = space_beside(own) - (size_of(private) if private else 0)
+        token_space = space - len(f"{TOKEN_HEADER}: \r\n")
+        sent = self._shortened(token, token_space)[0] if has_token else token
         as_token = (
             [(TOKEN_HEADER, sent)] if sent and (has_token or len(sent) <= TWICE_BYTES_MAX) else []
         )
-        jar_room = request.room_for_cookies(own, _names(self.secret))
+        jar_space = request.space_for_cookies(own, _names(self.secret))
         # A caller without cookies may need either, so it gets the token if a cookie fits beside it.
         keeps_token = has_token or (
-            not received and 2 * size_of(as_token) + len(attributes) <= room
+            not received and 2 * size_of(as_token) + len(attributes) <= space
         )
-        cookie_room = room - size_of(as_token) if keeps_token else room
-        cookies = self._cookies(token, attributes, received, room=cookie_room, jar_room=jar_room)
+        cookie_space = space - size_of(as_token) if keeps_token else space
+        cookies = self._cookies(
+            token, attributes, received, space=cookie_space, jar_space=jar_space
+        )
         if has_cookie := any(not text.endswith(_DELETED) for _, text in cookies):
-            self._receipts.note(own, received, token)
+            self._delivery.note(own, received, token)
         if self.on_unsent and not (as_token if has_token else has_cookie):
             self.on_unsent()
-        if not keeps_token and size_of(cookies) + len(token) > token_room:
+        if not keeps_token and size_of(cookies) + len(token) > token_space:
             as_token = []
         if not as_token or sent != token:
             report_drop("cookie", "the headers of the response leave too little room for the token")
         return [*cookies, *as_token, *private] if cookies or as_token else []
 
     def _cookies(
-        self, token: str, attributes: str, received: str, *, room: int, jar_room: int
+        self, token: str, attributes: str, received: str, *, space: int, jar_space: int
     ) -> list[tuple[str, str]]:
-        """Returns cookies that take at most `room` in the response, and `jar_room` in a request.
+        """Returns cookies that take at most `space` in the response, and `jar_space` in a request.
 
         The backup shrinks first, and then the cookie drops requests. The list of stamps reports
         that loss until the requests expire, in a way that the middleware of other languages reads.
         """
-        budget = min(jar_room - GROWTH_BYTES, COOKIES_BYTES_MAX) - cookie_stamps.BYTES_MAX
+        budget = min(jar_space - GROWTH_BYTES, COOKIES_BYTES_MAX) - cookie_stamps.BYTES_MAX
         framing = (cookie_stamps.COPIES + 3) * len(f"set-cookie: {attributes}\r\n")
-        for_values = min(budget, room - framing - cookie_stamps.NEW_BYTES_MAX) - _NAMES_BYTES
+        for_values = min(budget, space - framing - cookie_stamps.NEW_BYTES_MAX) - _NAMES_BYTES
         value, dropped_until_s = self._shortened(token, for_values - BACKUP_BYTES_MIN)
         if not value:
-            report_drop("cookie", NO_ROOM)
+            report_drop("cookie", NO_SPACE)
             # If only the response is full, the cookie can come alone. An old backup then stays.
             old = _find_backup(self.secret)(f";{received}")
             budget -= _NAMES_BYTES + len(old[1] if old else "")
             alone = min(
-                budget - BACKUP_BYTES_MIN, room - len(f"set-cookie: {NAME}={attributes}\r\n")
+                budget - BACKUP_BYTES_MIN, space - len(f"set-cookie: {NAME}={attributes}\r\n")
             )
             if value := self._shortened(token, alone, cut_s=ceil(self.max_age_s))[0]:
                 return [("set-cookie", f"{NAME}={value}{attributes}")]
-            return self._only_cut(attributes, received, room=room, jar_room=jar_room)
+            return self._only_cut(attributes, received, space=space, jar_space=jar_space)
         pairs = cookie_stamps.new_stamps(
             received,
             self.secret,
@@ -268,20 +272,20 @@ class BrowserCookie:
         return [("set-cookie", one + attributes) for one in (f"{NAME}={value}", *pairs, backup)]
 
     def _only_cut(
-        self, attributes: str, received: str, *, room: int, jar_room: int
+        self, attributes: str, received: str, *, space: int, jar_space: int
     ) -> list[tuple[str, str]]:
         """Returns headers that replace all our cookies with one that asks for checkpoints."""
         name, line = _backup_name(self.secret), f"{ceil(time() + self.max_age_s)} {CUT}"
         pair = f"{name}={_abridged(_encoded(self.secret, [line]))}"
-        new = {name: pair + attributes} if jar_room >= _SMALLEST_BYTES else {}
+        new = {name: pair + attributes} if jar_space >= _SMALLEST_BYTES else {}
         headers = [
             ("set-cookie", new.get(one, one + _DELETED))
             for one in _names(self.secret)
             if one in new or f"{one}=" in received
         ]
-        if f"{NAME}=" in received and size_of(headers[:2]) > room:
+        if f"{NAME}=" in received and size_of(headers[:2]) > space:
             return []  # Readers would prefer the old cookie to the new backup.
-        while headers and size_of(headers) > room:
+        while headers and size_of(headers) > space:
             headers.pop()
         return headers
 
@@ -290,9 +294,9 @@ class BrowserCookie:
         if len(whole := _abridged(token)) <= bytes_max:
             return whole
         value = _verified(self.secret, token)
-        room, kept, cut_until_s = (bytes_max - BACKUP_BYTES_MIN) * 3 // 4, [], value.cut_until_s
+        space, kept, cut_until_s = (bytes_max - BACKUP_BYTES_MIN) * 3 // 4, [], value.cut_until_s
         for line in value.lines:
-            if (room := room - len(line.text) - 1) >= 0:
+            if (space := space - len(line.text) - 1) >= 0:
                 kept.append(line.text)
             elif line.names_writes:
                 cut_until_s = max(cut_until_s, line.expires_s)
@@ -309,11 +313,11 @@ class BrowserCookie:
             return token, 0
         value, dropped_until_s = _verified(self.secret, token), 0
         (newest, *older), cut_until_s = value.lines, value.cut_until_s
-        first, room = newest.text, (bytes_max - len(token[token.index(".") :])) * 3 // 4
+        first, space = newest.text, (bytes_max - len(token[token.index(".") :])) * 3 // 4
         shorter_texts = newest.shorter_texts()
         while True:
             cut = [f"{cut_until_s} {CUT}"] if cut_until_s > time() else []
-            if len("\n".join(texts := [first, *(one.text for one in older), *cut])) <= room:
+            if len("\n".join(texts := [first, *(one.text for one in older), *cut])) <= space:
                 return _encoded(self.secret, texts), dropped_until_s
             if older:
                 older.remove(dropped := min(reversed(older), key=attrgetter("names_writes")))

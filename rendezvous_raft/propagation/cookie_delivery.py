@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
-RECEIPTS_MAX = 1_000
+DELIVERIES_MAX = 1_000
 """The latest cookies of the application that a process remembers."""
 SEEN_MAX = 10_000
 """The cookies of requests that a process remembers."""
@@ -23,7 +23,7 @@ VALUE_LENGTH_MIN = 16
 """A shorter value, such as a language, does not tell one browser from another."""
 
 
-class Receipts:
+class CookieDelivery:
     """The value of our cookie that went with each of the application's cookies. Thread-safe."""
 
     __slots__ = ("_seen", "_suspect", "_tokens")
@@ -47,7 +47,7 @@ class Receipts:
                     is_shared = (key := hash(pair)) in self._tokens or key in self._seen
                     self._tokens[key] = "" if is_shared else token
         with suppress(KeyError, RuntimeError):  # Another thread does the same.
-            while len(self._tokens) > RECEIPTS_MAX:
+            while len(self._tokens) > DELIVERIES_MAX:
                 del self._tokens[next(iter(self._tokens))]
 
     def lost(self, header: str, is_missing: Callable[[str, str], bool]) -> list[str]:

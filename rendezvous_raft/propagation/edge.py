@@ -16,7 +16,7 @@ from typing import Literal
 from rendezvous_raft.context import RendezvousContext
 from rendezvous_raft.propagation.calls import IncomingCall
 from rendezvous_raft.propagation.dropped_contexts import report_drop
-from rendezvous_raft.propagation.header_limits import RequestSize, room_beside, size_of
+from rendezvous_raft.propagation.header_limits import RequestSize, size_of, space_beside
 
 Callers = Literal["anybody", "private", "nobody"]
 """Whose contexts count, from the widest choice to the narrowest."""
@@ -74,7 +74,7 @@ def http_headers(
     """
     if not (headers := call.response_headers()):
         return call.cookie_headers(is_secure=is_secure, method=method, own=own, measure=measure)
-    if size_of(headers.items()) > room_beside(own):
+    if size_of(headers.items()) > space_beside(own):
         report_drop("http", "the headers of the response leave too little room")
         return [(name, "cut") for name in headers]  # An unreadable context reports the loss.
     return list(headers.items())

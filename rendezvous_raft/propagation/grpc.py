@@ -171,8 +171,8 @@ def _within(call: IncomingCall, function: Handler, *, streams: bool) -> Handler:
 
 
 @contextmanager
-def _answering(call: IncomingCall, context: grpc.ServicerContext) -> Generator[_Answer]:
-    answer = _Answer(call, context)
+def _answering(call: IncomingCall, context: grpc.ServicerContext) -> Generator[_ServicerContext]:
+    answer = _ServicerContext(call, context)
     with serving(call.session):
         try:
             yield answer
@@ -180,7 +180,7 @@ def _answering(call: IncomingCall, context: grpc.ServicerContext) -> Generator[_
             answer.set_trailing_metadata(answer.trailing_metadata())
 
 
-class _Answer:
+class _ServicerContext:
     """A servicer context that adds what the caller does not know yet to the trailing metadata."""
 
     def __init__(self, call: IncomingCall, context: Any) -> None:
@@ -276,18 +276,18 @@ class _PendingCall:
         return self
 
     def __next__(self) -> Any:
-        return self._look(next, self._call)
+        return self._call_and_update(next, self._call)
 
     def result(self, timeout: float | None = None) -> Any:
-        return self._look(self._call.result, timeout)
+        return self._call_and_update(self._call.result, timeout)
 
     def exception(self, timeout: float | None = None) -> Any:
-        return self._look(self._call.exception, timeout)
+        return self._call_and_update(self._call.exception, timeout)
 
     def add_done_callback(self, function: Callable[[Any], object]) -> None:
         self._call.add_done_callback(lambda _: (self.update(), function(self)))
 
-    def _look(self, function: Callable[..., ResultT], *arguments: Any) -> ResultT:
+    def _call_and_update(self, function: Callable[..., ResultT], *arguments: Any) -> ResultT:
         try:
             return function(*arguments)
         finally:

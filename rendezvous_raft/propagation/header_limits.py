@@ -19,7 +19,7 @@ COOKIE_HEADER_BYTES = 8_190 - len("Cookie: \r\n")
 ESTIMATE_ERROR_BYTES = 64
 """These servers count a header differently, so a slightly longer one proves no higher limit."""
 FORM_HEADERS_BYTES = 256
-"""What a form's request has beyond that of the next page, such as `Origin` and `Content-Type`."""
+"""What a form's request has beyond that of the next page, such as `DataIdentity` and `Content-Type`."""
 SERVER_HEADERS_BYTES = 256
 """Room for the status line, and for headers that the server adds later, such as `Date`."""
 REPEATED_BYTES_MAX = 1_024
@@ -36,14 +36,14 @@ class RequestSize(NamedTuple):
     buffer_bytes: int = 0
     """The `buffer-size` of uWSGI. 0: another server, which limits only each single header."""
 
-    def may_lack_room(self, cookie_bytes: int, ours: Collection[str]) -> bool:
+    def may_lack_space(self, cookie_bytes: int, ours: Collection[str]) -> bool:
         """Returns whether the browser's previous request may have had no room for a cookie."""
         if not self.buffer_bytes and len(self.cookies) < COOKIE_HEADER_BYTES // 2:
             return False  # Nearly all requests end here, before their cookies are parsed.
         form = RequestSize(self.total_bytes + FORM_HEADERS_BYTES, self.cookies, self.buffer_bytes)
-        return form.room_for_cookies((), ours) < cookie_bytes
+        return form.space_for_cookies((), ours) < cookie_bytes
 
-    def room_for_cookies(self, own: Iterable[tuple[str, str]], ours: Collection[str]) -> int:
+    def space_for_cookies(self, own: Iterable[tuple[str, str]], ours: Collection[str]) -> int:
         """Returns how many bytes our cookies can take if the browser repeats this request.
 
         Args:
@@ -79,13 +79,13 @@ def combined(
     if not (ours and (places := _cookie_places(own)) and _cookie_places(ours)):
         return [*own, *ours]
     last = places[-1]
-    room = min(room_beside(own) - size_of(ours), REPEATED_BYTES_MAX)
-    if len(places) == 1 and size_of([own[last]]) <= room:
+    space = min(space_beside(own) - size_of(ours), REPEATED_BYTES_MAX)
+    if len(places) == 1 and size_of([own[last]]) <= space:
         return [*own, *ours, own[last]]
     return [*own[:last], *own[last + 1 :], *ours, own[last]]
 
 
-def room_beside(own: Iterable[tuple[str, str]]) -> int:
+def space_beside(own: Iterable[tuple[str, str]]) -> int:
     """Returns how many bytes of headers we can add to those of the application."""
     used, limit = size_of(own), PROXY_BUFFER_BYTES
     while limit < used:  # The response needs a larger buffer even without us.

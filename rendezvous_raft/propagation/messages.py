@@ -27,7 +27,7 @@ from rendezvous_raft.context import (
 )
 from rendezvous_raft.context.value import header_pairs
 from rendezvous_raft.errors import DeadlineExceeded, InvalidArgument
-from rendezvous_raft.propagation.calls import context_with_room, wait_until
+from rendezvous_raft.propagation.calls import context_with_space, wait_until
 from rendezvous_raft.propagation.dropped_contexts import counting_drops
 
 ATTRIBUTES_MAX = 10
@@ -70,7 +70,7 @@ def context_fields(*, compat: bool = False, timeout: float = 10.0) -> dict[str, 
                 " made the write, call `wait_request` first"
             )
         fields = {"rid": session.request_id, "rv_acsl": f"{session.zone}/0"}
-    context = context_with_room()
+    context = context_with_space()
     return {} if context is None else {CONTEXT_HEADER_JMS: context.encode(), **fields}
 
 
@@ -90,7 +90,7 @@ def message_attributes(
         LimitExceeded: See `context_fields`.
     """
     merged = dict(attributes or {})
-    context = context_with_room()
+    context = context_with_space()
     if context is None:
         return merged
     for name in (CONTEXT_HEADER, CONTEXT_HEADER_JMS):

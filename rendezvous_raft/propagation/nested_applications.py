@@ -27,7 +27,7 @@ _NO_LISTENER = frozenset({"", "None", "0", "80", "443"})
 """The ports that bridges and clients within a process name if they know of no socket."""
 
 
-class Owner:
+class CallOwner:
     """Offers a call to the hooks further in, until its response begins."""
 
     __slots__ = ("__weakref__", "call", "listener")
@@ -59,7 +59,7 @@ def enclosing_call(request: Mapping[str, Any]) -> IncomingCall | None:
         return None
     session = entered_session()
     find_owner = None if session is None or session.has_ended else session._progress.owner
-    owner: Owner | None = find_owner() if find_owner else None
+    owner: CallOwner | None = find_owner() if find_owner else None
     if owner is None:
         return None
     listener = _listener(request)

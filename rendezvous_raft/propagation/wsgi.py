@@ -18,7 +18,7 @@ from rendezvous_raft.context import (
     _current,
     _detached,
 )
-from rendezvous_raft.propagation.calls import Admission, Hold, IncomingCall, RequestStarter
+from rendezvous_raft.propagation.calls import Admission, IncomingCall, RequestStarter, ResponseHold
 from rendezvous_raft.propagation.dropped_contexts import counting_drops
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
 from rendezvous_raft.propagation.header_limits import (
@@ -27,7 +27,7 @@ from rendezvous_raft.propagation.header_limits import (
     combined,
     uwsgi_buffer_bytes,
 )
-from rendezvous_raft.propagation.nested_applications import Owner, enclosing_call, is_marked
+from rendezvous_raft.propagation.nested_applications import CallOwner, enclosing_call, is_marked
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sized
@@ -81,7 +81,7 @@ class ContextMiddleware:
         """Serves one request."""
         if is_marked(environ) or (call := self._receive(environ)) is None:
             return self._app(environ, start_response)
-        owner = Owner(call, environ)
+        owner = CallOwner(call, environ)
 
         def start_with_context(
             status: str, headers: list[tuple[str, str]], *exc_info: Any
@@ -160,7 +160,7 @@ def _size_of(environ: WSGIEnvironment) -> RequestSize:
     return RequestSize(sum(sizes), cookies, buffer_bytes)
 
 
-def _write_later(hold: Hold, write: Callable[[bytes], object], part: bytes) -> object:
+def _write_later(hold: ResponseHold, write: Callable[[bytes], object], part: bytes) -> object:
     hold.wait()
     return write(part)
 

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.sources import NoCheckpoint, Rule, Upstream
+from rendezvous_raft.tracking.sources import CheckpointWriter, NoCheckpoint, RuleSettings
 
 ANSWER_S = 1.0
 """How long a primary may be silent during a checkpoint, if the read can proceed without it."""
@@ -32,12 +32,12 @@ USABLE_S = 60.0
 """A request that lasts longer takes another checkpoint, because markers get deleted or lost."""
 SKIP_S_MAX = 0.5
 """How long reads move without a checkpoint, while each one arrives too late to be of use."""
-LINES_MAX = 1_000
+QUEUES_MAX = 1_000
 """Servers whose checkpoints a process remembers."""
 _STEPS_MAX = 3
 """How many unanswered steps of another read's checkpoint a read waits for."""
 
-_committing: ContextVar[Line | None] = ContextVar("rendezvous_checkpoint", default=None)
+_committing: ContextVar[CheckpointQueue | None] = ContextVar("rendezvous_checkpoint", default=None)
 
 
 def note_answer() -> None:
@@ -46,9 +46,9 @@ def note_answer() -> None:
     Reads that wait for that checkpoint keep waiting. If the checkpoint has already failed, as with
     a login that ends late, the next read tries again without a back-off.
     """
-    if (line := _committing.get()) is not None:
-        line.answered_s = clock.monotonic()
-        line.backoff.note_success()
+    if (queue := _committing.get()) is not None:
+        queue.answered_s = clock.monotonic()
+        queue.backoff.note_success()
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class Checkpoint:
 
 
 @dataclass(eq=False, slots=True)
-class Line:
+class CheckpointQueue:
     """The checkpoints for the reads of one rule on one server. Threads and loops can share it."""
 
     _latest: Checkpoint = Checkpoint(-math.inf, -math.inf)
@@ -81,18 +81,24 @@ class Line:
     _stuck: Backoff = field(default_factory=Backoff)
     _overdue: dict[int, str] = field(default_factory=dict)
     """By the second in which a read has given the checkpoint up."""
-    _late_since_s: float = math.inf
-    _late_until_s: float = -math.inf
+    _lagging_since_s: float = math.inf
+    _lagging_until_s: float = -math.inf
     answered_s: float = -math.inf
     """See `note_answer`."""
 
     async def take(
-        self, upstream: Upstream, rule: Rule, since_s: float, *, proceeds: bool, is_async: bool
+        self,
+        writer: CheckpointWriter,
+        rule: RuleSettings,
+        since_s: float,
+        *,
+        proceeds: bool,
+        is_async: bool,
     ) -> Checkpoint:
         """Returns a checkpoint that began after a moment, or a failure.
 
         Args:
-            upstream: Commits a new one.
+            writer: Commits a new one.
             rule: The rule of the read.
             since_s: The moment.
             proceeds: Whether the read goes ahead after a failure. It then has less patience.
@@ -110,7 +116,7 @@ class Line:
             if (waiting := self._in_flight.setdefault(is_async, own)) is own:
                 token = _committing.set(self)
                 try:
-                    self._latest = latest = await _commit(upstream, rule, timeout_s)
+                    self._latest = latest = await _commit(writer, rule, timeout_s)
                     if latest.failure is None:
                         self.backoff.note_success()
                     else:
@@ -138,19 +144,19 @@ class Line:
                 failure = NoCheckpoint("the primary has not answered in time", is_silent=True)
                 return Checkpoint(now_s, clock.monotonic(), failure=failure)
 
-    def is_late(self) -> bool:
+    def is_lagging(self) -> bool:
         """Returns whether a read would probably move in spite of a new checkpoint."""
-        return clock.monotonic() < self._late_until_s
+        return clock.monotonic() < self._lagging_until_s
 
-    def note_use(self, *, has_moved: bool) -> None:
+    def note_use(self, *, has_fallen_back: bool) -> None:
         """Notes what became of a read with a new checkpoint.
 
         The server counts as late for as long again as all such reads have moved. So one slow
         checkpoint sends no other request to the primary.
         """
         now_s = clock.monotonic()
-        self._late_since_s = min(self._late_since_s, now_s) if has_moved else math.inf
-        self._late_until_s = now_s + min(now_s - self._late_since_s, SKIP_S_MAX)
+        self._lagging_since_s = min(self._lagging_since_s, now_s) if has_fallen_back else math.inf
+        self._lagging_until_s = now_s + min(now_s - self._lagging_since_s, SKIP_S_MAX)
 
     @property
     def overdue(self) -> list[str]:
@@ -180,25 +186,25 @@ class Line:
         return bool(is_tried) or self.backoff.is_active
 
 
-class Checkpoints:
-    """The `Line` of each server and rule."""
+class CheckpointQueues:
+    """The `CheckpointQueue` of each server and rule."""
 
     def __init__(self) -> None:
-        self._lines: dict[Hashable, Line] = {}
+        self._queues: dict[Hashable, CheckpointQueue] = {}
 
-    def line(self, upstream: Upstream, rule: Rule) -> Line:
+    def queue(self, writer: CheckpointWriter, rule: RuleSettings) -> CheckpointQueue:
         """Returns that of a read. A child process inherits no checkpoint in flight."""
-        key = os.getpid(), upstream.key, id(rule)
-        if key not in self._lines and len(self._lines) >= LINES_MAX:
-            self._lines = {}
-        return self._lines.get(key) or self._lines.setdefault(key, Line())
+        key = os.getpid(), writer.key, id(rule)
+        if key not in self._queues and len(self._queues) >= QUEUES_MAX:
+            self._queues = {}
+        return self._queues.get(key) or self._queues.setdefault(key, CheckpointQueue())
 
 
-async def _commit(upstream: Upstream, rule: Rule, timeout_s: float) -> Checkpoint:
+async def _commit(writer: CheckpointWriter, rule: RuleSettings, timeout_s: float) -> Checkpoint:
     began_s = clock.monotonic()
     try:
         with suppress():
-            branch_id = await upstream.commit(rule, timeout_s)
+            branch_id = await writer.commit(rule, timeout_s)
     except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
         # A copy has no traceback, which would keep the application's connection alive.
         failure = NoCheckpoint(str(error), is_silent=getattr(error, "is_silent", False))

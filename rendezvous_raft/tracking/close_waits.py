@@ -25,7 +25,7 @@ from rendezvous_raft.errors import (
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking.cluster_outages import ANSWER_S, NO_ANSWER, Outage
+from rendezvous_raft.tracking.cluster_outages import ANSWER_S, NO_ANSWER, ClusterOutages
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.types import Status, Verdict
 
@@ -39,12 +39,12 @@ PAUSE_S_MIN = 0.02
 """The first one, if the wait may cover more branches than the caller has selected."""
 
 
-class Closes:
+class CloseWaiter:
     """Asks one client's node. After an outage, it does not ask for a few seconds."""
 
     def __init__(self, client: Client | AsyncClient) -> None:
         self.client: Any = client
-        self.outage = Outage()
+        self.outage = ClusterOutages()
 
     async def wait(
         self,

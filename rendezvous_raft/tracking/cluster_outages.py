@@ -31,11 +31,11 @@ A client gives up when its next pause would end too late. The pauses double, and
 each, so that can happen after a third of the time.
 """
 SHARDS_MAX = 256
-"""Shards that an `Outage` tells apart, by a hash of their name."""
+"""Shards that an `ClusterOutages` tells apart, by a hash of their name."""
 NO_ANSWER = "no node answers: a recent call has used up its time"
 
 
-class Outage:
+class ClusterOutages:
     """The outages of the shards of one cluster.
 
     The times are in memory that forked processes share, because a worker may fork for each job.
@@ -71,7 +71,7 @@ class Outage:
     ) -> bool:
         """Notes a failed call. Returns whether it has used up its time without an answer."""
         is_quick = clock.monotonic() - began_s < self.patience_s(session) * _USED_SHARE
-        if is_quick or not _is_silence(error):
+        if is_quick or not _is_unanswered(error):
             return False
         if session.min_revision > FIRST_REVISION or session.cluster_identity or session.unnamed:
             await self.check(client, session)
@@ -86,7 +86,7 @@ class Outage:
             with use_session(None):
                 await resolved(client.check_request(session.request_id, timeout=timeout_s))
         except RendezvousError as error:
-            if _is_silence(error):
+            if _is_unanswered(error):
                 self.begin(session)
 
 
@@ -94,6 +94,6 @@ def _slot(session: Session) -> int:
     return zlib.crc32(shard_of(session.request_id).encode()) % SHARDS_MAX
 
 
-def _is_silence(error: RendezvousError) -> bool:
+def _is_unanswered(error: RendezvousError) -> bool:
     """Returns False for an answer about one request, such as that its data is late."""
     return reason_of(error) is Reason.UNAVAILABLE and not isinstance(error, LimitExceeded)

@@ -11,14 +11,14 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from rendezvous_raft.protocol import horizon
-from rendezvous_raft.tracking.sources import Absence
+from rendezvous_raft.tracking.sources import AbsenceReason
 
 ID_LENGTH = 10
 """Characters at the end of the stored id that a context carries."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Origin:
+class DataIdentity:
     """The data that one server holds, as the server describes it."""
 
     kind: str
@@ -40,7 +40,7 @@ class Origin:
         server, stored = next(iter(self.servers), ""), next(iter(self.ids), "")
         return f"{self.kind}.{_short(server)}.{_short(self.database)}.{stored[-ID_LENGTH:]}"
 
-    def explain(self, missing: Mapping[str, str], latest_horizon: str) -> dict[str, Absence]:
+    def explain(self, missing: Mapping[str, str], latest_horizon: str) -> dict[str, AbsenceReason]:
         """Returns why markers are missing here. Leaves out origins that are not a `text`."""
         absent = {
             branch_id: self._compare(*parts)
@@ -48,8 +48,10 @@ class Origin:
             if "/" not in origin and len(parts := origin.split(".")) == 4
         }
         for branch_id in horizon.covered(missing, latest_horizon):
-            is_own = absent.get(branch_id) is Absence.LATE
-            absent[branch_id] = Absence.DELETED if is_own else Absence.DELETED_OR_FOREIGN
+            is_own = absent.get(branch_id) is AbsenceReason.LAGGING
+            absent[branch_id] = (
+                AbsenceReason.DELETED if is_own else AbsenceReason.DELETED_OR_FOREIGN
+            )
         return absent
 
     def is_detached_from(self, origin: str) -> bool:
@@ -57,20 +59,20 @@ class Origin:
         server, names = origin.partition(".")[2].partition(".")[0], set(map(_short, self.servers))
         return bool(server and any(names)) and server not in names and not self.is_copy
 
-    def _compare(self, kind: str, server: str, database: str, stored: str) -> Absence:
+    def _compare(self, kind: str, server: str, database: str, stored: str) -> AbsenceReason:
         if kind != self.kind:
-            return Absence.FOREIGN
+            return AbsenceReason.FOREIGN
         is_same_database = database == _short(self.database)
         names = {_short(one) for one in self.servers} - {""}
         if server in names and (is_same_database or not self.is_copy):
-            return Absence.LATE if is_same_database else Absence.FOREIGN
+            return AbsenceReason.LAGGING if is_same_database else AbsenceReason.FOREIGN
         if stored and any(one.endswith(stored) for one in self.ids):
-            return Absence.LATE
+            return AbsenceReason.LAGGING
         differs = (server and names) or (stored and self.ids) or not is_same_database
         if self.is_copy or not differs:
-            return Absence.UNCLEAR
+            return AbsenceReason.UNCLEAR
         is_sure = (server and names) or not (is_same_database and self.may_lose_ids)
-        return Absence.FOREIGN if is_sure else Absence.PROBABLY_FOREIGN
+        return AbsenceReason.FOREIGN if is_sure else AbsenceReason.PROBABLY_FOREIGN
 
 
 def _short(name: str) -> str:

@@ -25,16 +25,16 @@ class Action(Enum):
 
     READ = auto()
     WAIT = auto()
-    MOVE = auto()
+    FALL_BACK = auto()
     PROCEED = auto()
     """It reads without evidence, and is counted."""
     FAIL = auto()
 
 
-class Gap(Enum):
+class EvidenceGap(Enum):
     """Why a read has no evidence for the writes of one request."""
 
-    LATE = auto()
+    LAGGING = auto()
     """The server lacks a marker."""
     LOST = auto()
     """It lacks a committed marker and expects none, as after a restore or an eviction."""
@@ -46,11 +46,11 @@ class Gap(Enum):
     """It lacks the marker of a transaction whose owner waits for this read."""
     UNCONFIRMED = auto()
     """The monitors or another look have yet to confirm a write."""
-    LOOK_FAILED = auto()
+    CHECK_FAILED = auto()
     """A look has failed, and the next one probably will."""
     NO_TABLE = auto()
     """The server has no table of markers."""
-    CANNOT_LOOK = auto()
+    CANNOT_CHECK = auto()
     """No look on this connection can succeed."""
     OVERFLOW = auto()
     """The context had no room for the ids of some writes."""
@@ -74,13 +74,13 @@ class Gap(Enum):
 class Evidence:
     """What a read knows about the writes of one request."""
 
-    gap: Gap | None
+    gap: EvidenceGap | None
     """None: the server has them all."""
     is_cookie: bool = False
     """Whether that is an earlier request of the same user."""
     has_monitors: bool = False
     """Whether a node answers, and the report of a monitor would close the gap."""
-    can_move: bool = False
+    can_fall_back: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,38 +115,52 @@ class Timing:
 
 
 _MISSING = frozenset(
-    {Gap.LATE, Gap.LOST, Gap.DETACHED, Gap.OVERDUE, Gap.UNCOMMITTED, Gap.NO_CHECKPOINT}
+    {
+        EvidenceGap.LAGGING,
+        EvidenceGap.LOST,
+        EvidenceGap.DETACHED,
+        EvidenceGap.OVERDUE,
+        EvidenceGap.UNCOMMITTED,
+        EvidenceGap.NO_CHECKPOINT,
+    }
 )
-_HARMLESS = frozenset({Gap.NO_NODE, Gap.UNWATCHED, Gap.NAMELESS})
+_HARMLESS = frozenset({EvidenceGap.NO_NODE, EvidenceGap.UNWATCHED, EvidenceGap.NAMELESS})
 """These neither fail a read nor move it. An outage of ours must not overload the primary."""
-_FINAL = _HARMLESS | {Gap.UNKNOWN, Gap.OLD_SNAPSHOT, Gap.REFUSED, Gap.NO_CHECKPOINT}
+_FINAL = _HARMLESS | {
+    EvidenceGap.UNKNOWN,
+    EvidenceGap.OLD_SNAPSHOT,
+    EvidenceGap.REFUSED,
+    EvidenceGap.NO_CHECKPOINT,
+}
 
 
 def decide(evidence: Evidence, policy: Policy, timing: Timing) -> Action:
-    """Returns the next step of a read. If a move fails, ask again without `can_move`."""
+    """Returns the next step of a read. If a move fails, ask again without `can_fall_back`."""
     if evidence.gap is None:
         return Action.READ
     if _is_worth_waiting(evidence, policy, timing):
         action = Action.WAIT
     else:
         action = Action.PROCEED if _is_accepted(evidence, policy) else Action.FAIL
-    if not (evidence.can_move and policy.prefers_primary) or evidence.gap in _HARMLESS:
+    if not (evidence.can_fall_back and policy.prefers_primary) or evidence.gap in _HARMLESS:
         return action
     is_due = action is not Action.WAIT or timing.waited_s >= policy.primary_after_s
-    is_last_resort = action is Action.PROCEED and evidence.gap is not Gap.OLD_SNAPSHOT
-    return Action.MOVE if (evidence.gap in _MISSING and is_due) or is_last_resort else action
+    is_last_resort = action is Action.PROCEED and evidence.gap is not EvidenceGap.OLD_SNAPSHOT
+    return Action.FALL_BACK if (evidence.gap in _MISSING and is_due) or is_last_resort else action
 
 
 def _is_accepted(evidence: Evidence, policy: Policy) -> bool:
     """Returns whether the read may go ahead with its gap."""
     if evidence.is_cookie or policy.request_proceeds or evidence.gap in _HARMLESS:
         return True
-    return policy.never_fails if evidence.gap is Gap.REFUSED else policy.rule_proceeds
+    return policy.never_fails if evidence.gap is EvidenceGap.REFUSED else policy.rule_proceeds
 
 
 def _is_worth_waiting(evidence: Evidence, policy: Policy, timing: Timing) -> bool:
     gap = evidence.gap
-    if gap in _FINAL or (gap in {Gap.CANNOT_LOOK, Gap.OVERFLOW} and not evidence.has_monitors):
+    if gap in _FINAL or (
+        gap in {EvidenceGap.CANNOT_CHECK, EvidenceGap.OVERFLOW} and not evidence.has_monitors
+    ):
         return False
     if evidence.has_monitors and not timing.has_paused:
         return True  # The monitors get one chance, however little time is left.
@@ -158,13 +172,13 @@ def _is_worth_waiting(evidence: Evidence, policy: Policy, timing: Timing) -> boo
 def _is_futile(evidence: Evidence, policy: Policy, timing: Timing) -> bool:
     """Returns whether a wait would probably only delay a counted read."""
     gap = evidence.gap
-    is_blind = gap in {Gap.LOOK_FAILED, Gap.NO_TABLE} and not evidence.has_monitors
-    if gap is Gap.UNCOMMITTED or is_blind:
+    is_blind = gap in {EvidenceGap.CHECK_FAILED, EvidenceGap.NO_TABLE} and not evidence.has_monitors
+    if gap is EvidenceGap.UNCOMMITTED or is_blind:
         return True
     return policy.prefers_primary and (
-        gap in {Gap.NO_TABLE, Gap.OVERFLOW}
+        gap in {EvidenceGap.NO_TABLE, EvidenceGap.OVERFLOW}
         # A marker can follow its data. So all requests together still wait for one time limit.
-        or (gap is Gap.LOST and timing.age_s >= timing.limit_s)
-        or (gap in {Gap.OVERDUE, Gap.DETACHED} and policy.never_fails)
+        or (gap is EvidenceGap.LOST and timing.age_s >= timing.limit_s)
+        or (gap in {EvidenceGap.OVERDUE, EvidenceGap.DETACHED} and policy.never_fails)
         or (evidence.is_cookie and timing.age_s >= RECENT_S)
     )

@@ -12,17 +12,17 @@ from rendezvous_raft.protocol.markers import MARKER_TTL_S_MIN
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking import missing_evidence
 from rendezvous_raft.tracking.blocks import suppress, suppressed
-from rendezvous_raft.tracking.decision import Gap
+from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.sources import (
-    LOOK_MAX,
-    Absence,
+    MARKERS_PER_CHECK_MAX,
+    AbsenceReason,
     MissingTable,
-    Rule,
+    RuleSettings,
+    SeenMarkers,
     Source,
-    Witness,
 )
 from rendezvous_raft.tracking.sync_async import resolved
-from rendezvous_raft.tracking.writes import ledger
+from rendezvous_raft.tracking.writes import recent_writes
 
 EXPLAINED_S = 0.1
 """How long a read trusts the finding that a marker is only late. A new one costs more queries."""
@@ -30,18 +30,18 @@ EXPLAINED_S = 0.1
 _log = Logger("rendezvous_raft.tracking.reads")  # as applications have configured it
 
 
-class Looks:
+class MarkerChecks:
     """Finds out which markers one connection lacks."""
 
-    def __init__(self, session: Session, rule: Rule, source: Source) -> None:
+    def __init__(self, session: Session, rule: RuleSettings, source: Source) -> None:
         self._session, self._rule, self._source = session, rule, source
-        self.witness = source.witness or session.reads.witnesses.setdefault(
-            source.server, Witness(source.server)
+        self.seen = source.witness or session.reads.seen_by_server.setdefault(
+            source.server, SeenMarkers(source.server)
         )
-        self.witness.serve(session)
+        self.seen.serve(session)
         snapshot = source.snapshot
         self.in_snapshot = snapshot is not None and snapshot.is_taken
-        self.found = self.witness.found if rule.trust_connection else set()
+        self.found = self.seen.found if rule.trust_connection else set()
         if snapshot is not None and self.in_snapshot:
             self.found = snapshot.covered
         self.failure: Exception | None = None
@@ -51,41 +51,43 @@ class Looks:
         self.checkpoints: set[str] = set()
         """Markers whose absence nothing excuses, because the primary may be the wrong one."""
         self._has_lost: bool | None = None
-        self._late_until_s: dict[str, float] = {}
+        self._lagging_until_s: dict[str, float] = {}
 
     def is_on_primary(self, branch_ids: Iterable[str]) -> bool:
         """Returns whether this server has taken one of the writes from this process."""
         is_trusted = self._rule.trust_connection
-        return is_trusted and any(ledger.server_of(one) == self._server for one in branch_ids)
+        return is_trusted and any(
+            recent_writes.server_of(one) == self._server for one in branch_ids
+        )
 
     def unknown(self, wanted: Mapping[str, str | None]) -> list[str]:
         """Returns the branches for which the connection has no evidence yet."""
-        witness = self.witness
+        seen = self.seen
         rest = [one for one in wanted if one not in self.found]
-        if rest and witness.foreign:
-            rest = [one for one in rest if one not in witness.foreign]
-        return self._not_committed_here(rest) if witness.is_direct else rest
+        if rest and seen.foreign:
+            rest = [one for one in rest if one not in seen.foreign]
+        return self._not_committed_here(rest) if seen.is_direct else rest
 
-    async def absent(self, wanted: Mapping[str, str | None]) -> dict[str, Absence]:
+    async def absent(self, wanted: Mapping[str, str | None]) -> dict[str, AbsenceReason]:
         """Returns the branches that the connection lacks, each with the reason."""
         missing = self.unknown(wanted)
         if not missing or not (self._rule.trust_connection or self.in_snapshot):
-            return dict.fromkeys(missing, Absence.NO_LOOK)
+            return dict.fromkeys(missing, AbsenceReason.UNCHECKED)
         had_failed, token, self.failure = bool(self.failure), suppressed.set(True), None
         try:
-            for first in range(0, len(missing), LOOK_MAX):
-                some = missing[first : first + LOOK_MAX]
+            for first in range(0, len(missing), MARKERS_PER_CHECK_MAX):
+                some = missing[first : first + MARKERS_PER_CHECK_MAX]
                 self.found.update(await resolved(self._source.look(self._rule, some)))
             missing = [one for one in missing if one not in self.found]
             if not missing:
                 return {}
-            absent = dict.fromkeys(filter(self._is_late, missing), Absence.LATE)
+            absent = dict.fromkeys(filter(self._is_lagging, missing), AbsenceReason.LAGGING)
             if others := {one: wanted[one] for one in missing if one not in absent}:
                 absent |= await self._explain(others)
         except Exception as error:  # noqa: BLE001 - any driver
             self.failure = error
             self.may_recover = isinstance(error, ConnectionError) and not had_failed
-            absent = dict.fromkeys(self._not_committed_here(missing), Absence.NO_LOOK)
+            absent = dict.fromkeys(self._not_committed_here(missing), AbsenceReason.UNCHECKED)
             if absent and not isinstance(error, RuntimeError | MissingTable):
                 _warn_once(self._source.server, error)
         finally:
@@ -94,7 +96,7 @@ class Looks:
 
     async def misses_own_transaction(self) -> bool:
         """Returns whether this is a replica of data that the request has not committed yet."""
-        pending, source = ledger.pending(self._session, self._rule.service), self._source
+        pending, source = recent_writes.pending(self._session, self._rule.service), self._source
         if not pending or not await resolved(source.is_replica()):
             return False
         for branch_id, write in pending:
@@ -104,7 +106,7 @@ class Looks:
                 self.failure = None  # That says nothing about the other writes.
         return any(write.is_missed_on[source.server] for _, write in pending)
 
-    async def hold(self, wanted: Iterable[str]) -> dict[str, Absence]:
+    async def hold(self, wanted: Iterable[str]) -> dict[str, AbsenceReason]:
         """Keeps the server that has shown the markers for the read, or returns them as absent."""
         hold, shown = self._source.hold, [one for one in wanted if one in self.found]
         try:
@@ -112,40 +114,44 @@ class Looks:
                 return {}
         except Exception as error:  # noqa: BLE001 - any driver
             self.failure = error
-            return dict.fromkeys(shown, Absence.NO_LOOK)
+            return dict.fromkeys(shown, AbsenceReason.UNCHECKED)
         self.found.clear()
-        return dict.fromkeys(shown, Absence.LATE)
+        return dict.fromkeys(shown, AbsenceReason.LAGGING)
 
     async def has_lost(self, branch_ids: Iterable[str]) -> bool:
         """See `Source.has_lost`. A read asks once."""
         if self._has_lost is None:
-            self._has_lost, ask = self.witness.is_primary, self._source.has_lost
+            self._has_lost, ask = self.seen.is_primary, self._source.has_lost
             if ask is not None and not self._has_lost:
                 with ignore(Exception), suppress():  # tidy: allow swallowing: the read then waits
-                    self._has_lost = await ask(self._rule, list(branch_ids)[:LOOK_MAX])
+                    self._has_lost = await ask(self._rule, list(branch_ids)[:MARKERS_PER_CHECK_MAX])
         return self._has_lost
 
-    def gap_without_look(self) -> Gap:
+    def gap_without_check(self) -> EvidenceGap:
         """Returns why the connection has said nothing about a write."""
         if isinstance(self.failure, RuntimeError) or not self._rule.trust_connection:
-            return Gap.CANNOT_LOOK
-        return Gap.LOOK_FAILED if self.failure and not self.may_recover else Gap.UNCONFIRMED
+            return EvidenceGap.CANNOT_CHECK
+        return (
+            EvidenceGap.CHECK_FAILED
+            if self.failure and not self.may_recover
+            else EvidenceGap.UNCONFIRMED
+        )
 
     @property
     def _server(self) -> str | None:
-        return self.witness.identity or None
+        return self.seen.identity or None
 
     def _not_committed_here(self, branch_ids: list[str]) -> list[str]:
         if not (self._server and self._rule.trust_connection):
             return branch_ids
-        return [one for one in branch_ids if not ledger.is_committed(one, self._server)]
+        return [one for one in branch_ids if not recent_writes.is_committed(one, self._server)]
 
-    def _is_late(self, branch_id: str) -> bool:
+    def _is_lagging(self, branch_id: str) -> bool:
         """Returns whether a missing marker needs no explanation, because the read has to wait."""
-        until_s = self._late_until_s.get(branch_id, -math.inf)
+        until_s = self._lagging_until_s.get(branch_id, -math.inf)
         return branch_id in self.checkpoints or clock.monotonic() < until_s
 
-    async def _explain(self, missing: Mapping[str, str | None]) -> dict[str, Absence]:
+    async def _explain(self, missing: Mapping[str, str | None]) -> dict[str, AbsenceReason]:
         source, origins = self._source, {one: text or "" for one, text in missing.items()}
         absent = dict(await source.explain(self._rule, origins)) if source.explain else {}
         if len(absent) < len(origins):
@@ -153,33 +159,35 @@ class Looks:
             absent = {one: _compare(text, here) for one, text in origins.items()} | absent
         expired = _id_time(MARKER_TTL_S_MIN)
         for branch_id, absence in list(absent.items()):
-            if absence is Absence.DELETED or ledger.lacks_marker(branch_id, self._server):
+            if absence is AbsenceReason.DELETED or recent_writes.lacks_marker(
+                branch_id, self._server
+            ):
                 self.found.add(branch_id)
                 del absent[branch_id]
-            elif absence is Absence.DELETED_OR_FOREIGN:
+            elif absence is AbsenceReason.DELETED_OR_FOREIGN:
                 self.found.add(branch_id)
-                self.witness.foreign.add(branch_id)
+                self.seen.foreign.add(branch_id)
                 del absent[branch_id]
             elif missing[branch_id] is None:
-                absent[branch_id] = Absence.NO_LOOK
-            elif absence is Absence.FOREIGN:
-                self.witness.foreign.add(branch_id)
+                absent[branch_id] = AbsenceReason.UNCHECKED
+            elif absence is AbsenceReason.FOREIGN:
+                self.seen.foreign.add(branch_id)
                 del absent[branch_id]
-            elif absence is Absence.PROBABLY_FOREIGN:
+            elif absence is AbsenceReason.PROBABLY_FOREIGN:
                 continue
             elif horizon.covered([branch_id], expired):  # It may have expired without a horizon.
-                absent[branch_id] = Absence.UNCLEAR
-            elif absence is Absence.LATE:
-                self._late_until_s[branch_id] = clock.monotonic() + EXPLAINED_S
+                absent[branch_id] = AbsenceReason.UNCLEAR
+            elif absence is AbsenceReason.LAGGING:
+                self._lagging_until_s[branch_id] = clock.monotonic() + EXPLAINED_S
         return absent
 
 
-def _compare(origin: str, here: str) -> Absence:
+def _compare(origin: str, here: str) -> AbsenceReason:
     """Compares two origins, each `servers/database`."""
     if origin and origin == here:
-        return Absence.LATE
+        return AbsenceReason.LAGGING
     is_neighbour = origin and here and origin.partition("/")[0] == here.partition("/")[0]
-    return Absence.FOREIGN if is_neighbour else Absence.UNCLEAR
+    return AbsenceReason.FOREIGN if is_neighbour else AbsenceReason.UNCLEAR
 
 
 def _id_time(age_s: float) -> str:
@@ -188,5 +196,5 @@ def _id_time(age_s: float) -> str:
 
 
 def _warn_once(server: str, error: Exception) -> None:
-    if missing_evidence.reported.add((Gap.LOOK_FAILED, server)):
+    if missing_evidence.reported.add((EvidenceGap.CHECK_FAILED, server)):
         _log.warning("Cannot look for markers on %s: %s", server, error)

@@ -35,7 +35,7 @@ _Place = tuple[str, asyncio.AbstractEventLoop | None]
 """A server, and the event loop of the connections to it."""
 
 
-class Retries:
+class MarkerRetries:
     """Writes failed markers again, with one thread or task for each server."""
 
     def __init__(self) -> None:
@@ -126,5 +126,5 @@ def _report_loss(server: str, branch_id: str, error: BaseException | str) -> Non
         _log.error(MARKER_LOST, branch_id, error)
 
 
-retries = Retries()
+retries = MarkerRetries()
 os.register_at_fork(after_in_child=retries.reset)

@@ -8,11 +8,11 @@ from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, VisibilityUnknown
 from rendezvous_raft.protocol.markers import MARKER_TABLE
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking.decision import Gap
+from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.sources import StaleSnapshot
 
 REMEMBERED_MAX = 1_000
-"""Keys in a `Recent`."""
+"""Keys in a `ExpiringSet`."""
 REMEMBERED_S = 3_600.0
 """After this time, a cause that still exists is reported again."""
 
@@ -27,36 +27,36 @@ _NO_PRIMARY = (
     " primary, set `primary` in the rule"
 )
 REMEDIES = {
-    Gap.LOST: _LOST,
-    Gap.DETACHED: (
+    EvidenceGap.LOST: _LOST,
+    EvidenceGap.DETACHED: (
         "The database was copied or restored from that of the write. If both stay in use, give each"
         " a rule with its own `service` and `servers`. If a tool replicates one to the other, set"
         ' when_late = "wait"'
     ),
-    Gap.OVERDUE: f"Check the replication. {_LOST}",
-    Gap.UNCOMMITTED: (
+    EvidenceGap.OVERDUE: f"Check the replication. {_LOST}",
+    EvidenceGap.UNCOMMITTED: (
         "The transaction of the write was still open when this call was made. If the call needs"
         " the write, commit first"
     ),
-    Gap.NO_TABLE: (
+    EvidenceGap.NO_TABLE: (
         f"Create the table {MARKER_TABLE} with `rendezvous init --apply-schema` or `rendezvous"
         " monitor schema`, and keep migrations such as Alembic's from dropping it. If the database"
         " is not that of the service, set `servers` in the rule"
     ),
-    Gap.OVERFLOW: (
+    EvidenceGap.OVERFLOW: (
         "A checkpoint repairs a full context, unless that comes from an open transaction."
         f" {_NO_PRIMARY}"
     ),
-    Gap.NAMELESS: (
+    EvidenceGap.NAMELESS: (
         "Allow INFO for the writers and readers of Redis, or give each primary a rule with its own"
         " `service` and `servers`"
     ),
-    Gap.NO_CHECKPOINT: _NO_PRIMARY,
+    EvidenceGap.NO_CHECKPOINT: _NO_PRIMARY,
 }
 """For the causes that concern many requests alike."""
 
 
-class Recent:
+class ExpiringSet:
     """A bounded set whose keys expire. A race between threads can only forget or repeat a key."""
 
     def __init__(self) -> None:
@@ -79,7 +79,7 @@ class Recent:
         self._until_s = {}
 
 
-reported = Recent()
+reported = ExpiringSet()
 """The causes that this process has logged, each with its service or server."""
 
 
@@ -100,7 +100,7 @@ def unseen(server: str, branch_id: str, cause: object, reason: Reason) -> Rendez
 
 
 def no_checkpoint(server: str, cause: object) -> RendezvousError:
-    """Returns the error for `Gap.NO_CHECKPOINT`."""
+    """Returns the error for `EvidenceGap.NO_CHECKPOINT`."""
     return VisibilityUnknown(
         f"nothing was read: no checkpoint shows that {server} is up to date: {cause}",
         details={"evidence": Reason.NO_CHECKPOINT.value},
@@ -108,7 +108,7 @@ def no_checkpoint(server: str, cause: object) -> RendezvousError:
 
 
 def stale(server: str, branch_id: str) -> RendezvousError:
-    """Returns the error for `Gap.OLD_SNAPSHOT`."""
+    """Returns the error for `EvidenceGap.OLD_SNAPSHOT`."""
     return StaleSnapshot(
         f"nothing was read: the transaction on {server} does not show the write {branch_id},"
         " because its snapshot is older. Begin a new transaction, or use READ COMMITTED",
@@ -117,7 +117,7 @@ def stale(server: str, branch_id: str) -> RendezvousError:
 
 
 def unwatched(server: str, branch_id: str) -> RendezvousError:
-    """Returns the error for `Gap.UNWATCHED`."""
+    """Returns the error for `EvidenceGap.UNWATCHED`."""
     return VisibilityUnknown(
         f"{server} lacks the write {branch_id}. {UNWATCHED}. If it has other data, leave it out of"
         " `servers` in the rule",

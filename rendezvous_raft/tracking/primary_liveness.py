@@ -93,13 +93,15 @@ def last_answer_of(peers: Collection[object]) -> float:
         with ignore(OSError):
             for name in os.listdir("/proc/self/fd"):  # noqa: PTH208 - only the numbers matter
                 with ignore(OSError):  # It is closed, or is no connected socket.
-                    borrowed = _Borrowed(socket.AF_UNIX, kind, 0, int(name))  # fits any address
+                    borrowed = _BorrowedSocket(
+                        socket.AF_UNIX, kind, 0, int(name)
+                    )  # fits any address
                     if borrowed.getpeername() in peers:
                         latest_s = max(latest_s, last_answer_s(borrowed))
     return latest_s
 
 
-class _Borrowed(_socket.socket):
+class _BorrowedSocket(_socket.socket):
     """A socket whose descriptor belongs to a driver or to the application."""
 
     def __del__(self) -> None:

@@ -1,6 +1,6 @@
 """Chooses the checkpoint of a read. Like `decision.py`, it does no I/O and reads no clock.
 
-`demand_of` says after which moment the checkpoint must begin, and `choose` says where the read gets
+`strictest_of` says after which moment the checkpoint must begin, and `choose` says where the read gets
 such a checkpoint. One invariant holds for every input: a read never relies on a checkpoint, or on a
 snapshot of the primary, that began before the latest of its causes.
 """
@@ -14,7 +14,7 @@ from typing import NamedTuple
 from rendezvous_raft.tracking.checkpoints import Checkpoint
 
 
-class Cause(Enum):
+class CheckpointCause(Enum):
     """Why a read needs writes that no context names. The strictest cause comes first."""
 
     FRESH = auto()
@@ -23,18 +23,18 @@ class Cause(Enum):
     """A full or unreadable context has arrived."""
     COOKIE = auto()
     """An incomplete cookie has arrived. No read fails because of a cookie."""
-    START = auto()
+    STARTUP = auto()
     """The read belongs to no request, and would otherwise be counted. See `startup_reads.py`."""
 
 
-class Demand(NamedTuple):
+class RequiredCheckpoint(NamedTuple):
     """A read needs all that was committed before a moment."""
 
-    cause: Cause
+    cause: CheckpointCause
     since_s: float
 
 
-class Situation(NamedTuple):
+class ServerState(NamedTuple):
     """What a read knows about its server."""
 
     now_s: float
@@ -44,15 +44,15 @@ class Situation(NamedTuple):
     """When the transaction of the read has fixed its snapshot. None: it has not."""
     known: Checkpoint | None = None
     """The request's last checkpoint for this server. It may have failed."""
-    has_moved: bool = False
+    has_fallen_back: bool = False
     """Whether a read of this request has just left the server."""
-    is_late: bool = False
+    is_lagging: bool = False
     """Whether the reads of other requests have just left it in spite of their checkpoints."""
-    moves_at_once: bool = False
+    falls_back_at_once: bool = False
     """Whether the rule prefers the primary to any wait."""
 
 
-class Choice(Enum):
+class CheckpointChoice(Enum):
     """Where a read gets its checkpoint."""
 
     ASK_ROLE = auto()
@@ -60,27 +60,31 @@ class Choice(Enum):
     NONE = auto()
     """The server is the primary, and has every commit."""
     KNOWN = auto()
-    MOVE = auto()
+    FALL_BACK = auto()
     """Move to the primary without a checkpoint. If the read cannot move, take a new one."""
     NEW = auto()
 
 
-def demand_of(demands: Sequence[Demand]) -> Demand:
+def strictest_of(requirements: Sequence[RequiredCheckpoint]) -> RequiredCheckpoint:
     """Returns the one demand that meets all: the strictest cause, with the latest moment."""
-    cause = min((one.cause for one in demands), key=lambda one: one.value)
-    return Demand(cause, max(one.since_s for one in demands))
+    cause = min((one.cause for one in requirements), key=lambda one: one.value)
+    return RequiredCheckpoint(cause, max(one.since_s for one in requirements))
 
 
-def choose(demand: Demand, situation: Situation) -> Choice:
+def choose(requirement: RequiredCheckpoint, state: ServerState) -> CheckpointChoice:
     """Returns how a read meets its demand."""
-    since_s, snapshot_s, known = demand.since_s, situation.snapshot_s, situation.known
-    if not situation.has_moved and (snapshot_s is None or snapshot_s > since_s):
-        if situation.is_primary is None:
-            return Choice.ASK_ROLE
-        if situation.is_primary:
-            return Choice.NONE
+    since_s, snapshot_s, known = requirement.since_s, state.snapshot_s, state.known
+    if not state.has_fallen_back and (snapshot_s is None or snapshot_s > since_s):
+        if state.is_primary is None:
+            return CheckpointChoice.ASK_ROLE
+        if state.is_primary:
+            return CheckpointChoice.NONE
     in_snapshot = snapshot_s is not None  # which could never show a newer checkpoint
-    if known and known.serves(since_s) and (known.is_recent(situation.now_s) or in_snapshot):
-        return Choice.KNOWN
-    would_move = situation.moves_at_once and (situation.has_moved or situation.is_late)
-    return Choice.MOVE if would_move and demand.cause is Cause.FRESH else Choice.NEW
+    if known and known.serves(since_s) and (known.is_recent(state.now_s) or in_snapshot):
+        return CheckpointChoice.KNOWN
+    would_fall_back = state.falls_back_at_once and (state.has_fallen_back or state.is_lagging)
+    return (
+        CheckpointChoice.FALL_BACK
+        if would_fall_back and requirement.cause is CheckpointCause.FRESH
+        else CheckpointChoice.NEW
+    )

@@ -30,27 +30,27 @@ from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
-from rendezvous_raft.tracking.checkpoints import Checkpoint, Line
-from rendezvous_raft.tracking.cluster_outages import ANSWER_S, NO_ANSWER, Outage
-from rendezvous_raft.tracking.decision import Gap
-from rendezvous_raft.tracking.required_checkpoints import Cause
-from rendezvous_raft.tracking.sources import Absence, Rule, policy_of
+from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
+from rendezvous_raft.tracking.cluster_outages import ANSWER_S, NO_ANSWER, ClusterOutages
+from rendezvous_raft.tracking.decision import EvidenceGap
+from rendezvous_raft.tracking.required_checkpoints import CheckpointCause
+from rendezvous_raft.tracking.sources import AbsenceReason, RuleSettings, policy_of
 from rendezvous_raft.tracking.sync_async import resolved
-from rendezvous_raft.tracking.writes import ledger
+from rendezvous_raft.tracking.writes import recent_writes
 from rendezvous_raft.types import Verdict
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client
     from rendezvous_raft.client.results import BranchDescription
 
-GLANCE_S = 0.001
+POLL_TIMEOUT_S = 0.001
 """The timeout of a wait that only asks for the state."""
-AGAIN_S = 0.25
+ASK_AGAIN_S = 0.25
 """How often a blocked read asks the node again. A branch may be withdrawn."""
 
 
 @dataclass(slots=True)
-class Answer:
+class NodeAnswer:
     """What a node has said about the branches of one service in one request."""
 
     revision: int = 0
@@ -67,10 +67,10 @@ class Answer:
 
 
 @dataclass(slots=True)
-class Asked:
+class NodeAnswers:
     """What the reads of a request remember of the cluster."""
 
-    answers: dict[tuple[object, str], Answer] = field(default_factory=dict)
+    answers: dict[tuple[object, str], NodeAnswer] = field(default_factory=dict)
     """By request and service."""
     outage: RendezvousError | None = None
     """The error of a call that has used up its time. Later reads do not pay for it again. It is a
@@ -79,36 +79,47 @@ class Asked:
     """While it is active, that error stands for the node's answer."""
 
 
-class Cluster:
+class ClusterAccess:
     """A client, and what all its reads remember."""
 
     def __init__(self, client: Client | AsyncClient, *, is_async: bool) -> None:
         self.client: Any = client
         self.is_async = is_async
-        self.outage = Outage()
+        self.outage = ClusterOutages()
         self.known_services: set[str] = set()
         """Those whose name a wait has accepted. Only a wait reports a mistyped one."""
 
 
-class Needs:
+class RequiredWrites:
     """The writes of one request that one read needs.
 
     Args:
         session: The request. It is the current one, or one that the current one follows.
         rule: The rule of the read.
         cluster: None: standalone.
-        asked: That of the current request.
+        node_answers: That of the current request.
     """
 
-    def __init__(self, session: Session, rule: Rule, cluster: Cluster | None, asked: Asked) -> None:
+    def __init__(
+        self,
+        session: Session,
+        rule: RuleSettings,
+        cluster: ClusterAccess | None,
+        node_answers: NodeAnswers,
+    ) -> None:
         cluster = None if session.is_lasting else cluster
-        self.session, self._rule, self._cluster, self._asked = session, rule, cluster, asked
+        self.session, self._rule, self._cluster, self._node_answers = (
+            session,
+            rule,
+            cluster,
+            node_answers,
+        )
         self._prefix = prefix = branch_prefix(rule.service)
         named = session.markers
         self._named = {one: named[one] for one in named if one[: one.rfind("-") + 1] == prefix}
         self.error: RendezvousError | None = None
         """Why no node can help."""
-        self._answer: Answer | None = None
+        self._answer: NodeAnswer | None = None
         self._again_s = 0.0
         unnamed = session.unnamed
         self._has_unnamed = bool(unnamed) and not {prefix, *_ANY}.isdisjoint(unnamed)
@@ -153,16 +164,16 @@ class Needs:
         return {
             branch_id: origin
             for branch_id, origin in wanted.items()
-            if branch_id not in withdrawn and ledger.is_needed(branch_id, self.session)
+            if branch_id not in withdrawn and recent_writes.is_needed(branch_id, self.session)
         }
 
-    def blockers(self, absent: Mapping[str, Absence]) -> list[str]:
+    def blockers(self, absent: Mapping[str, AbsenceReason]) -> list[str]:
         """Returns the absent branches that may arrive, and for which no monitor vouches."""
         return [
             one
             for one, absence in absent.items()
-            if absence is not Absence.PROBABLY_FOREIGN
-            and (absence is Absence.LATE or not self.is_closed(one))
+            if absence is not AbsenceReason.PROBABLY_FOREIGN
+            and (absence is AbsenceReason.LAGGING or not self.is_closed(one))
         ]
 
     def is_closed(self, branch_id: str) -> bool:
@@ -180,7 +191,7 @@ class Needs:
 
     @property
     def needs_wait(self) -> bool:
-        """See `Answer.needs_wait`."""
+        """See `NodeAnswer.needs_wait`."""
         return self.has_node and self._answer is not None and self._answer.needs_wait
 
     def may_have_more(self, *, is_on_primary: bool) -> bool:
@@ -193,7 +204,7 @@ class Needs:
         is_own = is_on_primary and self.session.begun_here() is not None
         return not (self.session.is_private or is_own)
 
-    def doubt(self) -> RendezvousError | None:
+    def uncertainty(self) -> RendezvousError | None:
         """Returns why a read has no evidence, even if its server has all that is `wanted`."""
         if LOST in self._required:
             return VisibilityUnknown(
@@ -210,21 +221,21 @@ class Needs:
             )
         return self.error
 
-    def gap_of(self, error: RendezvousError) -> Gap:
-        """Returns the gap that the result of `doubt` or `wait_for_monitors` stands for."""
-        if error is self.error and self.is_complete and not self.is_mistaken:
-            return Gap.NO_NODE
+    def gap_of(self, error: RendezvousError) -> EvidenceGap:
+        """Returns the gap that the result of `uncertainty` or `wait_for_monitors` stands for."""
+        if error is self.error and self.is_complete and not self.is_refused:
+            return EvidenceGap.NO_NODE
         if reason_of(error) is None:
-            return Gap.REFUSED
+            return EvidenceGap.REFUSED
         is_cut = self._cluster is None and CUT_OFF in self.session.unnamed
-        return Gap.OVERFLOW if is_cut else Gap.UNKNOWN
+        return EvidenceGap.OVERFLOW if is_cut else EvidenceGap.UNKNOWN
 
     def names(self, branch_ids: Iterable[str]) -> bool:
         """Returns whether all these branches are markers of the context."""
         return all(one in self._named for one in branch_ids)
 
     @property
-    def is_mistaken(self) -> bool:
+    def is_refused(self) -> bool:
         """Whether the node has refused the names of the rule."""
         return isinstance(self.error, UnknownName | InvalidArgument)
 
@@ -235,11 +246,11 @@ class Needs:
         session, key = self.session, (self.session.identity, self._rule.service)
         if not self.has_node or LOST in self._required or clock.monotonic() < self._again_s:
             return
-        known = self._answer = self._asked.answers.get(key)
+        known = self._answer = self._node_answers.answers.get(key)
         is_current = known and session.min_revision and session.others_revision <= known.revision
         if known and is_current and self._required <= known.required and not is_blocked:
             return
-        self._again_s = clock.monotonic() + AGAIN_S
+        self._again_s = clock.monotonic() + ASK_AGAIN_S
         assert self._cluster is not None  # noqa: S101 - for the type checker
         outage = self._cluster.outage
         timeout_s = outage.patience_s(session) if self._can_do_without() else max(left_s, ANSWER_S)
@@ -252,9 +263,9 @@ class Needs:
         is_unchecked = self._rule.service not in self._cluster.known_services
         will_wait = is_blocked or answer.needs_wait or not answer.closed.issuperset(answer.others)
         if not will_wait and (self._has_unnamed or is_unchecked):
-            await self.wait(GLANCE_S, continues=True)  # only a wait knows of evicted requests
+            await self.wait(POLL_TIMEOUT_S, continues=True)  # only a wait knows of evicted requests
         if self.error is None:
-            self._asked.answers[key] = answer
+            self._node_answers.answers[key] = answer
 
     async def wait(self, timeout_s: float, *, continues: bool) -> None:
         """Waits until the monitors have closed all branches of the service, or the time is over."""
@@ -269,11 +280,11 @@ class Needs:
         session, key = self.session, (self.session.identity, f"closed {self._rule.service}")
         if not (self._named or self.may_have_more(is_on_primary=False)):
             return None
-        known, required = self._asked.answers.get(key), frozenset(session.unacknowledged)
+        known, required = self._node_answers.answers.get(key), frozenset(session.unacknowledged)
         if known and 0 < session.min_revision <= known.revision and required <= known.required:
             return None  # visible data stays visible (V4)
         self.is_complete = False
-        began_s, timeout_s = clock.monotonic(), max(left_s, min(self._rule.timeout, GLANCE_S))
+        began_s, timeout_s = clock.monotonic(), max(left_s, min(self._rule.timeout, POLL_TIMEOUT_S))
         if self._has_outage():
             return self.error
         try:
@@ -281,7 +292,7 @@ class Needs:
         except RendezvousError as error:
             await self._note_failure(error, began_s)
             return error
-        self._asked.answers[key] = Answer(revision, required)
+        self._node_answers.answers[key] = NodeAnswer(revision, required)
         return None
 
     async def _call(self, function: Any, timeout_s: float, **options: Any) -> Any:
@@ -297,8 +308,8 @@ class Needs:
 
     def _has_outage(self) -> bool:
         assert self._cluster is not None  # noqa: S101 - for the type checker
-        if self._asked.backoff.is_active:
-            self.error = copy(self._asked.outage)
+        if self._node_answers.backoff.is_active:
+            self.error = copy(self._node_answers.outage)
         elif self._can_do_without() and self._cluster.outage.is_known(self.session):
             self.error = Unavailable(NO_ANSWER)
         return self.error is not None
@@ -309,10 +320,10 @@ class Needs:
 
     async def _note_failure(self, error: RendezvousError, began_s: float) -> None:
         assert self._cluster is not None  # noqa: S101 - for the type checker
-        self.error, cluster, asked = error, self._cluster, self._asked
+        self.error, cluster, node_answers = error, self._cluster, self._node_answers
         if await cluster.outage.note_failure(cluster.client, self.session, error, began_s):
-            asked.outage = copy(error)
-            asked.backoff.note_timeout()
+            node_answers.outage = copy(error)
+            node_answers.backoff.note_timeout()
 
     async def _wait(self, timeout_s: float, *, continues: bool) -> bool:
         assert self._cluster is not None  # noqa: S101 - for the type checker
@@ -336,7 +347,7 @@ class Needs:
             result = await resolved(ask(client, timeout_s, continues=continues))
         return 0 if result is None else result.revision
 
-    async def _describe(self, timeout_s: float) -> Answer:
+    async def _describe(self, timeout_s: float) -> NodeAnswer:
         """Returns all branches of the service. The result of a wait lists only ten open ones."""
         from rendezvous_raft.client.results import ScopeDescription  # noqa: PLC0415 - loads slowly
 
@@ -344,7 +355,7 @@ class Needs:
         client, service = self._cluster.client, self._rule.service
         region = self._rule.gate(client.region).region or ""
         required = sorted(self._required) if self._has_unnamed else []
-        answer = Answer(self.session.min_revision, self._required)
+        answer = NodeAnswer(self.session.min_revision, self._required)
         branches: list[BranchDescription] = []
         unregistered, token = required[REQUIRED_BRANCHES_MAX:], ""
         try:
@@ -374,22 +385,27 @@ class Needs:
         return answer
 
 
-class CheckpointNeeds(Needs):
+class CheckpointWrites(RequiredWrites):
     """All that was committed before a checkpoint. No node knows of it.
 
     Args:
         session: The current request.
         rule: The rule of the read.
-        line: Where the checkpoint comes from. None: the datastore has none.
+        queue: Where the checkpoint comes from. None: the datastore has none.
         checkpoint: It may have failed.
         cause: Why the read needs it.
     """
 
     def __init__(
-        self, session: Session, rule: Rule, line: Line | None, checkpoint: Checkpoint, cause: Cause
+        self,
+        session: Session,
+        rule: RuleSettings,
+        queue: CheckpointQueue | None,
+        checkpoint: Checkpoint,
+        cause: CheckpointCause,
     ) -> None:
-        super().__init__(session, rule, None, Asked())
-        self.line, self.checkpoint, self.cause = line, checkpoint, cause
+        super().__init__(session, rule, None, NodeAnswers())
+        self.queue, self.checkpoint, self.cause = queue, checkpoint, cause
         self._named = {checkpoint.branch_id: ""} if checkpoint.branch_id else {}
         self._has_unnamed, self._required, self.is_complete = False, _NONE, True
 
@@ -403,7 +419,7 @@ def _is_late(error: RendezvousError) -> bool:
     return error.details.get("evidence") == Reason.TIMEOUT.value
 
 
-def _sort(branches: Sequence[BranchDescription], region: str, answer: Answer) -> None:
+def _sort(branches: Sequence[BranchDescription], region: str, answer: NodeAnswer) -> None:
     """Adds the branches that a node has described to its answer."""
     writers = {one.branch_id: one.writer for one in branches}
     for branch in branches:

@@ -25,7 +25,7 @@ from rendezvous_raft.context import FIRST_REVISION, UNCONFIRMED, RendezvousConte
 from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, UNREPORTED, Lineage
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.script_budget import ScriptBudget
-from rendezvous_raft.tracking.sources import LOOK_MAX
+from rendezvous_raft.tracking.sources import MARKERS_PER_CHECK_MAX
 
 LIFETIME_S = 600.0
 """How long a marker stays at least, as in the cookie of `init`. A failover may lose its write."""
@@ -40,7 +40,7 @@ class _LostResponse:
     at_s: float = -math.inf
 
 
-class LastingSession(Session):
+class ScriptSession(Session):
     """Lets code outside of a request see its own writes, and pass them on.
 
     Args:
@@ -123,7 +123,7 @@ class LastingSession(Session):
     def repair_since_s(self, prefix: str) -> None:
         """Returns None: each read of this session takes its own checkpoint, or is counted."""
 
-    def swept(self) -> LastingSession:
+    def swept(self) -> ScriptSession:
         """Returns this session, without the markers that have expired."""
         if (now_s := clock.monotonic()) >= self._sweep_s:
             self._sweep_s, progress = now_s + SWEEP_S, self._progress
@@ -148,7 +148,7 @@ class LastingSession(Session):
         """See `Session.name_marker`. If one look cannot take them all, the oldest gives way."""
         with self._progress.lock:
             super().name_marker(branch_id, origin, is_registered=is_registered, is_open=is_open)
-            if len(self._progress.markers) > LOOK_MAX:
+            if len(self._progress.markers) > MARKERS_PER_CHECK_MAX:
                 self.drop_markers(list(islice(self._progress.markers, 1)))
                 self.note_overflow()
 
@@ -191,7 +191,7 @@ def committed_markers(sessions: Iterable[Session]) -> dict[str, str]:
     }
 
 
-_all: WeakSet[LastingSession] = WeakSet()
+_all: WeakSet[ScriptSession] = WeakSet()
 
 
 def _after_fork() -> None:

@@ -13,14 +13,14 @@ from rendezvous_raft.errors import DeadlineExceeded
 from rendezvous_raft.tracking.decision import Policy
 from rendezvous_raft.tracking.waits import WaitBeforeRead
 
-LOOK_MAX = 500
+MARKERS_PER_CHECK_MAX = 500
 """Branch ids in one query."""
 
 WhenLate: TypeAlias = Literal["wait", "primary"]
 """What a read does while its replica lacks a write."""
 
 
-class Rule(Protocol):
+class RuleSettings(Protocol):
     """The settings of one service. `instrument.Rule` describes them."""
 
     # ruff: noqa: D102 - they are described there
@@ -50,7 +50,7 @@ class Rule(Protocol):
     def gate(self, region: str = "") -> WaitBeforeRead: ...
 
 
-def policy_of(rule: Rule, *, request_proceeds: bool = False) -> Policy:
+def policy_of(rule: RuleSettings, *, request_proceeds: bool = False) -> Policy:
     """Returns the settings of a rule that decide a read."""
     return Policy(
         rule_proceeds=rule.on_timeout == "proceed",
@@ -83,7 +83,7 @@ class NoCheckpoint(Exception):
         return cls(causes, is_silent=any(one.is_silent for one in failures))
 
 
-class Upstream(Protocol):
+class CheckpointWriter(Protocol):
     """The way from the server of a read to its primary. See `checkpoints.py`."""
 
     @property
@@ -100,7 +100,7 @@ class Upstream(Protocol):
         """
 
 
-class Absence(Enum):
+class AbsenceReason(Enum):
     """Why a look has not found a marker."""
 
     DELETED = auto()
@@ -111,15 +111,15 @@ class Absence(Enum):
     """The server holds other data, such as another shard. The write will never arrive."""
     PROBABLY_FOREIGN = auto()
     """Only a stored id says so, which a flush of the primary may have changed."""
-    LATE = auto()
+    LAGGING = auto()
     """The server holds the data of the write, and lacks the write."""
     UNCLEAR = auto()
     """It is foreign or late."""
-    NO_LOOK = auto()
+    UNCHECKED = auto()
     """The connection cannot say whether the marker is there."""
 
 
-class Witness:
+class SeenMarkers:
     """One connection, and what its server has shown to the request that uses it.
 
     Args:
@@ -143,7 +143,7 @@ class Witness:
         """The markers that it will never have, or that only its horizon covers."""
         self.detached: frozenset[str] = frozenset()
         """The markers that its last look has missed, of a server that it seems not to follow."""
-        self.late_until_s = 0.0
+        self.lagging_until_s = 0.0
         """Until then, reads go to the primary without another look."""
         self.settled: dict[str, int] = {}
         """For each service, the `Session.changes` at which a read has had all its evidence."""
@@ -169,11 +169,11 @@ class Witness:
     def serve(self, session: Session) -> None:
         """Forgets what the server has shown to another request."""
         if self._request is not session.identity:
-            self._request, self.late_until_s = session.identity, 0.0
-            if not self._lasts or len(self.found) > LOOK_MAX or self.foreign:
+            self._request, self.lagging_until_s = session.identity, 0.0
+            if not self._lasts or len(self.found) > MARKERS_PER_CHECK_MAX or self.foreign:
                 self.found = set()
             self.foreign, self.settled, self.settled_for = set(), {}, None
-        elif session.is_lasting and len(self.found) + len(self.foreign) > 2 * LOOK_MAX:
+        elif session.is_lasting and len(self.found) + len(self.foreign) > 2 * MARKERS_PER_CHECK_MAX:
             self.found, self.foreign = set(), set()
 
 
@@ -193,7 +193,7 @@ class Snapshot:
         return self.taken_s is not None
 
 
-Look: TypeAlias = Callable[[Any, Sequence[str]], Iterable[str] | Awaitable[Iterable[str]]]
+FindMarkers: TypeAlias = Callable[[Any, Sequence[str]], Iterable[str] | Awaitable[Iterable[str]]]
 """Gets a rule and branch ids, and returns those whose marker a connection sees."""
 
 
@@ -203,15 +203,17 @@ class Source:
 
     server: str
     """`host:port/database`, for messages."""
-    look: Look
+    look: FindMarkers
     """Looks on the connection of the read. Raises `RuntimeError` if no attempt can succeed,
     `ConnectionError` if the next one gets a new connection, and `MissingTable`."""
     origin: Callable[[], str | Awaitable[str]] | None = None
     """Returns `servers/database`, a text that a primary shares with its replicas."""
     snapshot: Snapshot | None = None
-    witness: Witness | None = None
+    witness: SeenMarkers | None = None
     """None: all connections to `server` reach the same server."""
-    explain: Callable[[Any, Mapping[str, str]], Awaitable[Mapping[str, Absence]]] | None = None
+    explain: Callable[[Any, Mapping[str, str]], Awaitable[Mapping[str, AbsenceReason]]] | None = (
+        None
+    )
     """Gets a rule and the origin of each missing marker. It may leave markers to `origin`."""
     hold: Callable[[Any, Sequence[str]], Awaitable[bool]] | None = None
     """Behind a pooler: keeps a server with these markers for the read. False: it lacks one."""
@@ -222,7 +224,7 @@ class Source:
     cheap. After True, the read passes `Reader.wait` on the primary, where it cannot move again."""
     has_lost: Callable[[Any, Sequence[str]], Awaitable[bool]] | None = None
     """Gets a rule and missing markers. Returns True if replication is unlikely to bring them."""
-    upstream: Callable[[], Upstream] | None = None
+    upstream: Callable[[], CheckpointWriter] | None = None
     """None: no checkpoint is possible."""
     is_replica: Callable[[], bool | Awaitable[bool]] = bool
     """Returns whether the server is known to be a replica. Never raises."""

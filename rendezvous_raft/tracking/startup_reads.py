@@ -15,11 +15,11 @@ from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking import missing_evidence, unprotected
-from rendezvous_raft.tracking.required_checkpoints import Cause, Demand
+from rendezvous_raft.tracking.required_checkpoints import CheckpointCause, RequiredCheckpoint
 from rendezvous_raft.tracking.script_budget import ScriptBudget
-from rendezvous_raft.tracking.script_session import LastingSession
-from rendezvous_raft.tracking.sources import Rule, Source
-from rendezvous_raft.tracking.wait_budget import memory_of
+from rendezvous_raft.tracking.script_session import ScriptSession
+from rendezvous_raft.tracking.sources import RuleSettings, Source
+from rendezvous_raft.tracking.wait_budget import read_state_of
 
 PATIENCE_S = 2.0
 """How long a read waits for a checkpoint, so that a stuck replica does not stall a script."""
@@ -36,15 +36,15 @@ _BUSY = (
     " docs/outside-requests.md"
 )
 
-_log = Logger("rendezvous_raft.tracking.starts")  # the released name
+_log = Logger(__name__)
 _chosen = ContextVar("rendezvous_start", default=("", 0.0, 0.0))
 """The server and the moment of a read whose final wait is yet to come, and when that is overdue."""
 
 
-class StartingRead:
+class StartupRead:
     """One wait of a read, in a session that `is_starting`."""
 
-    def __init__(self, session: LastingSession, source: Source, *, is_replica: bool) -> None:
+    def __init__(self, session: ScriptSession, source: Source, *, is_replica: bool) -> None:
         self._session, self._source, self._began_s = session, source, clock.monotonic()
         self._is_covered = source.snapshot is not None and source.snapshot.is_current
         self._refusal: Reason | None = None
@@ -64,24 +64,28 @@ class StartingRead:
             self._refusal = self._budget().refusal(self._began_s, is_script=session.is_script)
             self.since_s = None if self._refusal else self._began_s
 
-    def demand(self, rule: Rule) -> Demand | None:
+    def required_checkpoint(self, rule: RuleSettings) -> RequiredCheckpoint | None:
         """Returns what the read needs of a checkpoint for the data of a rule."""
         is_always_fresh = rule.fresh and rule.fresh_paths is None and rule.fresh_tasks is None
         if is_always_fresh and not self._is_covered:
-            return Demand(Cause.FRESH, self.since_s or self._session.began_s)
-        return None if self.since_s is None else Demand(Cause.START, self.since_s)
+            return RequiredCheckpoint(CheckpointCause.FRESH, self.since_s or self._session.began_s)
+        return (
+            None
+            if self.since_s is None
+            else RequiredCheckpoint(CheckpointCause.STARTUP, self.since_s)
+        )
 
-    def end(self, rules: Sequence[Rule], *, is_final: bool, has_moved: bool) -> None:
+    def end(self, rules: Sequence[RuleSettings], *, is_final: bool, has_fallen_back: bool) -> None:
         """Charges the budget, and counts a read that goes ahead without a checkpoint."""
         now_s, session, source = clock.monotonic(), self._session, self._source
         if self.since_s == (began_s := self._began_s):  # This wait has taken the checkpoint.
-            latest = list(memory_of(session).checkpoints.values())
+            latest = list(read_state_of(session).checkpoints.values())
             failed = any(one.failure and one.ended_s >= began_s for one in latest)
             self._budget().charge(began_s, now_s, is_script=session.is_script, has_failed=failed)
             _chosen.set((source.server, self._began_s, now_s + SAME_READ_S))
-        if self.since_s is not None and (is_final or has_moved):
+        if self.since_s is not None and (is_final or has_fallen_back):
             _chosen.set(("", 0.0, 0.0))
-        if is_final and not (has_moved or self.is_counted):
+        if is_final and not (has_fallen_back or self.is_counted):
             if self._refusal and rules:
                 self._count(rules[0].service)
             elif source.snapshot and not source.snapshot.is_taken:

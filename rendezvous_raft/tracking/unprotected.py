@@ -13,8 +13,8 @@ from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session, claim_missing_context, current_session
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations
-from rendezvous_raft.tracking.script_session import LastingSession
-from rendezvous_raft.tracking.sources import Rule
+from rendezvous_raft.tracking.script_session import ScriptSession
+from rendezvous_raft.tracking.sources import RuleSettings
 
 PLACES_MAX = 20
 """Places in the code of which a process warns. Reads at further places are only counted."""
@@ -30,14 +30,14 @@ _PAGES = {Reason.OWN_TRANSACTION: "own-database.md"}
 _reported: set[str] = set()
 
 
-class Orphan(Session):
+class ContextlessSession(Session):
     """The request of a task or message without a context. Its sender's writes are not known."""
 
     __slots__ = ()
     unprotected = Reason.NO_CONTEXT
 
 
-def note_read(rules: Sequence[Rule], *, is_replica: bool, has_source: bool = True) -> None:
+def note_read(rules: Sequence[RuleSettings], *, is_replica: bool, has_source: bool = True) -> None:
     """Counts a read of the data of these rules, unless the current request protects it.
 
     Some replicas look like primaries. So if a context was expected and is missing, the first read
@@ -50,7 +50,7 @@ def note_read(rules: Sequence[Rule], *, is_replica: bool, has_source: bool = Tru
     if not (name and rules and (claim_missing_context() or is_replica)):
         return
     reason, service = Reason(name), rules[0].service
-    start = session if isinstance(session, LastingSession) and session.is_starting else None
+    start = session if isinstance(session, ScriptSession) and session.is_starting else None
     if not observations.is_on():
         if not (has_source and start):
             count(reason, service)

@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from typing import cast
 
 from rendezvous_raft.context import Session
-from rendezvous_raft.tracking.checkpoints import Checkpoint, Line
-from rendezvous_raft.tracking.required_writes import Asked
-from rendezvous_raft.tracking.sources import Witness
+from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
+from rendezvous_raft.tracking.required_writes import NodeAnswers
+from rendezvous_raft.tracking.sources import SeenMarkers
 
 ATTEMPT_S_MIN = 1.0
 """The time for a move when the request has less left. A request runs out of it only once."""
@@ -16,7 +16,7 @@ RENEWAL_S = 60.0
 """After this time, a request that lasts, such as a websocket, gets a new budget."""
 
 
-class Budget:
+class WaitBudget:
     """The time that a request has spent waiting. Waits that overlap count once."""
 
     __slots__ = ("_counted_until_s", "_renewal_s", "_spent_s")
@@ -37,26 +37,26 @@ class Budget:
 
 
 @dataclass(slots=True)
-class Memory:
+class SharedReadState:
     """What the reads of one request share."""
 
-    budget: Budget = field(default_factory=Budget)
-    cookie_budget: Budget = field(default_factory=Budget)
+    budget: WaitBudget = field(default_factory=WaitBudget)
+    cookie_budget: WaitBudget = field(default_factory=WaitBudget)
     """Used where a read can fail, so that a cookie cannot be the cause."""
-    asked: Asked = field(default_factory=Asked)
-    witnesses: dict[str, Witness] = field(default_factory=dict)
+    node_answers: NodeAnswers = field(default_factory=NodeAnswers)
+    seen_by_server: dict[str, SeenMarkers] = field(default_factory=dict)
     """For sources without one, by server."""
-    other_budgets: dict[str, Budget] = field(default_factory=dict)
+    other_budgets: dict[str, WaitBudget] = field(default_factory=dict)
     """For each kind of work by its name, and for holds under the empty name."""
-    checkpoints: dict[Line, Checkpoint] = field(default_factory=dict)
+    checkpoints: dict[CheckpointQueue, Checkpoint] = field(default_factory=dict)
     """Also those that have failed, for which a request pays only once."""
     last_used: Checkpoint | None = None
-    """See `Line.note_use`."""
+    """See `CheckpointQueue.note_use`."""
     has_warned: bool = False
 
 
-def memory_of(session: Session) -> Memory:
+def read_state_of(session: Session) -> SharedReadState:
     """Returns what the reads of a request share."""
     if session.reads is None:
-        session.reads = Memory()
-    return cast("Memory", session.reads)
+        session.reads = SharedReadState()
+    return cast("SharedReadState", session.reads)

@@ -34,9 +34,15 @@ from rendezvous_raft.protocol.shard_map import with_hint
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import missing_evidence
 from rendezvous_raft.tracking.blocks import is_confirming, suppress
-from rendezvous_raft.tracking.decision import Gap
+from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.marker_retries import retries
-from rendezvous_raft.tracking.sources import LOOK_MAX, Look, MissingTable, Rule, Witness
+from rendezvous_raft.tracking.sources import (
+    MARKERS_PER_CHECK_MAX,
+    FindMarkers,
+    MissingTable,
+    RuleSettings,
+    SeenMarkers,
+)
 from rendezvous_raft.tracking.sync_async import resolved
 
 if TYPE_CHECKING:
@@ -92,7 +98,7 @@ class ServerClock:
         return with_hint(IdFactory(now_ms=self.now_ms).request_id(), request_id)
 
 
-class Unwritten(NamedTuple):
+class UnwrittenMarkers(NamedTuple):
     """What a retry keeps of a `Write`. The write itself would keep its request alive."""
 
     markers: list[tuple[Any, str]]
@@ -121,7 +127,7 @@ class Write:
         server: str,
         origin: str,
         *,
-        witness: Witness | None = None,
+        witness: SeenMarkers | None = None,
         ulid: Callable[[], str] = _ids.request_id,
         locator: bytes = b"",
         is_async: bool | None = None,
@@ -146,12 +152,12 @@ class Write:
         self._client, self._origin, self._ulid = client, origin, ulid
         self._locator = (locator or BESIDE + origin.encode())[:LOCATOR_BYTES_MAX]
         self._branches: list[Registration] = []
-        self._replaces: list[tuple[Session, str, Rule]] = []
+        self._replaces: list[tuple[Session, str, RuleSettings]] = []
         self._exports = session.exports
         self._is_confirmed = False
         self._has_ended = self._is_withdrawn = False
 
-    def add(self, rules: Iterable[Rule]) -> None:
+    def add(self, rules: Iterable[RuleSettings]) -> None:
         """Begins a branch for each rule that has none yet."""
         for rule in rules:
             if self.markers and any(rule is known for known, _ in self.markers):
@@ -161,7 +167,7 @@ class Write:
                     self._replaces.append((session, branch_id, rule))
             branch_id = branch_prefix(rule.service) + self._ulid()
             self.markers.append((rule, branch_id))
-            ledger.begin(self, branch_id)
+            recent_writes.begin(self, branch_id)
             self.session.name_marker(
                 branch_id, self._origin, is_registered=bool(self._client), is_open=True
             )
@@ -178,7 +184,7 @@ class Write:
         """The earlier markers that this one covers, each with its rule."""
         return [(rule, branch_id) for _, branch_id, rule in self._replaces]
 
-    def move_to(self, server: str, witness: Witness) -> None:
+    def move_to(self, server: str, witness: SeenMarkers) -> None:
         """Notes where the driver sends the write again. A new primary may lack earlier ones."""
         if witness.identity != self._identity:
             self.server, self.witness, self._replaces = server, witness, []
@@ -200,7 +206,9 @@ class Write:
             is_committed: Whether the server of the write has the data already.
         """
         for _, branch_id in () if self._has_ended else self.markers:
-            ledger.end(branch_id, self._identity if is_committed else _NOWHERE, is_marked=False)
+            recent_writes.end(
+                branch_id, self._identity if is_committed else _NOWHERE, is_marked=False
+            )
             self.session.note_end_of_write(branch_id)
         self.session.note_change()
 
@@ -231,7 +239,7 @@ class Write:
         Args:
             error: Why not. None: its connection has ended.
             retry: Writes the markers on another connection, or raises. For asyncio, it is a
-                coroutine function, which runs in the current event loop. See `Retries.add` for
+                coroutine function, which runs in the current event loop. See `MarkerRetries.add` for
                 what it may refer to.
             checks_server: Whether `retry` refuses another server. Only then does the marker
                 replace earlier ones, which a failover may lose.
@@ -250,7 +258,7 @@ class Write:
         with ignore(RuntimeError):  # Without a loop, the attempts fail, and are logged.
             loop = asyncio.get_running_loop() if self.is_async else None
         if isinstance(error, MissingTable):  # `retries` logs the remedy, so readers need not.
-            missing_evidence.reported.add((Gap.NO_TABLE, self.markers[0][0].service))
+            missing_evidence.reported.add((EvidenceGap.NO_TABLE, self.markers[0][0].service))
         retries.add((self.server, loop), self.markers[0][1], error, retry)
 
     def confirm(self) -> None:
@@ -271,7 +279,12 @@ class Write:
         return self.server if self.witness is None else self.witness.identity
 
     def _register(
-        self, client: Client | AsyncClient, rule: Rule, branch_id: str, *, is_urgent: bool = False
+        self,
+        client: Client | AsyncClient,
+        rule: RuleSettings,
+        branch_id: str,
+        *,
+        is_urgent: bool = False,
     ) -> None:
         spec = BranchSpec(rule.service, rule.regions, branch_id, rule.tag, locator=self._locator)
         self._is_confirmed |= is_urgent
@@ -289,20 +302,20 @@ class Write:
     def _is_here(self, branch_id: str, origin: str) -> bool:
         """Returns whether the server has a write already, so that this one follows it."""
         # An address is no evidence: after a failover, its server may have lost the write.
-        witness = self.witness
-        if witness is None:
-            return ledger.is_committed(branch_id, self.server)
-        witness.serve(self.session)
+        seen = self.witness
+        if seen is None:
+            return recent_writes.is_committed(branch_id, self.server)
+        seen.serve(self.session)
         # A horizon also lets a look find the old markers of other shards.
-        is_found = branch_id in witness.found and origin == self._origin
-        return is_found or ledger.is_committed(branch_id, witness.identity)
+        is_found = branch_id in seen.found and origin == self._origin
+        return is_found or recent_writes.is_committed(branch_id, seen.identity)
 
     def _end(self, identity: str, *, is_marked: bool) -> bool:
         if self._has_ended:
             return False
         self._has_ended, self.is_marked = True, is_marked
         for _, branch_id in self.markers:
-            ledger.end(branch_id, identity, is_marked=is_marked)
+            recent_writes.end(branch_id, identity, is_marked=is_marked)
         for session, branch_id, rule in self._replaces:
             if not session.is_unsent(branch_id):
                 self.session.note_replaced([branch_id])
@@ -313,12 +326,12 @@ class Write:
         return True
 
 
-async def look_back(
+async def find_earlier_markers(
     session: Session,
-    rule: Rule,
+    rule: RuleSettings,
     origin: str,
-    witness: Witness,
-    look: Look,
+    seen: SeenMarkers,
+    find_markers: FindMarkers,
     *,
     at_least: int = UNREPLACED_MAX,
 ) -> None:
@@ -326,20 +339,20 @@ async def look_back(
 
     Otherwise a context would grow with each service that writes.
     """
-    witness.serve(session)
+    seen.serve(session)
     unknown = [
         branch_id
         for owner, branch_id, written_to in _earlier(session, rule)
-        if written_to == origin and branch_id not in witness.found
-        if ledger.is_needed(branch_id, owner)
-        and not ledger.is_committed(branch_id, witness.identity)
+        if written_to == origin and branch_id not in seen.found
+        if recent_writes.is_needed(branch_id, owner)
+        and not recent_writes.is_committed(branch_id, seen.identity)
     ]
     if len(unknown) >= at_least:
         with ignore(Exception), suppress():  # tidy: allow swallowing: they stay in the context
-            witness.found.update(await resolved(look(rule, unknown[:LOOK_MAX])))
+            seen.found.update(await resolved(find_markers(rule, unknown[:MARKERS_PER_CHECK_MAX])))
 
 
-def _earlier(session: Session, rule: Rule) -> list[tuple[Session, str, str]]:
+def _earlier(session: Session, rule: RuleSettings) -> list[tuple[Session, str, str]]:
     """Returns the markers of a service in a request and in its cookie, each with its origin."""
     earlier = session.earlier
     if earlier is None and not session.markers:
@@ -378,14 +391,14 @@ def _shared(outcome: tuple[str, bool]) -> tuple[str, bool]:
     return outcome
 
 
-class Ledger:
+class RecentWrites:
     """The recent writes of this process. Each step is one operation on a dictionary."""
 
     def __init__(self) -> None:
         self._open: dict[str, ref[Write]] = {}
         """A write that was abandoned removes itself. `WeakValueDictionary` would be slower."""
         self._ended: dict[str, tuple[str, bool]] = {}
-        """The `Witness.identity` of the server that has each write, and whether it is marked."""
+        """The `SeenMarkers.identity` of the server that has each write, and whether it is marked."""
         self._older = self._ended
         """The same for the writes before those. The garbage collector would visit each entry of an
         `OrderedDict`, and skips these two."""
@@ -456,4 +469,4 @@ class Ledger:
         return self._ended.get(branch_id) or self._older.get(branch_id)
 
 
-ledger = Ledger()
+recent_writes = RecentWrites()

@@ -12,7 +12,7 @@ from rendezvous_raft import RendezvousContext
 from rendezvous_raft.context import lineage as lineages
 from rendezvous_raft.context import value
 from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, Lineage
-from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation.calls import IncomingCall
 
@@ -57,7 +57,7 @@ def test_too_many_headers_are_not_parsed(monkeypatch):
 
 def test_an_oversized_list_of_a_task_is_not_parsed():
     fields = {jobs.CONTEXT: "1;r=r;m=;u=+", jobs.ALL_MARKERS: ";m=" + "!a" * jobs.MARKERS_BYTES_MAX}
-    session = jobs.arrive(Arrivals(), fields)
+    session = jobs.arrive(IncomingPolicy(), fields)
     assert (session.markers, session.unnamed) == ({}, (CUT_OFF,))
 
 

@@ -50,8 +50,8 @@ from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.stores.redis import RedisServer
 from rendezvous_raft.protocol import counters, horizon
 from rendezvous_raft.tracking import checkpoints, startup_reads
-from rendezvous_raft.tracking.data_identity import Origin
-from rendezvous_raft.tracking.script_session import LastingSession
+from rendezvous_raft.tracking.data_identity import DataIdentity
+from rendezvous_raft.tracking.script_session import ScriptSession
 from rendezvous_raft.tracking.sync_async import resolved
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("redis-replica")]
@@ -295,10 +295,10 @@ def test_one_failed_look_does_not_end_the_wait_of_a_read_that_may_proceed(server
     RedisInstrumentor(
         [replace(SHOP, timeout=30, on_timeout="proceed")], standalone=True
     ).instrument()
-    look = redis_markers.look
+    find_markers = redis_markers.find_markers
 
     async def lose_the_connection(*_):
-        monkeypatch.setattr(redis_markers, "look", look)
+        monkeypatch.setattr(redis_markers, "find_markers", find_markers)
         servers.resume()
         raise redis.ConnectionError
 
@@ -306,7 +306,7 @@ def test_one_failed_look_does_not_end_the_wait_of_a_read_that_may_proceed(server
     servers.pause()
     with use_session(new_request()):
         servers.primary.set("a", 1)
-        monkeypatch.setattr(redis_markers, "look", lose_the_connection)
+        monkeypatch.setattr(redis_markers, "find_markers", lose_the_connection)
         assert (servers.replica.get("a"), reads_without_evidence()) == (b"1", before)
 
 
@@ -413,7 +413,7 @@ def test_a_replica_without_a_monitor_is_found_out(servers, instrument, rendezvou
 def test_no_marker_is_expected_of_a_rejected_write(
     servers, instrument, rendezvous_server, monkeypatch
 ):
-    monkeypatch.setattr("rendezvous_raft.tracking.writes.Ledger.end", lambda *_, **__: None)
+    monkeypatch.setattr("rendezvous_raft.tracking.writes.RecentWrites.end", lambda *_, **__: None)
     servers.pause()
     with instrument().request():
         with pytest.raises(redis.ResponseError):
@@ -577,8 +577,8 @@ def test_a_replica_is_still_late_after_a_flush_without_info(
     monkeypatch.setattr("rendezvous_raft.instrument.redis.markers.NOTES_S", 0.0)
     # A replica that only lags does not report a broken link, as the paused one does.
     monkeypatch.setattr(
-        "rendezvous_raft.instrument.redis.markers.Origin",
-        lambda **fields: Origin(**fields | {"is_copy": False}),
+        "rendezvous_raft.instrument.redis.markers.DataIdentity",
+        lambda **fields: DataIdentity(**fields | {"is_copy": False}),
     )
     rights = ["on", ">secret", "~*", "+@all", "-info"]
     servers.admins[0].execute_command("ACL", "SETUSER", "without-info", *rights)
@@ -771,7 +771,7 @@ def test_a_command_takes_checkpoints_only_for_a_replica(
     servers.primary.set("order", "placed")
     costs, size = Costs(monkeypatch, caplog), servers.primary.dbsize()
     for index in (0, 1):
-        with use_session(LastingSession(lambda: "r", {}, bool, bool)):
+        with use_session(ScriptSession(lambda: "r", {}, bool, bool)):
             assert servers.finish(connect(index).get("order")) == b"placed"
         assert (servers.primary.dbsize() > size) == bool(index)
     assert not costs.counted

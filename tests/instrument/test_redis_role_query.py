@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import redis
 
-from rendezvous_raft.instrument.redis.borrowed_connection import Guest
+from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.redis.markers import RoleQuery
 
 INFO, PONG, LOST, SILENT = b"role:slave", b"PONG", redis.ConnectionError, redis.TimeoutError
@@ -40,5 +40,5 @@ class Connection:
 async def test_only_a_proxy_that_never_answers_info_is_not_asked_again(calls):
     query = RoleQuery()
     for answers in calls:
-        role = await query.ask(Guest(connection := Connection(answers)))
+        role = await query.ask(BorrowedConnection(connection := Connection(answers)))
         assert (role.is_replica, connection.answers) == (INFO in answers, [])

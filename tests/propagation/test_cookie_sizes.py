@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from rendezvous_raft.context import Session, current_session
-from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.propagation import asgi, cookie, cookie_stamps, wsgi
 from rendezvous_raft.protocol.ids import IdFactory
 
@@ -20,7 +20,7 @@ class Browser:
     def __init__(self, other_bytes=0, site=SITE, server=UWSGI):
         self.server = server
         self.jar, self.needed, self.site = {"other": "x" * other_bytes}, set(), site
-        self.edge = Arrivals(start_requests=True, cookie=site)
+        self.edge = IncomingPolicy(start_requests=True, cookie=site)
 
     def header(self, prefix=""):
         return "; ".join(f"{name}={self.jar[name]}" for name in self.jar if name.startswith(prefix))

@@ -7,7 +7,7 @@ import pytest
 from rendezvous_raft import InvalidArgument, RendezvousContext, current_context
 from rendezvous_raft.context import LOST, Session
 from rendezvous_raft.instrument.receive import Reception
-from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.propagation import asgi, cookie, wsgi
 from rendezvous_raft.propagation.calls import IncomingCall, learn
 from rendezvous_raft.propagation.edge import http_headers
@@ -36,7 +36,7 @@ SENT = f"1;r=sent;m=!shop-{'0' * 26}"
 )
 async def test_a_refused_context_gives_way_to_a_new_request(callers, peer, headers, is_accepted):
     seen, headers = [], {"rendezvous-context": SENT} | headers
-    arrivals = Arrivals(start_requests=True, contexts_from=callers)
+    arrivals = IncomingPolicy(start_requests=True, contexts_from=callers)
 
     def app(*_):
         seen.append(current_context().request_id == "sent")
@@ -60,7 +60,7 @@ def test_unknown_callers_are_an_error():
 
 def write(own_bytes, headers=(), **given):
     """Returns the id of a request that writes, and what we add to its response."""
-    arrivals = Arrivals(start_requests=True, cookie=JAR)
+    arrivals = IncomingPolicy(start_requests=True, cookie=JAR)
     call = IncomingCall(headers, on_dropped=None, start_request=None, admission=arrivals, **given)
     for service in ("orders", "cache"):
         call.session.name_marker(IdFactory().branch_id(service), "p.1.2.3", is_registered=False)

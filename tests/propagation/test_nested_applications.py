@@ -22,7 +22,7 @@ from rendezvous_raft.context import borrow, current_session
 from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
 from rendezvous_raft.instrument.request.holds import Hold
-from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.propagation import asgi, wsgi
 from rendezvous_raft.protocol.ids import IdFactory
 
@@ -32,7 +32,7 @@ with warnings.catch_warnings(action="ignore"):  # It is deprecated, but widely u
 pytestmark = pytest.mark.slow
 
 EDGE = {"start_requests": True, "cookie": True, "cookie_secret": "only for this test"}
-STARTING = Arrivals(start_requests=True)
+STARTING = IncomingPolicy(start_requests=True)
 BRIDGES = {
     "starlette": WSGIMiddleware,
     "asgiref": WsgiToAsgi,

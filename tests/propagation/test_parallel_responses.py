@@ -9,7 +9,7 @@ import pytest
 from support.cookies import backup_name
 
 from rendezvous_raft.context import RendezvousContext, Session
-from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.propagation import cookie, cookie_delivery, cookie_stamps
 from rendezvous_raft.propagation.calls import IncomingCall
 from rendezvous_raft.propagation.edge import http_headers
@@ -31,7 +31,7 @@ def header_of(jar):
 
 
 def visit(jar, site=COOKIE):
-    edge = Arrivals(start_requests=True, cookie=site)
+    edge = IncomingPolicy(start_requests=True, cookie=site)
     return IncomingCall(
         {}, on_dropped=None, start_request=None, admission=edge, cookies=header_of(jar)
     )
@@ -142,7 +142,7 @@ def test_a_process_remembers_only_so_many_cookies_of_requests(monkeypatch):
 
 def test_a_receipt_expires_and_gives_way(monkeypatch):
     site, now_s = replace(COOKIE), cookie.time()
-    monkeypatch.setattr(cookie_delivery, "RECEIPTS_MAX", 2)
+    monkeypatch.setattr(cookie_delivery, "DELIVERIES_MAX", 2)
     monkeypatch.setattr(cookie, "report_drop", lambda *_: None)
     markers = {own: write({}, site, own=own)[0] for own in ("a" * 16, "b" * 16, "c" * 16)}
     found = [markers[own] in known_to(site, {"session": own})[0] for own in markers]

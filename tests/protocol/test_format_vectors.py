@@ -12,8 +12,8 @@ from rendezvous_raft.instrument import Rule
 from rendezvous_raft.propagation import cookie
 from rendezvous_raft.propagation.calls import learn
 from rendezvous_raft.protocol import horizon
-from rendezvous_raft.tracking.data_identity import Origin
-from rendezvous_raft.tracking.required_writes import Asked, Needs
+from rendezvous_raft.tracking.data_identity import DataIdentity
+from rendezvous_raft.tracking.required_writes import NodeAnswers, RequiredWrites
 
 VECTORS = json.loads((Path(__file__).parents[2] / "docs" / "format-vectors.json").read_bytes())
 
@@ -63,9 +63,9 @@ def test_a_response_is_merged(vector):
 def test_a_read_knows_what_it_needs(vector):
     session, rule = received(vector["text"]), Rule(service=vector["service"])
     requests = [session, *(session.earlier.sessions if session.earlier else ())]
-    needs = [Needs(one, rule, None, Asked()) for one in requests]
+    needs = [RequiredWrites(one, rule, None, NodeAnswers()) for one in requests]
     assert sorted(one for some in needs for one in some.wanted(in_snapshot=False)) == vector["ids"]
-    assert (needs[0].doubt() is None) == vector["complete"]
+    assert (needs[0].uncertainty() is None) == vector["complete"]
 
 
 @each("evidence")
@@ -83,7 +83,9 @@ def test_a_time_has_ten_digits(vector):
 @each("origins")
 def test_an_origin_names_the_data(vector):
     ids = horizon.origin_ids(vector["rows"])
-    origin = Origin(kind="p", servers=[vector["server"]], database=vector["database"], ids=ids)
+    origin = DataIdentity(
+        kind="p", servers=[vector["server"]], database=vector["database"], ids=ids
+    )
     assert origin.text == vector["origin"]
 
 

@@ -50,7 +50,7 @@ from rendezvous_raft.instrument import (
     suppress,
 )
 from rendezvous_raft.instrument.mongodb import MongoDbInstrumentor
-from rendezvous_raft.instrument.mongodb.markers import Markers
+from rendezvous_raft.instrument.mongodb.markers import MarkerCollection
 from rendezvous_raft.instrument.outside_requests import OutsideInstrumentor
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.monitor.probes.mongodb import MongoDbProbe, create_index
@@ -270,7 +270,7 @@ class InstrumentationContract:
         self, members, client, monkeypatch, concern, server, expected
     ):
         """Changed answers stand in for the other servers."""
-        send, journaled = Markers._command, []
+        send, journaled = MarkerCollection._command, []
 
         async def note(markers, command, connection=None):
             if any(one["_id"].startswith("posts-") for one in command.get("documents", ())):
@@ -280,7 +280,7 @@ class InstrumentationContract:
             answer = await send(markers, command, connection)
             return answer | {"hosts": ["a", "b", "c"]} if server == "with three voters" else answer
 
-        monkeypatch.setattr(Markers, "_command", note)
+        monkeypatch.setattr(MarkerCollection, "_command", note)
         before = members.markers()
         with client.request():
             members.primary.with_options(write_concern=WriteConcern(w=concern)).insert_one({})
@@ -293,7 +293,7 @@ class InstrumentationContract:
         self, servers, members, client, monkeypatch
     ):
         """A client starts its monitors within its first call, whose context they inherit."""
-        insert, senders = Markers.insert, []
+        insert, senders = MarkerCollection.insert, []
 
         async def note(markers, ids, connection=None):
             senders.extend([asyncio.current_task()] * (connection is not None))
@@ -304,7 +304,7 @@ class InstrumentationContract:
                 await new.blog.items.insert_one({})
             return asyncio.current_task()
 
-        monkeypatch.setattr(Markers, "insert", note)
+        monkeypatch.setattr(MarkerCollection, "insert", note)
         with client.request():
             writers = [members.run(write()) for _ in range(20)]
         assert senders == writers
@@ -434,7 +434,8 @@ class InstrumentationContract:
         with client.request():
             with monkeypatch.context() as patch:
                 patch.setattr(
-                    "rendezvous_raft.instrument.mongodb.instrumentor.Markers.look", lambda *_: []
+                    "rendezvous_raft.instrument.mongodb.instrumentor.MarkerCollection.find_markers",
+                    lambda *_: [],
                 )
                 items.with_options(write_concern=WriteConcern("majority")).insert_one({"_id": 5})
                 assert items.find_one(5)

@@ -13,23 +13,23 @@ from tracking_bench import LENIENT, MOVING, STRICT, answering, request
 
 from rendezvous_raft.tracking import checkpoints, missing_evidence
 from rendezvous_raft.tracking.blocks import is_suppressed
-from rendezvous_raft.tracking.checkpoints import Line
-from rendezvous_raft.tracking.sources import LOOK_MAX, NoCheckpoint, Witness
+from rendezvous_raft.tracking.checkpoints import CheckpointQueue
+from rendezvous_raft.tracking.sources import MARKERS_PER_CHECK_MAX, NoCheckpoint, SeenMarkers
 from rendezvous_raft.tracking.sync_async import run_now
-from rendezvous_raft.tracking.wait_budget import Budget
+from rendezvous_raft.tracking.wait_budget import WaitBudget
 
 
-def take(line, server, since_s, rule=STRICT, *, proceeds=False):
-    return run_now(line.take(server, rule, since_s, proceeds=proceeds, is_async=False))
+def take(queue, server, since_s, rule=STRICT, *, proceeds=False):
+    return run_now(queue.take(server, rule, since_s, proceeds=proceeds, is_async=False))
 
 
 @pytest.mark.parametrize(
     ("since_s", "later_s", "commits"), [(0.4, 59.5, 1), (0.4, 60, 2), (0.5, 1, 2)]
 )
 def test_a_checkpoint_serves_earlier_moments_for_a_minute(server, world, since_s, later_s, commits):
-    take(line := Line(), server, 0)
+    take(queue := CheckpointQueue(), server, 0)
     world.sleep(later_s)
-    take(line, server, since_s)
+    take(queue, server, since_s)
     assert len(server.checkpoints) == commits
 
 
@@ -37,7 +37,13 @@ def test_a_checkpoint_serves_earlier_moments_for_a_minute(server, world, since_s
     ("timeout", "proceeds", "expected"), [(5, False, 5), (0.5, False, 1), (5, True, 1.25)]
 )
 def test_a_read_that_may_proceed_has_less_patience(server, timeout, proceeds, expected):
-    take(Line(), server, 0, replace(MOVING, timeout=timeout, primary_after=0.25), proceeds=proceeds)
+    take(
+        CheckpointQueue(),
+        server,
+        0,
+        replace(MOVING, timeout=timeout, primary_after=0.25),
+        proceeds=proceeds,
+    )
     assert server.checkpoints == [expected]
 
 
@@ -50,9 +56,9 @@ def test_a_failure_is_followed_by_a_back_off(server, world, since_s, later_s, pr
         world.sleep(2)
         raise NoCheckpoint("down", is_silent=True)
 
-    take(line := Line(), SimpleNamespace(commit=commit), 0)
+    take(queue := CheckpointQueue(), SimpleNamespace(commit=commit), 0)
     world.sleep(later_s)
-    assert (take(line, server, since_s, proceeds=proceeds).failure is None) == tries
+    assert (take(queue, server, since_s, proceeds=proceeds).failure is None) == tries
 
 
 @pytest.mark.parametrize(
@@ -67,32 +73,32 @@ async def test_one_checkpoint_is_in_flight_and_later_reads_share_the_next(world,
         world.sleep(1)
         return str(number)
 
-    line, primary, numbers = Line(), SimpleNamespace(commit=commit), iter(range(9))
-    take(line, primary, 0)
+    queue, primary, numbers = CheckpointQueue(), SimpleNamespace(commit=commit), iter(range(9))
+    take(queue, primary, 0)
     world.sleep(1)
     rule = replace(MOVING, timeout=60, primary_after=30)
-    reads = [line.take(primary, rule, s, proceeds=True, is_async=True) for s in (1, 1, 2, 2)]
+    reads = [queue.take(primary, rule, s, proceeds=True, is_async=True) for s in (1, 1, 2, 2)]
     assert [one.branch_id for one in await asyncio.gather(*reads)] == ids
 
 
 def test_a_read_gives_up_on_the_checkpoint_of_another(server, monkeypatch):
     async def commit(*_):
-        failures.append(take(line, server, 0, proceeds=True).failure)
+        failures.append(take(queue, server, 0, proceeds=True).failure)
 
     monkeypatch.setattr(checkpoints, "ANSWER_S", 0)
-    line, failures = Line(), []
-    take(line, SimpleNamespace(commit=commit), 0)
+    queue, failures = CheckpointQueue(), []
+    take(queue, SimpleNamespace(commit=commit), 0)
     assert [one.is_silent for one in failures] == [True]
 
 
 async def test_a_task_gives_up_on_the_checkpoint_of_another_which_continues(world, monkeypatch):
     async def commit(*_):
-        failures.append((await line.take(None, STRICT, 0, proceeds=True, is_async=True)).failure)
+        failures.append((await queue.take(None, STRICT, 0, proceeds=True, is_async=True)).failure)
         return "shop-1"
 
     monkeypatch.setattr(checkpoints, "ANSWER_S", 0)
-    line, failures = Line(), []
-    own = await line.take(SimpleNamespace(commit=commit), STRICT, 0, proceeds=False, is_async=True)
+    queue, failures = CheckpointQueue(), []
+    own = await queue.take(SimpleNamespace(commit=commit), STRICT, 0, proceeds=False, is_async=True)
     assert own.branch_id == "shop-1"
     assert [one.is_silent for one in failures] == [True]
 
@@ -107,19 +113,19 @@ def test_a_read_does_not_wait_for_a_checkpoint_that_has_just_ended(server, monke
         run_now(other)
         return Future()
 
-    line = Line()
-    other = line.take(SimpleNamespace(commit=commit), STRICT, 0, proceeds=False, is_async=False)
+    queue = CheckpointQueue()
+    other = queue.take(SimpleNamespace(commit=commit), STRICT, 0, proceeds=False, is_async=False)
     other.send(None)
     monkeypatch.setattr(checkpoints, "Future", end_the_checkpoint)
-    assert take(line, server, 0).branch_id == "shop-1"
+    assert take(queue, server, 0).branch_id == "shop-1"
 
 
 async def test_a_read_that_blocks_its_loop_waits_for_no_task(server):
     async def commit(*_):
-        return take(line, server, 0).branch_id
+        return take(queue, server, 0).branch_id
 
-    line = Line()
-    own = await line.take(SimpleNamespace(commit=commit), STRICT, 0, proceeds=False, is_async=True)
+    queue = CheckpointQueue()
+    own = await queue.take(SimpleNamespace(commit=commit), STRICT, 0, proceeds=False, is_async=True)
     assert [own.branch_id] == list(server.arrivals_s)
 
 
@@ -128,7 +134,7 @@ async def test_a_read_that_blocks_its_loop_waits_for_no_task(server):
     [(NoCheckpoint("x", is_silent=True), True), (NoCheckpoint("x"), False), (OSError("x"), False)],
 )
 def test_any_error_of_a_driver_becomes_a_failure_without_a_traceback(world, error, is_silent):
-    failure = take(Line(), SimpleNamespace(commit=answering(error)), 0).failure
+    failure = take(CheckpointQueue(), SimpleNamespace(commit=answering(error)), 0).failure
     assert (str(failure), failure.is_silent, failure.__traceback__) == ("x", is_silent, None)
 
 
@@ -136,7 +142,9 @@ def test_the_statements_of_a_checkpoint_are_not_instrumented(world):
     async def commit(*_):
         return f"suppressed: {is_suppressed()}"
 
-    assert take(Line(), SimpleNamespace(commit=commit), 0).branch_id == "suppressed: True"
+    assert (
+        take(CheckpointQueue(), SimpleNamespace(commit=commit), 0).branch_id == "suppressed: True"
+    )
 
 
 @pytest.mark.parametrize(
@@ -144,38 +152,38 @@ def test_the_statements_of_a_checkpoint_are_not_instrumented(world):
     [([], 0), ([1], 0), ([1, 1], 0.25), ([1, 1, 1, 1], 0.5), ([1, 1, 0], 0), ([1, 0, 1], 0)],
 )
 def test_a_server_counts_as_late_for_as_long_again_as_reads_have_moved(world, uses, late_s):
-    line, eighths = Line(), []
-    for has_moved in uses:
+    queue, eighths = CheckpointQueue(), []
+    for has_fallen_back in uses:
         world.sleep(0.25)
-        line.note_use(has_moved=bool(has_moved))
+        queue.note_use(has_fallen_back=bool(has_fallen_back))
     for _ in range(8):
-        eighths.append(line.is_late())
+        eighths.append(queue.is_lagging())
         world.sleep(0.125)
     assert sum(eighths) / 8 == late_s
 
 
 def test_a_child_process_and_another_server_get_their_own_line(server, monkeypatch):
-    known = checkpoints.Checkpoints()
-    first = known.line(server, STRICT)
-    assert known.line(SimpleNamespace(key="other"), STRICT) is not first
-    assert known.line(server, STRICT) is first
+    known = checkpoints.CheckpointQueues()
+    first = known.queue(server, STRICT)
+    assert known.queue(SimpleNamespace(key="other"), STRICT) is not first
+    assert known.queue(server, STRICT) is first
     monkeypatch.setattr(checkpoints, "os", SimpleNamespace(getpid=lambda: -1))
-    assert known.line(server, STRICT) is not first
+    assert known.queue(server, STRICT) is not first
 
 
 def test_a_stuck_server_is_asked_for_one_checkpoint_of_each_recent_second(world):
-    line = Line()
+    queue = CheckpointQueue()
     for number in range(400):
         world.sleep(0.25)
-        line.note_overdue(f"shop-{number}", 5)
-    assert len(line.overdue) == 6
+        queue.note_overdue(f"shop-{number}", 5)
+    assert len(queue.overdue) == 6
 
 
 def test_the_number_of_lines_is_bounded(server, monkeypatch):
-    monkeypatch.setattr(checkpoints, "LINES_MAX", 2)
-    known = checkpoints.Checkpoints()
-    lines = [known.line(server, rule) for rule in (STRICT, LENIENT, STRICT, MOVING, STRICT)]
-    assert list(map(lines.index, lines)) == [0, 1, 0, 3, 4]
+    monkeypatch.setattr(checkpoints, "QUEUES_MAX", 2)
+    known = checkpoints.CheckpointQueues()
+    queues = [known.queue(server, rule) for rule in (STRICT, LENIENT, STRICT, MOVING, STRICT)]
+    assert list(map(queues.index, queues)) == [0, 1, 0, 3, 4]
 
 
 def test_the_failures_of_several_servers_become_one():
@@ -196,7 +204,7 @@ def test_the_failures_of_several_servers_become_one():
     ],
 )
 def test_a_budget_counts_overlaps_once_and_is_renewed(waits, now_s, spent_s):
-    budget = Budget()
+    budget = WaitBudget()
     for wait in waits:
         budget.charge(*wait)
     assert budget.spent_s(now_s) == spent_s
@@ -204,7 +212,7 @@ def test_a_budget_counts_overlaps_once_and_is_renewed(waits, now_s, spent_s):
 
 def test_a_cause_is_news_again_after_an_hour_or_after_many_others(world, monkeypatch):
     monkeypatch.setattr(missing_evidence, "REMEMBERED_MAX", 2)
-    recent = missing_evidence.Recent()
+    recent = missing_evidence.ExpiringSet()
     assert list(map(recent.add, "abaca")) == [True, True, False, True, True]
     for pause_s, is_known in (3599.5, True), (0.5, False):
         world.sleep(pause_s)
@@ -212,16 +220,21 @@ def test_a_cause_is_news_again_after_an_hour_or_after_many_others(world, monkeyp
 
 
 @pytest.mark.parametrize(
-    ("found", "foreign", "kept"), [(LOOK_MAX, "", LOOK_MAX), (LOOK_MAX + 1, "", 0), (1, "a", 0)]
+    ("found", "foreign", "kept"),
+    [
+        (MARKERS_PER_CHECK_MAX, "", MARKERS_PER_CHECK_MAX),
+        (MARKERS_PER_CHECK_MAX + 1, "", 0),
+        (1, "a", 0),
+    ],
 )
 def test_a_connection_keeps_only_a_few_sure_markers_for_the_next_request(found, foreign, kept):
-    witness = Witness(lasts=True)
-    witness.settle(first := request(), "shop", map(str, range(found)), first.changes)
-    witness.foreign.update(foreign)
-    assert witness.is_settled(first, "shop")
-    assert not any(witness.is_settled(one, "shop") for one in (request(), first.fresh_from_now()))
-    witness.serve(request())
-    assert (len(witness.found), witness.foreign) == (kept, set())
+    seen = SeenMarkers(lasts=True)
+    seen.settle(first := request(), "shop", map(str, range(found)), first.changes)
+    seen.foreign.update(foreign)
+    assert seen.is_settled(first, "shop")
+    assert not any(seen.is_settled(one, "shop") for one in (request(), first.fresh_from_now()))
+    seen.serve(request())
+    assert (len(seen.found), seen.foreign) == (kept, set())
 
 
 def test_a_login_that_ends_late_ends_the_back_off(server, world):
@@ -230,20 +243,20 @@ def test_a_login_that_ends_late_ends_the_back_off(server, world):
         world.sleep(2)
         raise NoCheckpoint("slow", is_silent=True)
 
-    line, logins = Line(), []
-    take(line, SimpleNamespace(commit=commit), 0)
+    queue, logins = CheckpointQueue(), []
+    take(queue, SimpleNamespace(commit=commit), 0)
     world.sleep(1)
     checkpoints.note_answer()  # This context has no checkpoint.
-    assert take(line, server, 1, proceeds=True).failure
+    assert take(queue, server, 1, proceeds=True).failure
     logins[0].run(checkpoints.note_answer)
-    assert take(line, server, 1, proceeds=True).failure is None
+    assert take(queue, server, 1, proceeds=True).failure is None
 
 
 async def test_a_read_waits_for_the_checkpoint_of_another_while_the_primary_answers(
     world, monkeypatch
 ):
     async def commit(*_):
-        await line.take(None, STRICT, 0, proceeds=False, is_async=True)
+        await queue.take(None, STRICT, 0, proceeds=False, is_async=True)
 
     async def time_out(future, timeout_s):
         world.sleep(timeout_s)
@@ -253,6 +266,6 @@ async def test_a_read_waits_for_the_checkpoint_of_another_while_the_primary_answ
         raise TimeoutError
 
     monkeypatch.setattr(asyncio, "wait_for", time_out)
-    line, answers = Line(), [True, True, False, True]
-    await line.take(SimpleNamespace(commit=commit), STRICT, 0, proceeds=False, is_async=True)
+    queue, answers = CheckpointQueue(), [True, True, False, True]
+    await queue.take(SimpleNamespace(commit=commit), STRICT, 0, proceeds=False, is_async=True)
     assert answers == [True]

@@ -8,10 +8,10 @@ import pytest
 from tracking_bench import new_id
 
 from rendezvous_raft.protocol import horizon
-from rendezvous_raft.tracking.data_identity import Origin
-from rendezvous_raft.tracking.sources import Absence
+from rendezvous_raft.tracking.data_identity import DataIdentity
+from rendezvous_raft.tracking.sources import AbsenceReason
 
-PRIMARY = Origin(kind="p", servers=["a"], database="shop", ids=["xx0123456789"])
+PRIMARY = DataIdentity(kind="p", servers=["a"], database="shop", ids=["xx0123456789"])
 NAMELESS = {"servers": [""], "ids": ["other"]}
 
 
@@ -22,13 +22,13 @@ def test_the_text_of_an_origin_stays_readable_for_other_versions():
 @pytest.mark.parametrize(
     ("writer", "reader", "absence", "is_detached"),
     [
-        ({}, {}, "LATE", False),
+        ({}, {}, "LAGGING", False),
         ({}, {"kind": "m"}, "FOREIGN", False),
-        ({}, {"servers": ["b", "a"], "ids": []}, "LATE", False),
-        ({}, {"is_copy": True, "ids": []}, "LATE", False),
+        ({}, {"servers": ["b", "a"], "ids": []}, "LAGGING", False),
+        ({}, {"is_copy": True, "ids": []}, "LAGGING", False),
         ({}, {"database": "mail"}, "FOREIGN", False),
-        ({}, {"database": "mail", "is_copy": True}, "LATE", False),
-        ({}, {"servers": ["b"]}, "LATE", True),
+        ({}, {"database": "mail", "is_copy": True}, "LAGGING", False),
+        ({}, {"servers": ["b"]}, "LAGGING", True),
         ({}, {"servers": ["b"], "ids": [], "may_lose_ids": True}, "FOREIGN", True),
         ({}, {"servers": ["b"], "ids": [], "is_copy": True}, "UNCLEAR", False),
         ({}, NAMELESS, "FOREIGN", False),
@@ -42,9 +42,9 @@ def test_the_text_of_an_origin_stays_readable_for_other_versions():
 )
 def test_any_sign_of_the_same_data_counts(writer, reader, absence, is_detached):
     text, here, marker = replace(PRIMARY, **writer).text, replace(PRIMARY, **reader), new_id()
-    assert here.explain({marker: text}, "") == {marker: Absence[absence]}
+    assert here.explain({marker: text}, "") == {marker: AbsenceReason[absence]}
     assert here.is_detached_from(text) == is_detached
-    covered = Absence.DELETED if absence == "LATE" else Absence.DELETED_OR_FOREIGN
+    covered = AbsenceReason.DELETED if absence == "LAGGING" else AbsenceReason.DELETED_OR_FOREIGN
     assert here.explain({marker: text}, horizon.as_digits(horizon.time_ms(marker))) == {
         marker: covered
     }

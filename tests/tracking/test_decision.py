@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from rendezvous_raft.tracking.decision import Action, Evidence, Gap, Policy, Timing, decide
+from rendezvous_raft.tracking.decision import Action, Evidence, EvidenceGap, Policy, Timing, decide
 
 POLICIES = (
     Policy(),
@@ -25,43 +25,43 @@ TIMES = {
     "spent": Timing(limit_s=5, left_s=0, waited_s=5, age_s=5),
 }
 TABLE = """
-gap          facts          time  | default proceed raise   web     init    distant
--            move           over  | read    read    read    read    read    read
-LATE         -              early | wait    wait    wait    wait    wait    wait
-LATE         -              old   | wait    wait    wait    wait    wait    wait
-LATE         -              over  | fail    proceed fail    proceed proceed proceed
-LATE         move           early | wait    wait    move    move    move    wait
-LATE         move           later | wait    wait    move    move    move    move
-LATE         move           over  | fail    proceed move    move    move    move
-LATE         cookie         aged  | wait    wait    wait    wait    wait    wait
-LATE         cookie         old   | wait    wait    proceed proceed proceed proceed
-LATE         cookie,move    old   | wait    wait    move    move    move    move
-LATE         cookie         over  | proceed proceed proceed proceed proceed proceed
-LOST         -              early | wait    wait    wait    wait    wait    wait
-LOST         -              aged  | wait    wait    wait    proceed proceed proceed
-DETACHED     -              early | wait    wait    wait    wait    proceed proceed
-OVERDUE      cookie         early | wait    wait    wait    wait    proceed proceed
-UNCOMMITTED  -              early | wait    proceed wait    proceed proceed proceed
-UNCOMMITTED  move           early | wait    proceed move    move    move    move
-UNCONFIRMED  monitors,move  later | wait    wait    wait    wait    wait    wait
-UNCONFIRMED  monitors       spent | wait    wait    wait    wait    wait    wait
-UNCONFIRMED  monitors,move  over  | fail    proceed fail    move    move    move
-LOOK_FAILED  -              early | wait    proceed wait    proceed proceed proceed
-LOOK_FAILED  monitors       early | wait    wait    wait    wait    wait    wait
-NO_TABLE     move           early | wait    proceed wait    move    move    move
-NO_TABLE     monitors       early | wait    wait    wait    proceed proceed proceed
-CANNOT_LOOK  -              early | fail    proceed fail    proceed proceed proceed
-CANNOT_LOOK  monitors       early | wait    wait    wait    wait    wait    wait
-OVERFLOW     move           early | fail    proceed fail    move    move    move
-OVERFLOW     monitors       early | wait    wait    wait    proceed proceed proceed
-NO_CHECKPOINT -             early | fail    proceed fail    proceed proceed proceed
-NO_CHECKPOINT move          early | fail    proceed move    move    move    move
-UNKNOWN      move           early | fail    proceed fail    move    move    move
-OLD_SNAPSHOT move           early | fail    proceed fail    proceed proceed proceed
-REFUSED      -              early | fail    fail    fail    proceed proceed proceed
-NO_NODE      move           early | proceed proceed proceed proceed proceed proceed
-UNWATCHED    move           early | proceed proceed proceed proceed proceed proceed
-NAMELESS     move           early | proceed proceed proceed proceed proceed proceed
+gap           facts              time  | default proceed raise     web       init      distant
+-             fall_back          over  | read    read    read      read      read      read
+LAGGING       -                  early | wait    wait    wait      wait      wait      wait
+LAGGING       -                  old   | wait    wait    wait      wait      wait      wait
+LAGGING       -                  over  | fail    proceed fail      proceed   proceed   proceed
+LAGGING       fall_back          early | wait    wait    fall_back fall_back fall_back wait
+LAGGING       fall_back          later | wait    wait    fall_back fall_back fall_back fall_back
+LAGGING       fall_back          over  | fail    proceed fall_back fall_back fall_back fall_back
+LAGGING       cookie             aged  | wait    wait    wait      wait      wait      wait
+LAGGING       cookie             old   | wait    wait    proceed   proceed   proceed   proceed
+LAGGING       cookie,fall_back   old   | wait    wait    fall_back fall_back fall_back fall_back
+LAGGING       cookie             over  | proceed proceed proceed   proceed   proceed   proceed
+LOST          -                  early | wait    wait    wait      wait      wait      wait
+LOST          -                  aged  | wait    wait    wait      proceed   proceed   proceed
+DETACHED      -                  early | wait    wait    wait      wait      proceed   proceed
+OVERDUE       cookie             early | wait    wait    wait      wait      proceed   proceed
+UNCOMMITTED   -                  early | wait    proceed wait      proceed   proceed   proceed
+UNCOMMITTED   fall_back          early | wait    proceed fall_back fall_back fall_back fall_back
+UNCONFIRMED   monitors,fall_back later | wait    wait    wait      wait      wait      wait
+UNCONFIRMED   monitors           spent | wait    wait    wait      wait      wait      wait
+UNCONFIRMED   monitors,fall_back over  | fail    proceed fail      fall_back fall_back fall_back
+CHECK_FAILED  -                  early | wait    proceed wait      proceed   proceed   proceed
+CHECK_FAILED  monitors           early | wait    wait    wait      wait      wait      wait
+NO_TABLE      fall_back          early | wait    proceed wait      fall_back fall_back fall_back
+NO_TABLE      monitors           early | wait    wait    wait      proceed   proceed   proceed
+CANNOT_CHECK  -                  early | fail    proceed fail      proceed   proceed   proceed
+CANNOT_CHECK  monitors           early | wait    wait    wait      wait      wait      wait
+OVERFLOW      fall_back          early | fail    proceed fail      fall_back fall_back fall_back
+OVERFLOW      monitors           early | wait    wait    wait      proceed   proceed   proceed
+NO_CHECKPOINT -                  early | fail    proceed fail      proceed   proceed   proceed
+NO_CHECKPOINT fall_back          early | fail    proceed fall_back fall_back fall_back fall_back
+UNKNOWN       fall_back          early | fail    proceed fail      fall_back fall_back fall_back
+OLD_SNAPSHOT  fall_back          early | fail    proceed fail      proceed   proceed   proceed
+REFUSED       -                  early | fail    fail    fail      proceed   proceed   proceed
+NO_NODE       fall_back          early | proceed proceed proceed   proceed   proceed   proceed
+UNWATCHED     fall_back          early | proceed proceed proceed   proceed   proceed   proceed
+NAMELESS      fall_back          early | proceed proceed proceed   proceed   proceed   proceed
 """
 ROWS = [line.split() for line in TABLE.strip().splitlines()[1:]]
 
@@ -70,31 +70,37 @@ ROWS = [line.split() for line in TABLE.strip().splitlines()[1:]]
 def test_the_table(row):
     gap, facts, time, _, *actions = row
     evidence = Evidence(
-        gap=None if gap == "-" else Gap[gap],
+        gap=None if gap == "-" else EvidenceGap[gap],
         is_cookie="cookie" in facts,
         has_monitors="monitors" in facts,
-        can_move="move" in facts,
+        can_fall_back="fall_back" in facts,
     )
     assert [decide(evidence, one, TIMES[time]).name.lower() for one in POLICIES] == actions
 
 
 def test_the_table_has_every_gap():
-    assert {row[0] for row in ROWS} == {"-", *Gap.__members__}
+    assert {row[0] for row in ROWS} == {"-", *EvidenceGap.__members__}
 
 
-@pytest.mark.parametrize("gap", Gap)
+@pytest.mark.parametrize("gap", EvidenceGap)
 def test_the_invariants(gap):
     flags = product([False, True], repeat=3)
-    for (cookie, monitors, move), policy, timing in product(flags, POLICIES, TIMES.values()):
-        evidence = Evidence(gap=gap, is_cookie=cookie, has_monitors=monitors, can_move=move)
+    for (cookie, monitors, fall_back), policy, timing in product(flags, POLICIES, TIMES.values()):
+        evidence = Evidence(
+            gap=gap, is_cookie=cookie, has_monitors=monitors, can_fall_back=fall_back
+        )
         action = decide(evidence, policy, timing)
         assert action is not Action.READ
         if policy.never_fails or policy.request_proceeds or cookie:
             assert action is not Action.FAIL
-        elif not policy.rule_proceeds and gap not in {Gap.NO_NODE, Gap.UNWATCHED, Gap.NAMELESS}:
+        elif not policy.rule_proceeds and gap not in {
+            EvidenceGap.NO_NODE,
+            EvidenceGap.UNWATCHED,
+            EvidenceGap.NAMELESS,
+        }:
             assert action is not Action.PROCEED
-        if not (move and policy.prefers_primary):
-            assert action is not Action.MOVE
+        if not (fall_back and policy.prefers_primary):
+            assert action is not Action.FALL_BACK
         if timing is TIMES["over"]:
             assert action is not Action.WAIT
 
@@ -102,11 +108,19 @@ def test_the_invariants(gap):
 @pytest.mark.parametrize(
     ("evidence", "policy", "action"),
     [
-        (Evidence(gap=Gap.CANNOT_LOOK), Policy(prefers_primary=True), Action.FAIL),
-        (Evidence(gap=Gap.LOST), Policy(prefers_primary=True, rule_proceeds=True), Action.WAIT),
-        (Evidence(gap=Gap.LATE, can_move=True), Policy(prefers_primary=True), Action.MOVE),
+        (Evidence(gap=EvidenceGap.CANNOT_CHECK), Policy(prefers_primary=True), Action.FAIL),
         (
-            Evidence(gap=Gap.LATE, can_move=True),
+            Evidence(gap=EvidenceGap.LOST),
+            Policy(prefers_primary=True, rule_proceeds=True),
+            Action.WAIT,
+        ),
+        (
+            Evidence(gap=EvidenceGap.LAGGING, can_fall_back=True),
+            Policy(prefers_primary=True),
+            Action.FALL_BACK,
+        ),
+        (
+            Evidence(gap=EvidenceGap.LAGGING, can_fall_back=True),
             Policy(prefers_primary=True, primary_after_s=0.5),
             Action.WAIT,
         ),

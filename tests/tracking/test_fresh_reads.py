@@ -15,22 +15,22 @@ from rendezvous_raft.client import evidence
 from rendezvous_raft.context import use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import Rule, fresh
-from rendezvous_raft.instrument.request.incoming import Arrivals, new_request
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy, new_request
 from rendezvous_raft.propagation.calls import IncomingCall
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import checkpoints, reads, script_budget, startup_reads, unprotected
-from rendezvous_raft.tracking.script_session import LastingSession
-from rendezvous_raft.tracking.sources import Absence, NoCheckpoint, Source
+from rendezvous_raft.tracking.script_session import ScriptSession
+from rendezvous_raft.tracking.sources import AbsenceReason, NoCheckpoint, Source
 from rendezvous_raft.tracking.sync_async import run_now
 
 
 class Replica:
-    """Shows each marker after its lag, and is its own `Upstream`."""
+    """Shows each marker after its lag, and is its own `CheckpointWriter`."""
 
     key = "replica"
 
     def __init__(self):
-        self.now_s, self.lag_s, self.looks, self.is_down = 1.0, 0.0, 0, False
+        self.now_s, self.lag_s, self.checks, self.is_down = 1.0, 0.0, 0, False
         self.committed_s, self.explanations, self.deleted_s = {}, 0, math.inf
         self.reader = reads.Reader(None, None)
 
@@ -41,14 +41,16 @@ class Replica:
     def sleep(self, seconds):
         self.now_s += seconds
 
-    def look(self, rule, branch_ids):
-        self.looks += 1
+    def find_markers(self, rule, branch_ids):
+        self.checks += 1
         return [one for one in branch_ids if self.now_s >= self.committed_s[one] + self.lag_s]
 
     async def explain(self, rule, missing):
         self.explanations += 1
         is_deleted = self.now_s >= self.deleted_s
-        return dict.fromkeys(missing, Absence.DELETED if is_deleted else Absence.LATE)
+        return dict.fromkeys(
+            missing, AbsenceReason.DELETED if is_deleted else AbsenceReason.LAGGING
+        )
 
     async def is_primary(self, rule):
         return False
@@ -61,9 +63,9 @@ class Replica:
 
     def read(self, rule, move=None):
         """Returns how long a read has waited."""
-        began_s, self.looks = self.now_s, 0
+        began_s, self.checks = self.now_s, 0
         more = {"upstream": lambda: self, "is_replica": lambda: True}
-        source = Source("replica", self.look, move=move, explain=self.explain, **more)
+        source = Source("replica", self.find_markers, move=move, explain=self.explain, **more)
         run_now(self.reader.wait([rule], source, is_async=False))
         return self.now_s - began_s
 
@@ -92,7 +94,7 @@ def test_a_read_notices_a_write_soon_on_average(replica, lag_s, most_ms):
 @pytest.mark.parametrize(("lag_s", "most"), [(0.1, 30), (1, 160), (5, 580), (60, 1_330)])
 def test_the_number_of_looks_is_bounded(replica, lag_s, most):
     replica.read_own_write(lag_s)
-    assert 1 < replica.looks <= most
+    assert 1 < replica.checks <= most
     assert 1 <= replica.explanations <= 1 + 10 * lag_s
 
 
@@ -149,7 +151,7 @@ def test_each_block_of_a_request_has_its_own_checkpoint_and_time_limit(replica):
     with use_session(new_request()):
         assert min(fresh()(replica.read)(rule) for _ in range(3)) >= 0.4
         replica.read(rule)
-    assert (len(replica.committed_s), replica.looks) == (3, 0)
+    assert (len(replica.committed_s), replica.checks) == (3, 0)
 
 
 def test_each_unreadable_response_needs_a_later_checkpoint(replica):
@@ -190,7 +192,7 @@ def test_a_rule_chooses_paths_and_tasks(replica, fields, chosen):
         with use_session(new_request()) as session:
             session.paths, session.task = ((name,), "") if "/" in name else ((), name)
             replica.read(rule)
-        seen += [name] * replica.looks
+        seen += [name] * replica.checks
     assert seen == chosen
 
 
@@ -227,7 +229,7 @@ def test_a_generator_is_refused_rather_than_left_stale():
 
 @pytest.mark.parametrize(("address", "count"), [("127.0.0.1", 1), ("1.2.3.4", 0)])
 def test_the_edge_repairs_an_unreadable_context_only_for_its_own_callers(replica, address, count):
-    edge = Arrivals(start_requests=True, contexts_from="private")
+    edge = IncomingPolicy(start_requests=True, contexts_from="private")
     options = {"on_dropped": None, "start_request": None, "admission": edge, "addresses": [address]}
     with use_session(IncomingCall({"rendezvous-context": "cut"}, **options).session):
         replica.read(Rule(service="shop"))
@@ -244,7 +246,7 @@ def costs(monkeypatch, caplog):
 
 
 def starting(*, is_server=False):
-    return use_session(LastingSession(lambda: "r", {}, lambda: is_server, lambda: False))
+    return use_session(ScriptSession(lambda: "r", {}, lambda: is_server, lambda: False))
 
 
 @pytest.mark.parametrize("kind", ["script", "fresh script", "migration", "server"])

@@ -23,7 +23,7 @@ from rendezvous_raft.propagation import calls
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.shard_map import request_id_in
 from rendezvous_raft.tracking import backoff, cluster_outages
-from rendezvous_raft.tracking.close_waits import Closes
+from rendezvous_raft.tracking.close_waits import CloseWaiter
 from rendezvous_raft.tracking.reads import Reader
 from rendezvous_raft.tracking.sources import Source
 from rendezvous_raft.tracking.sync_async import run_now
@@ -60,7 +60,7 @@ def test_a_false_revision_does_not_hide_the_cluster_from_other_reads(rendezvous_
 
 @pytest.mark.slow
 def test_a_false_revision_does_not_end_the_holds_of_others(rendezvous_server):
-    closes = Closes(rendezvous_server.client("us"))
+    closes = CloseWaiter(rendezvous_server.client("us"))
     with pytest.raises(DeadlineExceeded):
         run_now(closes.wait(Session(RendezvousContext.decode(FALSE)), (), bool, 0))
     run_now(closes.wait(Session(RendezvousContext("honest")), (), bool, 0))
@@ -79,14 +79,14 @@ def test_only_the_first_read_of_an_outage_asks(unreachable, monkeypatch, caplog)
 
 @pytest.mark.slow
 def test_no_task_or_message_waits_for_registrations_in_an_outage(unreachable, monkeypatch):
-    monkeypatch.setattr(jobs, "_outage", cluster_outages.Outage())
+    monkeypatch.setattr(jobs, "_outage", cluster_outages.ClusterOutages())
     monkeypatch.setattr(calls, "time", SimpleNamespace(sleep=lambda _: pytest.fail("it waits")))
     with use_context(RendezvousContext("task")) as session:
         for number in range(17):
             Write(unreachable, session, f"db-{number}", "").add([GENERATED])
         until_sync(lambda: session.is_cluster_down, timeout_s=None)
         jobs.confirm_own_writes()
-        assert len(calls.context_with_room().lineage.markers) == 17
+        assert len(calls.context_with_space().lineage.markers) == 17
         assert session.is_registering
 
 
@@ -129,7 +129,7 @@ def test_an_outage_concerns_one_shard_and_is_tried_again_briefly(monkeypatch):
     home, far = (
         Session.private(one) for one in ("r", request_id_in("b", IdFactory().request_id()))
     )
-    outage, timeouts = cluster_outages.Outage(), []
+    outage, timeouts = cluster_outages.ClusterOutages(), []
     for _ in range(12):
         assert not outage.is_known(far)
         timeouts.append(outage.patience_s(far))
@@ -147,7 +147,7 @@ def test_no_jitter_of_the_retries_hides_an_outage(is_repeated, monkeypatch):
     monkeypatch.setattr(cluster_outages, "clock", now)
     session, refused = Session.private("r"), errors.Unreachable("connection refused")
     for chances in itertools.product((0, 1), repeat=7):
-        outage = cluster_outages.Outage()
+        outage = cluster_outages.ClusterOutages()
         if is_repeated:
             outage.begin(session)
             now.s += backoff.PAUSE_S_MAX

@@ -24,7 +24,7 @@ def threads(world, monkeypatch):
     started = []
     monkeypatch.setattr(marker_retries, "threading", SimpleNamespace(Thread=thread, RLock=RLock))
     monkeypatch.setattr(marker_retries, "time", world)
-    monkeypatch.setattr(marker_retries, "reported", missing_evidence.Recent())
+    monkeypatch.setattr(marker_retries, "reported", missing_evidence.ExpiringSet())
     monkeypatch.setattr(marker_retries, "budget", queue_budget.QueueBudget())
     return started
 
@@ -33,7 +33,7 @@ def threads(world, monkeypatch):
 async def test_markers_take_room_and_losses_are_counted(monkeypatch, is_cancelled):
     monkeypatch.setattr(queue_budget, "BYTES_MAX", 3 * marker_retries.RETRY_BYTES)
     monkeypatch.setattr(marker_retries, "budget", budget := queue_budget.QueueBudget())
-    queue, before = marker_retries.Retries(), evidence.dropped_branches().get("marker", 0)
+    queue, before = marker_retries.MarkerRetries(), evidence.dropped_branches().get("marker", 0)
 
     def view():
         ContextVar("request").set(body := {"of the application"})
@@ -52,7 +52,7 @@ async def test_markers_take_room_and_losses_are_counted(monkeypatch, is_cancelle
 
 
 def test_each_server_has_one_thread_that_never_delays_the_exit(threads, caplog):
-    queue, written = marker_retries.Retries(), []
+    queue, written = marker_retries.MarkerRetries(), []
     for server, name in "xa", "yb", "xc":
         queue.add((server, None), name, OSError("denied"), lambda name=name: written.append(name))
     assert [one.daemon for one in threads] == [True, True]
@@ -71,7 +71,7 @@ def test_markers_that_fail_take_turns(threads):
         if attempts.count(name) == 1:
             raise OSError
 
-    queue, attempts = marker_retries.Retries(), []
+    queue, attempts = marker_retries.MarkerRetries(), []
     for name in "abcd":
         queue.add(("db", None), name, None, lambda name=name: retry(name))
     threads[0].target()
@@ -88,7 +88,7 @@ def test_a_marker_is_retried_for_an_hour(threads, world, failed_after_s, attempt
             raise OSError
 
     began_s, attempts_s = world.now_s, []
-    marker_retries.Retries().add(("db", None), "a", None, retry)
+    marker_retries.MarkerRetries().add(("db", None), "a", None, retry)
     threads[0].target()
     assert len(attempts_s) == attempts
 
@@ -98,7 +98,7 @@ def test_each_server_logs_only_the_first_marker_that_it_loses(threads, monkeypat
         raise OSError("denied")
 
     monkeypatch.setattr(marker_retries, "RETRY_S", 0)
-    queue = marker_retries.Retries()
+    queue = marker_retries.MarkerRetries()
     for server, name in "xa", "xb", "yc":
         queue.add((server, None), name, None, retry)
     for thread in threads:
@@ -113,7 +113,7 @@ def test_a_marker_is_lost_if_no_thread_can_start(threads, monkeypatch, caplog):
     monkeypatch.setattr(
         marker_retries.threading, "Thread", lambda **_: SimpleNamespace(start=refuse)
     )
-    queue, before = marker_retries.Retries(), evidence.dropped_branches().get("marker", 0)
+    queue, before = marker_retries.MarkerRetries(), evidence.dropped_branches().get("marker", 0)
     for name in "ab":
         queue.add(("db", None), name, None, bool)
     cause = "its event loop or thread has ended"

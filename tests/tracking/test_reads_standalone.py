@@ -15,25 +15,25 @@ from tracking_bench import (
     STRICT,
     answering,
     begin_write,
-    both_flavors,
     context,
     new_id,
     page_after,
     request,
+    sync_and_async,
 )
 
 from rendezvous_raft.context import LOST, UNCONFIRMED, Session, use_session
 from rendezvous_raft.protocol.markers import MARKER_TTL_S_MIN
 from rendezvous_raft.tracking import missing_evidence, reads
 from rendezvous_raft.tracking.blocks import is_suppressed
-from rendezvous_raft.tracking.decision import Gap
+from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.sources import (
-    LOOK_MAX,
-    Absence,
+    MARKERS_PER_CHECK_MAX,
+    AbsenceReason,
     MissingTable,
     NoCheckpoint,
+    SeenMarkers,
     Snapshot,
-    Witness,
 )
 from rendezvous_raft.tracking.sync_async import run_now
 
@@ -66,7 +66,7 @@ MAIL = replace(STRICT, service="mail")
         (replace(STRICT, service="other"), inf, {"hold": NO}, AT_ONCE),
     ],
 )
-@both_flavors
+@sync_and_async
 def test_a_read_after_one_write(server, rule, lag_s, source, outcome):
     assert server.read(request(server.write(lag_s)), rule, **source) == outcome
 
@@ -74,12 +74,12 @@ def test_a_read_after_one_write(server, rule, lag_s, source, outcome):
 @pytest.mark.parametrize(
     ("absence", "first", "is_found", "is_foreign"),
     [
-        (Absence.DELETED, AT_ONCE, True, False),
-        (Absence.DELETED_OR_FOREIGN, AT_ONCE, True, True),
-        (Absence.FOREIGN, AT_ONCE, False, True),
-        (Absence.PROBABLY_FOREIGN, ("cannot_know", 0), False, True),
-        (Absence.UNCLEAR, TOO_LATE, False, False),
-        (Absence.LATE, TOO_LATE, False, False),
+        (AbsenceReason.DELETED, AT_ONCE, True, False),
+        (AbsenceReason.DELETED_OR_FOREIGN, AT_ONCE, True, True),
+        (AbsenceReason.FOREIGN, AT_ONCE, False, True),
+        (AbsenceReason.PROBABLY_FOREIGN, ("cannot_know", 0), False, True),
+        (AbsenceReason.UNCLEAR, TOO_LATE, False, False),
+        (AbsenceReason.LAGGING, TOO_LATE, False, False),
     ],
 )
 def test_the_server_explains_a_missing_marker(server, absence, first, is_found, is_foreign):
@@ -87,7 +87,7 @@ def test_the_server_explains_a_missing_marker(server, absence, first, is_found, 
     explain = answering({marker: absence}, calls)
     assert server.read(session, explain=explain, origin=pytest.fail) == first
     assert calls[0] == (STRICT, {marker: HERE})
-    assert (marker in server.witness.found, marker in server.witness.foreign) == (
+    assert (marker in server.seen.found, marker in server.seen.foreign) == (
         is_found,
         is_foreign,
     )
@@ -95,7 +95,7 @@ def test_the_server_explains_a_missing_marker(server, absence, first, is_found, 
 
 
 def test_one_doubtful_marker_does_not_hide_the_explanation_of_the_next(server):
-    absent = {new_id(): Absence.PROBABLY_FOREIGN, new_id(): Absence.DELETED}
+    absent = {new_id(): AbsenceReason.PROBABLY_FOREIGN, new_id(): AbsenceReason.DELETED}
     session, explain = request(*absent), answering(absent)
     assert server.read(session, explain=explain, decides=False) == AT_ONCE
     assert server.read(session, explain=explain) == ("cannot_know", 0)
@@ -106,7 +106,7 @@ def test_one_doubtful_marker_does_not_hide_the_explanation_of_the_next(server):
 )
 def test_only_a_marker_that_cannot_have_expired_is_known_to_be_late(server, age_s, is_trusted):
     marker, calls = server.write(0.05, age_s), []
-    server.read(request(marker), explain=answering({marker: Absence.LATE}, calls))
+    server.read(request(marker), explain=answering({marker: AbsenceReason.LAGGING}, calls))
     assert (len(calls) == 1) == is_trusted
 
 
@@ -131,7 +131,7 @@ def test_a_look_fails(server, caplog, rule, errors, outcome, warnings):
 def test_a_lasting_cause_is_logged_once_and_an_error_names_its_remedy(server, caplog):
     server.errors, remedy = (
         [MissingTable("no table")] * 1000,
-        missing_evidence.REMEDIES[Gap.NO_TABLE],
+        missing_evidence.REMEDIES[EvidenceGap.NO_TABLE],
     )
     for rule in (LENIENT, LENIENT, STRICT):
         server.read(request(marker := new_id()), rule)
@@ -184,9 +184,9 @@ def test_a_request_that_has_moved_leaves_its_replica_alone_for_a_moment(server, 
         return Counter(own=reads.moved_reads().get("shop", 0), metric=metric or 0)
 
     session, before = request(server.write(0.1)), moves()
-    for pause_s, outcome, looks in (0, "moved", 1), (0.4, "moved", 1), (0.2, "read", 2):
+    for pause_s, outcome, checks in (0, "moved", 1), (0.4, "moved", 1), (0.2, "read", 2):
         world.sleep(pause_s)
-        assert (server.read(session, MOVING, move=YES)[0], len(server.looks)) == (outcome, looks)
+        assert (server.read(session, MOVING, move=YES)[0], len(server.checks)) == (outcome, checks)
     assert moves() - before == {"own": 2, "metric": 2}
 
 
@@ -212,8 +212,8 @@ def test_nobody_waits_for_a_write_that_cannot_arrive(server):
     called = Session.called(context(marker, uncommitted=(marker,)))
     assert server.read(called, LENIENT) == ("timeout", 0)
     for field, value in ("detached", frozenset([marker])), ("is_primary", True):
-        setattr(witness := Witness(), field, value)
-        assert server.read(request(marker), MOVING, witness=witness, has_lost=NO) == ("timeout", 0)
+        setattr(seen := SeenMarkers(), field, value)
+        assert server.read(request(marker), MOVING, witness=seen, has_lost=NO) == ("timeout", 0)
     write, left_open = begin_write(Session.private("test"))
     assert server.read(page_after(left_open)) == ("cookie", 0)
     write.committed()
@@ -244,15 +244,15 @@ def test_an_earlier_request_without_a_patience_counts_like_the_own_one(server):
 
 
 def test_each_marker_is_looked_for_once_in_queries_of_bounded_size(server):
-    session = request(*(server.write() for _ in range(LOOK_MAX + 1)))
+    session = request(*(server.write() for _ in range(MARKERS_PER_CHECK_MAX + 1)))
     assert server.read(session) == server.read(session) == AT_ONCE
-    assert list(map(len, server.looks)) == [LOOK_MAX, 1]
-    assert server.witness.is_settled(session, "shop")
+    assert list(map(len, server.checks)) == [MARKERS_PER_CHECK_MAX, 1]
+    assert server.seen.is_settled(session, "shop")
     assert server.read(session, BLIND)[0] == "VisibilityUnknown"
 
 
 def test_behind_a_pooler_each_read_holds_its_server(server):
-    server.witness.is_pooled, session, calls = True, request(marker := server.write()), []
+    server.seen.is_pooled, session, calls = True, request(marker := server.write()), []
     for _ in "12":
         server.read(session, hold=answering(True, calls))
     assert calls == [(STRICT, [marker])] * 2
@@ -273,7 +273,7 @@ def test_behind_a_pooler_each_read_holds_its_server(server):
 def test_a_read_after_a_write_of_this_process(server, end, identity, is_direct, outcome):
     write, _ = begin_write(session := Session.private("r"))
     getattr(write, end)()
-    assert server.read(session, witness=Witness(identity, is_direct=is_direct)) == outcome
+    assert server.read(session, witness=SeenMarkers(identity, is_direct=is_direct)) == outcome
 
 
 @pytest.mark.parametrize(
@@ -374,12 +374,12 @@ def test_a_driver_may_send_the_look_with_its_read_only_if_the_markers_are_all(se
 def test_a_lasting_connection_remembers_markers_for_the_next_page(
     server, options, is_pooled, is_shown
 ):
-    server.witness = witness = Witness("replica", **options)
-    witness.is_pooled, marker = is_pooled, server.write()
-    run_now(server.reader.look_ahead(request(), STRICT, server.source(), {marker: HERE}))
-    assert server.reader.has_shown_all(witness, page := page_after(marker), STRICT) == is_shown
-    assert witness.is_settled(page, "shop") == is_shown
-    assert not server.reader.has_shown_all(witness, page_after(marker, new_id()), STRICT)
+    server.seen = seen = SeenMarkers("replica", **options)
+    seen.is_pooled, marker = is_pooled, server.write()
+    run_now(server.reader.check_ahead(request(), STRICT, server.source(), {marker: HERE}))
+    assert server.reader.has_shown_all(seen, page := page_after(marker), STRICT) == is_shown
+    assert seen.is_settled(page, "shop") == is_shown
+    assert not server.reader.has_shown_all(seen, page_after(marker, new_id()), STRICT)
 
 
 @pytest.mark.parametrize(
@@ -408,24 +408,26 @@ def test_a_read_of_two_services_needs_the_writes_of_both(server):
     assert mail in str(server.error)
 
 
-@both_flavors
+@sync_and_async
 @pytest.mark.parametrize(
     ("waited_s", "pause_s"),
     [(0, 0.001), (0.02, 0.004), (1, 0.007), (30, 0.1), (90, 0.25), (99.99, 0.01)],
 )
 def test_the_pauses_grow_with_the_wait_and_end_with_the_limit(server, world, waited_s, pause_s):
-    def look(rule, markers):
+    def find_markers(rule, markers):
         world.sleep(0 if looks_s else waited_s)
         looks_s.append(world.now_s)
         return markers if len(looks_s) > 1 else []
 
     looks_s = []
-    assert server.read(request(new_id()), replace(STRICT, timeout=100), look=look)[0] == "read"
+    assert (
+        server.read(request(new_id()), replace(STRICT, timeout=100), look=find_markers)[0] == "read"
+    )
     assert looks_s[1] - looks_s[0] == pytest.approx(pause_s, abs=1e-6)
 
 
 def test_the_queries_of_a_wait_do_not_wait_themselves(server):
-    def look(*_):
+    def find_markers(*_):
         seen.add(("look", is_suppressed()))
         return []
 
@@ -434,7 +436,7 @@ def test_the_queries_of_a_wait_do_not_wait_themselves(server):
         return True
 
     seen = set()
-    server.read(request(new_id(5)), MOVING, look=look, has_lost=has_lost)
+    server.read(request(new_id(5)), MOVING, look=find_markers, has_lost=has_lost)
     assert seen == {("look", True), ("has_lost", True)}
     assert not is_suppressed()
 
@@ -462,7 +464,7 @@ def test_an_old_snapshot_and_a_doubtful_server_name_the_first_write(server, capl
     server.read(None, snapshot=(snapshot := Snapshot()))
     server.read(request(*markers), snapshot=snapshot)
     assert f"does not show the write {markers[0]}," in str(server.error)
-    explain = answering(dict.fromkeys(markers, Absence.PROBABLY_FOREIGN))
+    explain = answering(dict.fromkeys(markers, AbsenceReason.PROBABLY_FOREIGN))
     server.read(request(*markers), explain=explain)
     assert f"cannot show the write {markers[0]}: it holds other data" in caplog.text
 
@@ -506,21 +508,21 @@ def test_a_call_may_proceed_although_its_rule_would_raise(server):
 
 
 def test_looks_without_a_pause_cost_none_of_the_time_limit(server, world):
-    def look(rule, markers):
+    def find_markers(rule, markers):
         world.sleep(0.5)
         return markers
 
     session = request(new_id())
-    assert server.read(session, LENIENT, look=look) == ("read", 0.5)
+    assert server.read(session, LENIENT, look=find_markers) == ("read", 0.5)
     session.learn(context(new_id()))
     assert server.read(session, LENIENT) == ("timeout", 1)
 
 
 def test_the_primary_is_no_evidence_for_a_rule_that_trusts_no_connection(server):
     begin_write(session := Session.private("r"))[0].committed()
-    assert server.read(session, witness=Witness("primary")) == AT_ONCE
-    assert server.read(session, BLIND, witness=Witness("primary")) == ("VisibilityUnknown", 0)
-    assert not server.looks
+    assert server.read(session, witness=SeenMarkers("primary")) == AT_ONCE
+    assert server.read(session, BLIND, witness=SeenMarkers("primary")) == ("VisibilityUnknown", 0)
+    assert not server.checks
 
 
 @pytest.mark.parametrize(
@@ -533,8 +535,8 @@ def test_the_primary_is_no_evidence_for_a_rule_that_trusts_no_connection(server)
 def test_the_primary_behind_a_proxy_vouches_where_no_look_can(server, caplog, end, errors):
     end(begin_write(session := Session.private("r"))[0])
     server.errors = list(errors)
-    assert server.read(session, witness=Witness("primary", is_direct=False)) == AT_ONCE
-    assert (len(server.looks), caplog.messages) == (1, [])
+    assert server.read(session, witness=SeenMarkers("primary", is_direct=False)) == AT_ONCE
+    assert (len(server.checks), caplog.messages) == (1, [])
 
 
 def test_a_read_without_writes_for_its_data_holds_no_server(server):
@@ -546,14 +548,14 @@ def test_a_read_without_writes_for_its_data_holds_no_server(server):
 def test_sources_without_a_witness_share_what_their_server_has_shown(server):
     session = request(server.write())
     assert server.read(session, witness=None) == server.read(session, witness=None) == AT_ONCE
-    assert len(server.looks) == 1
+    assert len(server.checks) == 1
 
 
 def test_a_new_transaction_relies_on_earlier_looks_of_its_connection(server):
     server.read(session := request(marker := server.write()))
     snapshot = Snapshot()
     assert [server.read(session, snapshot=snapshot) for _ in "12"] == [AT_ONCE] * 2
-    assert (server.looks, snapshot.covered) == ([[marker]], {marker})
+    assert (server.checks, snapshot.covered) == ([[marker]], {marker})
 
 
 def test_a_transaction_that_began_without_a_write_is_counted_for_each_read(server):
@@ -564,7 +566,7 @@ def test_a_transaction_that_began_without_a_write_is_counted_for_each_read(serve
 
 def test_what_a_snapshot_has_shown_does_not_settle_its_connection(server):
     server.read(session := request(server.write()), snapshot=Snapshot())
-    assert not server.witness.is_settled(session, "shop")
+    assert not server.seen.is_settled(session, "shop")
 
 
 @pytest.mark.parametrize(("more", "outcome"), [((), "read"), ((UNCONFIRMED,), "VisibilityUnknown")])
@@ -578,4 +580,4 @@ def test_an_open_transaction_costs_each_replica_one_look(server):
     write.stays_open()
     server.errors = [RuntimeError()]
     assert [server.read(session) for _ in "12"] == [("own_transaction", 0)] * 2
-    assert server.looks == [[marker]]
+    assert server.checks == [[marker]]

@@ -14,17 +14,17 @@ from tracking_bench import (
     Server,
     answering,
     begin_write,
-    both_flavors,
     context,
     new_id,
     request,
+    sync_and_async,
 )
 
 from rendezvous_raft.context import LOST, Session
 from rendezvous_raft.tracking import script_budget
 from rendezvous_raft.tracking.blocks import is_suppressed
-from rendezvous_raft.tracking.script_session import LastingSession
-from rendezvous_raft.tracking.sources import Absence, NoCheckpoint, Snapshot
+from rendezvous_raft.tracking.script_session import ScriptSession
+from rendezvous_raft.tracking.sources import AbsenceReason, NoCheckpoint, Snapshot
 
 YES, NO = answering(True), answering(False)
 UNREADABLE = {"unnamed": ("*",), "unacknowledged": (LOST,)}
@@ -45,7 +45,7 @@ def page_with_cut_cookie():
     return session
 
 
-@both_flavors
+@sync_and_async
 @pytest.mark.parametrize(
     ("make", "on_timeout", "commit_s", "outcome"),
     [
@@ -59,12 +59,12 @@ def page_with_cut_cookie():
 def test_the_cause_of_a_checkpoint_decides_how_patient_a_read_is(
     server, world, make, on_timeout, commit_s, outcome
 ):
-    def look(*_):
+    def find_markers(*_):
         world.sleep(0.02)
         return []
 
     rule = replace(STRICT, timeout=5, on_timeout=on_timeout)
-    assert server.read(make(), rule, look=look) == outcome
+    assert server.read(make(), rule, look=find_markers) == outcome
     assert server.checkpoints == [commit_s]
 
 
@@ -109,7 +109,7 @@ def test_the_primary_needs_no_checkpoint_unless_its_snapshot_is_older(server, wo
 
 def test_no_other_shard_explains_a_missing_checkpoint(server):
     async def explain(_, missing):
-        return dict.fromkeys(missing, Absence.FOREIGN)
+        return dict.fromkeys(missing, AbsenceReason.FOREIGN)
 
     server.lag_s = 0.3
     assert server.read(fresh(new_id()), explain=explain) == ("read", 0.3)
@@ -216,11 +216,11 @@ def test_a_pause_for_a_checkpoint_settles_a_connection_unless_a_node_may_know_mo
     server.lag_s, server.arrivals_s[marker] = lag_s, world.now_s + lag_s
     session = session.fresh_from_now() if is_fresh else session
     assert server.read(session) == ("read", 0)
-    assert server.witness.is_settled(session, "shop") == is_settled
+    assert server.seen.is_settled(session, "shop") == is_settled
 
 
 def starting_server(*markers):
-    return LastingSession(lambda: "r", dict.fromkeys(markers, HERE), lambda: True, bool)
+    return ScriptSession(lambda: "r", dict.fromkeys(markers, HERE), lambda: True, bool)
 
 
 def test_a_starting_server_beyond_its_budget_is_counted_once_for_a_read(

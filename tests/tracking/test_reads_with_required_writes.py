@@ -15,11 +15,11 @@ from tracking_bench import (
     Server,
     answering,
     begin_write,
-    both_flavors,
     context,
     new_id,
     page_after,
     request,
+    sync_and_async,
 )
 
 from rendezvous_raft import errors
@@ -27,9 +27,9 @@ from rendezvous_raft.context import LOST, UNCONFIRMED, Session
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
 from rendezvous_raft.tracking import backoff, cluster_outages, missing_evidence
-from rendezvous_raft.tracking.close_waits import Closes
-from rendezvous_raft.tracking.decision import Gap
-from rendezvous_raft.tracking.sources import MissingTable, Snapshot, Witness
+from rendezvous_raft.tracking.close_waits import CloseWaiter
+from rendezvous_raft.tracking.decision import EvidenceGap
+from rendezvous_raft.tracking.sources import MissingTable, SeenMarkers, Snapshot
 from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.types import Status
 
@@ -59,7 +59,7 @@ def server(world, node):
         (inf, inf, b"", TOO_LATE),
     ],
 )
-@both_flavors
+@sync_and_async
 def test_a_node_names_the_write_of_another_service(
     server, node, lag_s, closes_in_s, locator, outcome
 ):
@@ -90,7 +90,7 @@ def test_only_its_writer_withdraws_a_write(server, node, writer, outcome):
     node.add(marker, locator=MARKED)
     node.add(other := server.write(), locator=MARKED)
     assert server.read(request(marker)) == outcome
-    assert other in server.looks[0]
+    assert other in server.checks[0]
 
 
 def test_a_read_that_waits_for_its_replica_asks_again_now_and_then(server, node):
@@ -132,7 +132,7 @@ def test_the_first_service_asks_only_if_others_may_have_written(
     server.arrivals_s[marker] = 0
     if is_shared:
         session.note_shared()
-    assert server.read(session, witness=Witness(identity)) == AT_ONCE
+    assert server.read(session, witness=SeenMarkers(identity)) == AT_ONCE
     assert bool(node.calls) == asks
 
 
@@ -188,7 +188,7 @@ def test_only_a_wait_tells_what_a_dropped_request_has_written(server, node, erro
     ("fields", "rule", "waits_s"),
     [({}, STRICT, [1, 0, 0]), (UNNAMED, STRICT, [1.5, 0, 1.2]), (UNNAMED, MOVING, [1.5, 0, 0])],
 )
-@both_flavors
+@sync_and_async
 def test_a_request_pays_once_for_a_silent_node(server, node, world, fields, rule, waits_s):
     node.is_silent, first = True, request(**fields)
     assert [server.read(one, rule)[1] for one in (first, first, request(**fields))] == waits_s
@@ -252,7 +252,7 @@ def test_no_node_vouches_for_a_cookie_that_was_passed_on(server, node):
         (lambda: request().fresh_from_now(), 0, [("VisibilityUnknown", 0)] * 2, 1),
     ],
 )
-@both_flavors
+@sync_and_async
 def test_two_reads_of_a_datastore_without_markers(
     server, node, session, closes_in_s, outcomes, waits
 ):
@@ -272,7 +272,7 @@ def test_two_reads_of_a_datastore_without_markers(
     ],
 )
 def test_only_silence_proves_an_outage(world, node, error, took_s, revision, is_used_up, is_known):
-    outage, session = cluster_outages.Outage(), request(revision=revision)
+    outage, session = cluster_outages.ClusterOutages(), request(revision=revision)
     assert run_now(outage.note_failure(node, session, error, world.now_s - took_s)) == is_used_up
     assert outage.is_known(session) == is_known
     outage.end(session)
@@ -280,7 +280,7 @@ def test_only_silence_proves_an_outage(world, node, error, took_s, revision, is_
 
 
 def test_a_long_outage_gets_a_thorough_attempt_twice_a_minute(world):
-    outage, session, timeouts = cluster_outages.Outage(), request(), {}
+    outage, session, timeouts = cluster_outages.ClusterOutages(), request(), {}
     for second in range(61):
         if not outage.is_known(session):
             timeouts[second] = outage.patience_s(session)
@@ -302,7 +302,7 @@ def test_a_long_outage_gets_a_thorough_attempt_twice_a_minute(world):
 def test_a_context_that_may_explain_the_silence_gets_a_second_opinion(
     world, node, make, error, is_known
 ):
-    outage, node.error = cluster_outages.Outage(), error
+    outage, node.error = cluster_outages.ClusterOutages(), error
     run_now(outage.note_failure(node, session := make(), errors.Unavailable(""), world.now_s - 1))
     assert outage.is_known(session) == is_known
 
@@ -393,18 +393,18 @@ def test_the_primary_of_a_later_service_does_not_replace_the_node(server, node):
     write.committed()
     node.add(marker, 0, locator=MARKED)
     node.add(new_id(), 0.3)
-    assert server.read(session, witness=Witness("primary")) == ("read", 0.3)
+    assert server.read(session, witness=SeenMarkers("primary")) == ("read", 0.3)
 
 
 def test_the_first_service_learns_of_a_withdrawal_while_it_waits(server, node, world):
-    def look(*_):
+    def find_markers(*_):
         node.add("shop-notice", 0, locator=WITHDRAWN + marker.encode())
         return []
 
     write, marker = begin_write(session := Session.private("r"))
     write.committed()
     session.note_shared()
-    assert server.read(session, look=look) == ("read", 0.3)
+    assert server.read(session, look=find_markers) == ("read", 0.3)
 
 
 def test_the_revision_of_an_answer_is_that_of_its_first_page(server, node):
@@ -433,14 +433,14 @@ def test_a_branch_that_is_open_needs_no_wait_to_check_for_an_eviction(
 
 
 def test_a_blocked_read_waits_at_the_node_only_for_what_is_still_open(server, node):
-    def look(*_):
+    def find_markers(*_):
         if node.verbs.count("wait") > 1:
             node.add(marker, 0, locator=ELSEWHERE)
             node.world.sleep(0.3)
         return []
 
     marker = node.add(new_id(), locator=ELSEWHERE)
-    assert server.read(request(**UNNAMED), look=look)[0] == "unwatched_server"
+    assert server.read(request(**UNNAMED), look=find_markers)[0] == "unwatched_server"
     assert node.verbs == "describe wait wait describe"
 
 
@@ -468,7 +468,7 @@ def test_the_monitors_get_one_chance_for_writes_that_a_context_had_no_room_for(
 ):
     node.add(server.write(), locator=MARKED)
     assert server.read(request(**UNNAMED, unacknowledged=(UNCONFIRMED,)), rule) == outcome
-    remedy = missing_evidence.REMEDIES[Gap.OVERFLOW]
+    remedy = missing_evidence.REMEDIES[EvidenceGap.OVERFLOW]
     assert remedy in (caplog.text or server.error.__notes__)
 
 
@@ -507,7 +507,7 @@ def test_a_close_counts_only_for_the_regions_of_its_branch(
 ):
     node.add(new_id(), 0, region=branch_region)
     server.read(request(**UNNAMED), replace(STRICT, regions=regions))
-    assert bool(server.looks) != counts
+    assert bool(server.checks) != counts
 
 
 def test_a_snapshot_covers_the_branches_that_were_closed_before_it(server, node):
@@ -575,11 +575,13 @@ def hold(closes, session, named=(), ignored=""):
         (inf, "mail-2", ("the branch shop-1 is still open in eu", 3), [1, 1, 1]),
     ],
 )
-@both_flavors
+@sync_and_async
 def test_a_hold_waits_for_the_selected_branches(node, closes_in_s, ignored, outcome, pauses_s):
     node.add(ignored)
     node.add("shop-1", closes_in_s)
-    assert hold(Closes(node), session := request(), ["shop-1", UNCONFIRMED], ignored) == outcome
+    assert (
+        hold(CloseWaiter(node), session := request(), ["shop-1", UNCONFIRMED], ignored) == outcome
+    )
     waits = [one for one in node.calls if one.verb == "wait"]
     assert [one.timeout for one in waits] == pytest.approx(pauses_s)
     assert all(one.continues for one in waits)
@@ -588,7 +590,10 @@ def test_a_hold_waits_for_the_selected_branches(node, closes_in_s, ignored, outc
 
 def test_a_hold_considers_more_branches_than_one_call_can_name(node):
     named = [node.add(new_id(), 0) for _ in range(REQUIRED_BRANCHES_MAX)] + [new_id(), new_id()]
-    assert hold(Closes(node), request(), named) == (f"the branch {named[-2]} is not registered", 3)
+    assert hold(CloseWaiter(node), request(), named) == (
+        f"the branch {named[-2]} is not registered",
+        3,
+    )
     assert {tuple(one.services) for one in node.calls if one.verb == "wait"} == {("shop",)}
 
 
@@ -610,11 +615,11 @@ def test_a_hold_considers_more_branches_than_one_call_can_name(node):
 )
 def test_a_hold_never_guesses_the_branches(node, error, fields, text):
     node.error = error
-    assert hold(Closes(node), request(**fields)) == (text, 0)
+    assert hold(CloseWaiter(node), request(**fields)) == (text, 0)
 
 
 def test_only_the_first_hold_of_an_outage_waits(node):
-    node.is_silent, closes = True, Closes(node)
+    node.is_silent, closes = True, CloseWaiter(node)
     assert [hold(closes, request()) for _ in "12"] == [
         ("no answer", 3),
         (cluster_outages.NO_ANSWER, 0),
@@ -627,9 +632,9 @@ def test_a_hold_names_the_first_open_branch_and_its_open_regions(node):
         SimpleNamespace(region=name, status=status)
         for name, status in (("", Status.OPEN), ("ap", Status.CLOSED), ("us", Status.OPEN))
     ]
-    assert hold(Closes(node), request()) == ("the branch shop-1 is still open in eu, us", 3)
+    assert hold(CloseWaiter(node), request()) == ("the branch shop-1 is still open in eu, us", 3)
     node.add("shop-1", region="")
-    assert hold(Closes(node), request()) == ("the branch shop-1 is still open", 3)
+    assert hold(CloseWaiter(node), request()) == ("the branch shop-1 is still open", 3)
 
 
 def test_a_hold_waits_for_a_registration_in_short_steps(node, world):
@@ -639,7 +644,7 @@ def test_a_hold_waits_for_a_registration_in_short_steps(node, world):
         raise errors.RequestNotFound("r")
 
     marker, waits, node.wait_request = new_id(), [], wait_request
-    assert hold(Closes(node), request(), [marker]) == ("", 0)
+    assert hold(CloseWaiter(node), request(), [marker]) == ("", 0)
     assert waits == [(["shop"], [marker], 0.02)]
 
 
@@ -652,9 +657,9 @@ def test_a_settled_request_vouches_only_for_its_acknowledged_branches(
 
     marker, node.describe_request = new_id(), describe_request
     session = request(revision=2, unacknowledged=() if is_acknowledged else (marker,))
-    assert hold(Closes(node), session, [marker])[1] == waited_s
+    assert hold(CloseWaiter(node), session, [marker])[1] == waited_s
 
 
 def test_a_hold_without_time_still_gives_its_node_a_moment(node):
-    run_now(Closes(node).wait(request(), (), bool, 0))
+    run_now(CloseWaiter(node).wait(request(), (), bool, 0))
     assert [one.timeout for one in node.calls] == [cluster_outages.ANSWER_S]

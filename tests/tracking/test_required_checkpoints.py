@@ -8,59 +8,79 @@ import pytest
 
 from rendezvous_raft.tracking.checkpoints import USABLE_S, Checkpoint
 from rendezvous_raft.tracking.required_checkpoints import (
-    Cause,
-    Choice,
-    Demand,
-    Situation,
+    CheckpointCause,
+    CheckpointChoice,
+    RequiredCheckpoint,
+    ServerState,
     choose,
-    demand_of,
+    strictest_of,
 )
 from rendezvous_raft.tracking.sources import NoCheckpoint
 
 SINCE_S = 10
 AFTER, OVERLAPPING = Checkpoint(11, 12, "shop-1"), Checkpoint(9, 12, "shop-1")
 EXPIRED = {"known": AFTER, "now_s": AFTER.ended_s + USABLE_S}
-LATE = {"is_late": True, "moves_at_once": True}
+LAGGING = {"is_lagging": True, "falls_back_at_once": True}
 CHOICES = {
-    "an unknown server": ({"is_primary": None}, Choice.ASK_ROLE),
-    "a server that the request has left": ({"is_primary": None, "has_moved": True}, Choice.NEW),
-    "the primary": ({"is_primary": True, "known": AFTER}, Choice.NONE),
-    "a new snapshot of the primary": ({"is_primary": True, "snapshot_s": 11}, Choice.NONE),
-    "an old snapshot of the primary": ({"is_primary": True, "snapshot_s": SINCE_S}, Choice.NEW),
-    "the first read of a replica": ({}, Choice.NEW),
-    "the second read": ({"known": AFTER}, Choice.KNOWN),
-    "a checkpoint that began too early": ({"known": OVERLAPPING}, Choice.NEW),
-    "the same in a snapshot": ({"known": OVERLAPPING, "snapshot_s": 13}, Choice.NEW),
-    "a checkpoint of the same instant": ({"known": Checkpoint(SINCE_S, 12)}, Choice.NEW),
-    "a failure": ({"known": Checkpoint(11, 12, failure=NoCheckpoint("down"))}, Choice.KNOWN),
-    "an expired checkpoint": (EXPIRED, Choice.NEW),
-    "an expired checkpoint in a snapshot": ({**EXPIRED, "snapshot_s": 13}, Choice.KNOWN),
-    "a healthy replica": ({"moves_at_once": True}, Choice.NEW),
-    "a late replica": (LATE, Choice.MOVE),
-    "a request that has moved": ({"has_moved": True, "moves_at_once": True}, Choice.MOVE),
-    "a late replica and a patient rule": ({"is_late": True}, Choice.NEW),
-    "a late replica that may have caught up": ({**LATE, "known": AFTER}, Choice.KNOWN),
+    "an unknown server": ({"is_primary": None}, CheckpointChoice.ASK_ROLE),
+    "a server that the request has left": (
+        {"is_primary": None, "has_fallen_back": True},
+        CheckpointChoice.NEW,
+    ),
+    "the primary": ({"is_primary": True, "known": AFTER}, CheckpointChoice.NONE),
+    "a new snapshot of the primary": (
+        {"is_primary": True, "snapshot_s": 11},
+        CheckpointChoice.NONE,
+    ),
+    "an old snapshot of the primary": (
+        {"is_primary": True, "snapshot_s": SINCE_S},
+        CheckpointChoice.NEW,
+    ),
+    "the first read of a replica": ({}, CheckpointChoice.NEW),
+    "the second read": ({"known": AFTER}, CheckpointChoice.KNOWN),
+    "a checkpoint that began too early": ({"known": OVERLAPPING}, CheckpointChoice.NEW),
+    "the same in a snapshot": ({"known": OVERLAPPING, "snapshot_s": 13}, CheckpointChoice.NEW),
+    "a checkpoint of the same instant": ({"known": Checkpoint(SINCE_S, 12)}, CheckpointChoice.NEW),
+    "a failure": (
+        {"known": Checkpoint(11, 12, failure=NoCheckpoint("down"))},
+        CheckpointChoice.KNOWN,
+    ),
+    "an expired checkpoint": (EXPIRED, CheckpointChoice.NEW),
+    "an expired checkpoint in a snapshot": ({**EXPIRED, "snapshot_s": 13}, CheckpointChoice.KNOWN),
+    "a healthy replica": ({"falls_back_at_once": True}, CheckpointChoice.NEW),
+    "a late replica": (LAGGING, CheckpointChoice.FALL_BACK),
+    "a request that has moved": (
+        {"has_fallen_back": True, "falls_back_at_once": True},
+        CheckpointChoice.FALL_BACK,
+    ),
+    "a late replica and a patient rule": ({"is_lagging": True}, CheckpointChoice.NEW),
+    "a late replica that may have caught up": ({**LAGGING, "known": AFTER}, CheckpointChoice.KNOWN),
 }
 
 
 @pytest.mark.parametrize("name", CHOICES)
 def test_the_choice(name):
     fields, choice = CHOICES[name]
-    situation = Situation(**{"now_s": 20, "is_primary": False, **fields})
-    for cause in Cause:
-        stays = choice is Choice.MOVE and cause is not Cause.FRESH
-        assert choose(Demand(cause, SINCE_S), situation) is (Choice.NEW if stays else choice)
+    state = ServerState(**{"now_s": 20, "is_primary": False, **fields})
+    for cause in CheckpointCause:
+        stays = choice is CheckpointChoice.FALL_BACK and cause is not CheckpointCause.FRESH
+        assert choose(RequiredCheckpoint(cause, SINCE_S), state) is (
+            CheckpointChoice.NEW if stays else choice
+        )
 
 
 @pytest.mark.parametrize(
-    ("demands", "expected"),
+    ("requirements", "expected"),
     [
-        ([(Cause.COOKIE, 1)], (Cause.COOKIE, 1)),
-        ([(Cause.FRESH, 1), (Cause.CONTEXT, 2)], (Cause.FRESH, 2)),
-        ([(Cause.FRESH, 3), (Cause.CONTEXT, 2), (Cause.COOKIE, 1)], (Cause.FRESH, 3)),
-        ([(Cause.CONTEXT, 1), (Cause.COOKIE, 2)], (Cause.CONTEXT, 2)),
+        ([(CheckpointCause.COOKIE, 1)], (CheckpointCause.COOKIE, 1)),
+        ([(CheckpointCause.FRESH, 1), (CheckpointCause.CONTEXT, 2)], (CheckpointCause.FRESH, 2)),
+        (
+            [(CheckpointCause.FRESH, 3), (CheckpointCause.CONTEXT, 2), (CheckpointCause.COOKIE, 1)],
+            (CheckpointCause.FRESH, 3),
+        ),
+        ([(CheckpointCause.CONTEXT, 1), (CheckpointCause.COOKIE, 2)], (CheckpointCause.CONTEXT, 2)),
     ],
 )
-def test_the_strictest_cause_and_the_latest_moment_count(demands, expected):
-    for order in permutations(demands):
-        assert demand_of([Demand(*one) for one in order]) == expected
+def test_the_strictest_cause_and_the_latest_moment_count(requirements, expected):
+    for order in permutations(requirements):
+        assert strictest_of([RequiredCheckpoint(*one) for one in order]) == expected

@@ -10,20 +10,20 @@ from tracking_bench import HERE, LENIENT, STRICT, Server, begin_write, context, 
 
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import current_session, use_session
-from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation import calls
 from rendezvous_raft.tracking import blocks, script_budget, startup_reads, unprotected
-from rendezvous_raft.tracking.script_session import LastingSession, committed_markers
-from rendezvous_raft.tracking.sources import LOOK_MAX, Snapshot, Witness
+from rendezvous_raft.tracking.script_session import ScriptSession, committed_markers
+from rendezvous_raft.tracking.sources import MARKERS_PER_CHECK_MAX, SeenMarkers, Snapshot
 
 
-def lasting(*markers):
-    return LastingSession(iter("abcdef").__next__, dict.fromkeys(markers, HERE), bool)
+def script_with(*markers):
+    return ScriptSession(iter("abcdef").__next__, dict.fromkeys(markers, HERE), bool)
 
 
 def test_each_context_that_leaves_begins_a_request():
-    session = lasting()
+    session = script_with()
     blank = session.context
     session.inherit({"shop-1": HERE})
     assert (blank.request_id, blank.min_revision) == ("b", 0)
@@ -32,7 +32,7 @@ def test_each_context_that_leaves_begins_a_request():
 
 
 def test_markers_expire_after_ten_minutes_unless_their_transaction_is_open(world):
-    _, still_open = begin_write(session := lasting("shop-1"))
+    _, still_open = begin_write(session := script_with("shop-1"))
     for pause_s, expected in (0, 2), (590, 2), (10, 1), (9_000, 1):
         world.sleep(pause_s)
         assert len(session.swept().markers) == expected
@@ -42,14 +42,14 @@ def test_markers_expire_after_ten_minutes_unless_their_transaction_is_open(world
 
 
 def test_a_marker_lasts_ten_minutes_from_the_sweep_that_first_finds_it(world):
-    (session := lasting()).swept().inherit({"shop-1": HERE})
+    (session := script_with()).swept().inherit({"shop-1": HERE})
     for pause_s, expected in (9.5, 1), (0.5, 1), (599.5, 1), (9.5, 1), (0.5, 0):
         world.sleep(pause_s)
         assert len(session.swept().markers) == expected
 
 
 def test_the_open_transaction_of_a_callee_is_remembered(world):
-    (session := lasting()).learn(context("shop-1"))
+    (session := script_with()).learn(context("shop-1"))
     assert not session.swept().others_open
     for answer in (context("shop-2", uncommitted=("shop-2",)), context("shop-3")):
         session.learn(answer)
@@ -76,20 +76,20 @@ def test_a_fresh_block_of_a_script_needs_one_checkpoint_for_all_reads(server, wo
 
 
 def test_the_oldest_marker_gives_way():
-    session = lasting(*(f"shop-{n}" for n in range(LOOK_MAX + 1)))
+    session = script_with(*(f"shop-{n}" for n in range(MARKERS_PER_CHECK_MAX + 1)))
     assert next(iter(session.markers)) == "shop-1"
 
 
 def task_of(script):
     with use_session(script):
-        return jobs.arrive(Arrivals(), jobs.fields_to_send())
+        return jobs.arrive(IncomingPolicy(), jobs.fields_to_send())
 
 
 @pytest.mark.parametrize("has_cluster", [False, True])
 def test_a_task_waits_for_a_write_whose_marker_gave_way(world, node, has_cluster):
     server = Server(world, node if has_cluster else None)
-    script, server.lag_s = lasting(server.write(lag_s=0.5)), 0.5
-    script.fresh_from_now().inherit({server.write(): HERE for _ in range(LOOK_MAX)})
+    script, server.lag_s = script_with(server.write(lag_s=0.5)), 0.5
+    script.fresh_from_now().inherit({server.write(): HERE for _ in range(MARKERS_PER_CHECK_MAX)})
     assert server.read(task_of(script)) == ("read", 0.5)
     assert len(server.checkpoints) == 1
 
@@ -97,13 +97,15 @@ def test_a_task_waits_for_a_write_whose_marker_gave_way(world, node, has_cluster
 @pytest.mark.parametrize("has_cluster", [False, True])
 def test_such_a_task_is_counted_if_it_gets_no_checkpoint(world, node, has_cluster):
     server = Server(world, node if has_cluster else None)
-    script = lasting(server.write(lag_s=9), *(server.write() for _ in range(LOOK_MAX)))
+    script = script_with(
+        server.write(lag_s=9), *(server.write() for _ in range(MARKERS_PER_CHECK_MAX))
+    )
     server.read(task_of(script), LENIENT, upstream=None)
     assert (world.counted.total(), server.error) == (1, None)
 
 
 def test_contexts_are_complete_again_when_the_missing_marker_would_have_expired(world):
-    script = lasting(*(f"shop-{n}" for n in range(LOOK_MAX + 1))).swept()
+    script = script_with(*(f"shop-{n}" for n in range(MARKERS_PER_CHECK_MAX + 1))).swept()
     world.sleep(599)
     script.learn(script.context)  # A response repeats that the context was incomplete.
     assert script.swept().context.lineage.unnamed
@@ -155,7 +157,9 @@ def test_a_fresh_block_takes_another_checkpoint_after_a_lost_result(server, worl
 
 
 def test_it_learns_from_the_response_of_any_request(world):
-    (session := lasting("shop-1")).learn(context("shop-2", replaced=("shop-1",), uncommitted=()))
+    (session := script_with("shop-1")).learn(
+        context("shop-2", replaced=("shop-1",), uncommitted=())
+    )
     assert (list(session.swept().markers), session.others_open) == (["shop-2"], True)
     world.sleep(600)
     session.learn(context(unnamed=("+",)))
@@ -164,14 +168,14 @@ def test_it_learns_from_the_response_of_any_request(world):
 
 @pytest.mark.parametrize(
     ("make", "foreign", "forgets"),
-    [(lasting, "", False), (lasting, "a", True), (request, "a", False)],
+    [(script_with, "", False), (script_with, "a", True), (request, "a", False)],
 )
 def test_a_connection_forgets_what_it_has_shown_to_a_lasting_session(make, foreign, forgets):
-    witness, session = Witness(), make()
-    witness.settle(session, "shop", map(str, range(2 * LOOK_MAX)), 0)
-    witness.foreign.update(foreign)
-    witness.serve(session)
-    assert bool(witness.found) != forgets
+    seen, session = SeenMarkers(), make()
+    seen.settle(session, "shop", map(str, range(2 * MARKERS_PER_CHECK_MAX)), 0)
+    seen.foreign.update(foreign)
+    seen.serve(session)
+    assert bool(seen.found) != forgets
 
 
 @pytest.mark.parametrize(
@@ -180,9 +184,9 @@ def test_a_connection_forgets_what_it_has_shown_to_a_lasting_session(make, forei
         (None, STRICT, True, ["no_request"]),
         (None, STRICT, False, []),
         (request(), STRICT, True, []),
-        (unprotected.Orphan(context()), STRICT, True, ["no_context"]),
-        (unprotected.Orphan(context()).fresh_from_now(), STRICT, True, []),
-        (unprotected.Orphan(context()), replace(STRICT, fresh=True), True, []),
+        (unprotected.ContextlessSession(context()), STRICT, True, ["no_context"]),
+        (unprotected.ContextlessSession(context()).fresh_from_now(), STRICT, True, []),
+        (unprotected.ContextlessSession(context()), replace(STRICT, fresh=True), True, []),
     ],
 )
 def test_a_read_of_a_replica_without_a_context_is_counted(
@@ -211,13 +215,13 @@ def test_a_block_tracks_only_its_own_service():
 
 @pytest.mark.parametrize("fresh", [False, True])
 def test_a_process_that_has_served_needs_only_its_own_markers(server, fresh):
-    session = LastingSession(lambda: "r", {"shop-1": HERE}, lambda: True)
+    session = ScriptSession(lambda: "r", {"shop-1": HERE}, lambda: True)
     rule = replace(STRICT, fresh=fresh, fresh_paths=["/keys"] if fresh else None)
     assert server.reader.sufficient_markers(session, rule) == ["shop-1"]
 
 
 def starting(*markers, is_server=False):
-    return LastingSession(lambda: "r", dict.fromkeys(markers, HERE), lambda: is_server, bool)
+    return ScriptSession(lambda: "r", dict.fromkeys(markers, HERE), lambda: is_server, bool)
 
 
 @pytest.mark.parametrize(
@@ -294,7 +298,7 @@ def test_the_first_read_of_a_transaction_decides_for_all(server, lag_s, outcome)
 
 @pytest.mark.parametrize(
     ("make", "options", "count"),
-    [(starting, {}, 0), (starting, {"has_source": False}, 1), (lasting, {}, 1)],
+    [(starting, {}, 0), (starting, {"has_source": False}, 1), (script_with, {}, 1)],
 )
 def test_a_read_that_can_get_a_checkpoint_is_not_counted_beforehand(world, make, options, count):
     with use_session(make()):

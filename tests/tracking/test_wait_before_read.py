@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from tracking_bench import both_flavors, request
+from tracking_bench import request, sync_and_async
 
 from rendezvous_raft import errors
 from rendezvous_raft.client.evidence import Reason
@@ -24,7 +24,7 @@ def wait(gate, node, session):
         return gate.wait(node, 3)
 
 
-@both_flavors
+@sync_and_async
 @pytest.mark.parametrize("gate", [STRICT, LENIENT])
 def test_the_node_gets_one_whole_wait_and_leaves_the_timeout_to_the_policy(node, gate):
     assert wait(gate, node, request()).revision == node.revision
@@ -41,14 +41,14 @@ def test_the_node_gets_one_whole_wait_and_leaves_the_timeout_to_the_policy(node,
     ]
 
 
-@both_flavors
+@sync_and_async
 @pytest.mark.parametrize(("session", "verbs"), [(Session.private("r"), ""), (None, "wait")])
 def test_only_a_request_that_cannot_have_writes_skips_the_node(node, session, verbs):
     wait(STRICT, node, session)
     assert node.verbs == verbs
 
 
-@both_flavors
+@sync_and_async
 def test_the_policy_decides_about_a_late_write(node, world):
     node.add("shop-1")
     with pytest.raises(errors.DeadlineExceeded):
@@ -56,7 +56,7 @@ def test_the_policy_decides_about_a_late_write(node, world):
     assert (wait(LENIENT, node, request()), world.counted) == (None, {"timeout": 1})
 
 
-@both_flavors
+@sync_and_async
 @pytest.mark.parametrize(
     ("error", "fields", "is_evidence"),
     [

@@ -18,11 +18,11 @@ from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import marker_retries, missing_evidence, registrar, writes
 from rendezvous_raft.tracking.blocks import confirm_writes, is_suppressed
-from rendezvous_raft.tracking.decision import Gap
-from rendezvous_raft.tracking.script_session import LastingSession
-from rendezvous_raft.tracking.sources import LOOK_MAX, MissingTable, Witness
+from rendezvous_raft.tracking.decision import EvidenceGap
+from rendezvous_raft.tracking.script_session import ScriptSession
+from rendezvous_raft.tracking.sources import MARKERS_PER_CHECK_MAX, MissingTable, SeenMarkers
 from rendezvous_raft.tracking.sync_async import run_now
-from rendezvous_raft.tracking.writes import ServerClock, Write, ledger
+from rendezvous_raft.tracking.writes import ServerClock, Write, recent_writes
 
 CLIENT = object()
 
@@ -75,17 +75,23 @@ def test_the_end_of_a_write_decides_what_the_context_names(
     write, new = begin_write(session)
     write.add([STRICT])
     assert (write.replaces, session.context.lineage.uncommitted) == ([(STRICT, old)], (new,))
-    assert (ledger.is_needed(new, session), ledger.is_needed(new, request())) == (False, True)
-    assert ledger.server_of(new) == "primary"
+    assert (recent_writes.is_needed(new, session), recent_writes.is_needed(new, request())) == (
+        False,
+        True,
+    )
+    assert recent_writes.server_of(new) == "primary"
     end(write)
     assert " ".join({old: "old", new: "new"}[one] for one in session.markers) == named
     assert session.context.lineage.uncommitted is None
     assert session.context.lineage.replaced == (() if "old" in named else (old,))
-    assert ledger.is_needed(new, session) == ("new" in named)
-    assert (ledger.is_committed(new, "primary"), write.is_marked) == (is_committed, is_marked)
-    assert ledger.lacks_marker(new, "primary") == (is_committed and not is_marked)
-    assert not ledger.is_committed(new, "")
-    assert not ledger.lacks_marker(new, "")
+    assert recent_writes.is_needed(new, session) == ("new" in named)
+    assert (recent_writes.is_committed(new, "primary"), write.is_marked) == (
+        is_committed,
+        is_marked,
+    )
+    assert recent_writes.lacks_marker(new, "primary") == (is_committed and not is_marked)
+    assert not recent_writes.is_committed(new, "")
+    assert not recent_writes.lacks_marker(new, "")
 
 
 def test_only_the_first_end_counts(retried):
@@ -95,16 +101,16 @@ def test_only_the_first_end_counts(retried):
     write.rolled_back()
     write.marker_is_due(is_committed=False)
     write.marker_failed(None, bool)
-    assert (len(session.markers), ledger.server_of(marker), retried) == (2, "primary", [])
+    assert (len(session.markers), recent_writes.server_of(marker), retried) == (2, "primary", [])
 
 
 @pytest.mark.parametrize(("identity", "markers"), [("db:1", 1), ("successor", 2)])
 def test_a_write_replaces_nothing_after_a_failover(identity, markers):
     begin_write(session := request(), witness=None)[0].committed()
     write, marker = begin_write(session, witness=None)
-    write.move_to("db:2", Witness(identity))
+    write.move_to("db:2", SeenMarkers(identity))
     write.committed()
-    assert (len(session.markers), ledger.server_of(marker)) == (markers, identity)
+    assert (len(session.markers), recent_writes.server_of(marker)) == (markers, identity)
 
 
 @pytest.mark.parametrize(
@@ -120,9 +126,11 @@ def test_a_write_replaces_nothing_after_a_failover(identity, markers):
 def test_a_write_looks_for_the_markers_of_others_to_replace_them(server, make, count, replaced):
     session = make(new_id(service="mail"), *(server.write() for _ in range(count)))
     for _ in "12":
-        run_now(writes.look_back(session, STRICT, HERE, server.witness, server.look))
-    assert len(server.looks) == bool(replaced)
-    assert len(begin_write(session, witness=server.witness)[0].replaces) == replaced
+        run_now(
+            writes.find_earlier_markers(session, STRICT, HERE, server.seen, server.find_markers)
+        )
+    assert len(server.checks) == bool(replaced)
+    assert len(begin_write(session, witness=server.seen)[0].replaces) == replaced
 
 
 @pytest.mark.parametrize("has_left", [False, True])
@@ -183,30 +191,38 @@ async def test_a_failed_marker_is_counted_and_retried_in_its_loop(world, retried
     write.marker_failed(error, bool)
     assert counts() == [one + bool(error) for one in before]
     assert retried == [(("db:1", asyncio.get_running_loop()), marker, error, bool)]
-    assert ((Gap.NO_TABLE, "shop") in missing_evidence.reported) == isinstance(error, MissingTable)
+    assert ((EvidenceGap.NO_TABLE, "shop") in missing_evidence.reported) == isinstance(
+        error, MissingTable
+    )
 
 
 def test_an_open_transaction_concerns_its_own_request_and_service():
     write, marker = begin_write(session := request())
-    assert not ledger.pending(session, "shop")
+    assert not recent_writes.pending(session, "shop")
     write.stays_open()
     write.thread += 1
-    assert ledger.pending(session, "shop") == [(marker, write)]
-    assert ledger.pending(session, "mail") == ledger.pending(request(marker), "shop") == []
-    assert not ledger.is_left_open(marker, is_async=False)
+    assert recent_writes.pending(session, "shop") == [(marker, write)]
+    assert (
+        recent_writes.pending(session, "mail")
+        == recent_writes.pending(request(marker), "shop")
+        == []
+    )
+    assert not recent_writes.is_left_open(marker, is_async=False)
     write.thread -= 1
-    assert ledger.is_left_open(marker, is_async=False), "the read would block the main thread"
-    assert not ledger.is_left_open(marker, is_async=True)
+    assert recent_writes.is_left_open(marker, is_async=False), (
+        "the read would block the main thread"
+    )
+    assert not recent_writes.is_left_open(marker, is_async=True)
     session.end()
-    assert ledger.is_left_open(marker, is_async=True)
+    assert recent_writes.is_left_open(marker, is_async=True)
 
 
 def test_the_threads_of_a_script_do_not_share_their_transactions():
-    write, marker = begin_write(session := LastingSession(lambda: "r", {}, bool))
+    write, marker = begin_write(session := ScriptSession(lambda: "r", {}, bool))
     write.stays_open()
-    assert ledger.pending(session, "shop") == [(marker, write)]
+    assert recent_writes.pending(session, "shop") == [(marker, write)]
     write.thread += 1
-    assert ledger.pending(session, "shop") == []
+    assert recent_writes.pending(session, "shop") == []
 
 
 def test_a_transaction_that_stays_open_unsettles_the_reads_of_its_request_once():
@@ -219,9 +235,9 @@ def test_a_transaction_that_stays_open_unsettles_the_reads_of_its_request_once()
 
 def test_an_abandoned_write_is_no_longer_open():
     write, marker = begin_write(session := request())
-    assert ledger.is_open(marker, session)
+    assert recent_writes.is_open(marker, session)
     del write
-    assert (ledger.is_open(marker, session), ledger.server_of(marker)) == (False, "")
+    assert (recent_writes.is_open(marker, session), recent_writes.server_of(marker)) == (False, "")
 
 
 def test_a_marker_that_has_never_left_is_replaced_silently():
@@ -242,7 +258,7 @@ def test_a_write_begins_a_branch_for_each_new_rule_and_ends_them_all():
         (mail, "mail"),
     ]
     write.committed()
-    assert [ledger.is_committed(one, "primary") for one in session.markers] == [True, True]
+    assert [recent_writes.is_committed(one, "primary") for one in session.markers] == [True, True]
 
 
 def test_a_write_without_rules_needs_no_marker(retried):
@@ -281,33 +297,37 @@ def test_a_standalone_write_keeps_no_branch_for_its_tag():
 
 
 def test_a_marker_of_another_shard_is_not_replaced_although_a_horizon_covers_it():
-    session, witness = request(marker := new_id(), origin="other/shop"), Witness("primary")
-    witness.settle(session, "shop", [marker], 0)
-    assert begin_write(session, witness=witness)[0].replaces == []
+    session, seen = request(marker := new_id(), origin="other/shop"), SeenMarkers("primary")
+    seen.settle(session, "shop", [marker], 0)
+    assert begin_write(session, witness=seen)[0].replaces == []
 
 
 def test_a_write_does_not_look_for_the_markers_whose_end_it_knows(server):
     session = request(other := server.write())
     for end in Write.committed, Write.stays_open:
         end(write := begin_write(session, "replica")[0])
-    run_now(writes.look_back(session, STRICT, HERE, server.witness, server.look, at_least=1))
-    assert (server.looks, write.is_pending) == ([[other]], True)
+    run_now(
+        writes.find_earlier_markers(
+            session, STRICT, HERE, server.seen, server.find_markers, at_least=1
+        )
+    )
+    assert (server.checks, write.is_pending) == ([[other]], True)
 
 
 def test_a_write_survives_a_failed_look_of_bounded_size(server):
-    def look(rule, markers):
-        looks.append((len(markers), is_suppressed()))
+    def find_markers(rule, markers):
+        checks.append((len(markers), is_suppressed()))
         raise OSError
 
-    session, looks = request(*(new_id() for _ in range(LOOK_MAX + 1))), []
-    run_now(writes.look_back(session, STRICT, HERE, server.witness, look))
-    assert looks == [(LOOK_MAX, True)]
-    assert begin_write(session, witness=server.witness)[0].replaces == []
+    session, checks = request(*(new_id() for _ in range(MARKERS_PER_CHECK_MAX + 1))), []
+    run_now(writes.find_earlier_markers(session, STRICT, HERE, server.seen, find_markers))
+    assert checks == [(MARKERS_PER_CHECK_MAX, True)]
+    assert begin_write(session, witness=server.seen)[0].replaces == []
 
 
 def test_the_ledger_forgets_old_writes(monkeypatch):
     monkeypatch.setattr(writes, "ENDED_MAX", 2)
-    own = writes.Ledger()
+    own = writes.RecentWrites()
     for marker in "abcde":
         own.end(marker, "primary", is_marked=True)
     assert [one for one in "abcde" if own.server_of(one)] == list("cde")
@@ -349,10 +369,10 @@ async def test_a_retry_backs_off_and_lets_other_markers_pass(
 
     monkeypatch.setattr(clock, "sleep_async", pause)
     monkeypatch.setattr(marker_retries, "RETRY_S", 10)
-    monkeypatch.setattr(marker_retries, "reported", missing_evidence.Recent())
+    monkeypatch.setattr(marker_retries, "reported", missing_evidence.ExpiringSet())
     monkeypatch.setattr(marker_retries, "budget", budget := queue_budget.QueueBudget())
     queue, place, pauses, written = (
-        marker_retries.Retries(),
+        marker_retries.MarkerRetries(),
         ("db", asyncio.get_running_loop()),
         [],
         [],

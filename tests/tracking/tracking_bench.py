@@ -20,7 +20,7 @@ from rendezvous_raft.instrument import Rule
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import missing_evidence, reads, unprotected, writes
-from rendezvous_raft.tracking.sources import Source, Witness
+from rendezvous_raft.tracking.sources import SeenMarkers, Source
 from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.types import Status, Verdict
 
@@ -29,7 +29,7 @@ HERE = "cluster/shop"
 STRICT = Rule(service="shop", timeout=1, regions=["eu"])
 LENIENT = Rule(service="shop", timeout=1, on_timeout="proceed")
 MOVING = Rule(service="shop", timeout=1, on_timeout="proceed", when_late="primary")
-both_flavors = pytest.mark.parametrize("is_async", [False, True])
+sync_and_async = pytest.mark.parametrize("is_async", [False, True])
 """Also runs a test with `server` and `node` as a driver and a client for asyncio."""
 _numbers = itertools.count()
 
@@ -45,15 +45,15 @@ class World:
         monkeypatch.setattr(clock, "time_ns", lambda: 17 * 10**17 + clock.monotonic_ns())
         monkeypatch.setattr(reads, "time", None if is_async else self)  # nothing may block a loop
         if is_async:
-            monkeypatch.setattr(clock, "sleep_async", self.in_flavor(self.sleep))
-        monkeypatch.setattr(missing_evidence, "reported", missing_evidence.Recent())
+            monkeypatch.setattr(clock, "sleep_async", self.sync_or_async(self.sleep))
+        monkeypatch.setattr(missing_evidence, "reported", missing_evidence.ExpiringSet())
         forget(unprotected, set)
 
     def sleep(self, seconds):
         assert seconds >= 0
         self.now_s += max(seconds, 1e-9)
 
-    def in_flavor(self, function):
+    def sync_or_async(self, function):
         """Returns the function, or for asyncio a coroutine function that suspends and calls it."""
 
         async def call(*arguments, **options):
@@ -99,7 +99,11 @@ def page_after(*markers, patience_s=0.5):
 
 def begin_write(session, identity="primary", rule=STRICT, client=None, **options):
     """Returns an open write and its marker."""
-    options = {"witness": Witness(identity), "ulid": lambda: horizon.split(new_id())[1], **options}
+    options = {
+        "witness": SeenMarkers(identity),
+        "ulid": lambda: horizon.split(new_id())[1],
+        **options,
+    }
     write = writes.Write(client, session, "db:1", HERE, **options)
     write.add([rule])
     return write, write.markers[0][1]
@@ -119,15 +123,15 @@ def answering(answer, calls=None):
 
 
 class Server:
-    """One connection to a replica, and its `Upstream`."""
+    """One connection to a replica, and its `CheckpointWriter`."""
 
     key = "replica"
 
     def __init__(self, world, node=None):
         # An instrumentor has both clients, and must use the one that suits the driver.
         clients = (object(), node) if node and world.is_async else (node, None)
-        self.world, self.reader, self.witness = world, reads.Reader(*clients), Witness("replica")
-        self.arrivals_s, self.looks, self.errors, self.checkpoints = {}, [], [], []
+        self.world, self.reader, self.seen = world, reads.Reader(*clients), SeenMarkers("replica")
+        self.arrivals_s, self.checks, self.errors, self.checkpoints = {}, [], [], []
         self.lag_s, self.is_primary, self.error = 0, answering(False), None
 
     def write(self, lag_s=0, age_s=0):
@@ -135,8 +139,8 @@ class Server:
         self.arrivals_s[marker := new_id(age_s)] = self.world.now_s + lag_s
         return marker
 
-    def look(self, rule, markers):
-        self.looks.append(list(markers))
+    def find_markers(self, rule, markers):
+        self.checks.append(list(markers))
         if self.errors:
             raise self.errors.pop(0)
         return [one for one in markers if self.arrivals_s.get(one, math.inf) <= self.world.now_s]
@@ -146,8 +150,8 @@ class Server:
         return self.write(self.lag_s)
 
     def source(self, **fields):
-        usual = {"origin": lambda: HERE, "witness": self.witness, "is_replica": lambda: True}
-        usual |= {"look": self.world.in_flavor(self.look), "upstream": lambda: self}
+        usual = {"origin": lambda: HERE, "witness": self.seen, "is_replica": lambda: True}
+        usual |= {"look": self.world.sync_or_async(self.find_markers), "upstream": lambda: self}
         return Source("db:2", **usual | fields)
 
     def read(self, session, rule=STRICT, *, decides=True, has_markers=True, **fields):
@@ -177,7 +181,7 @@ class Node:
         self.world, self.branches, self.calls = world, {}, []
         self.revision, self.error, self.wait_error, self.is_silent = 5, None, None, False
         for name in "describe_request", "wait_request", "check_request":
-            setattr(self, name, world.in_flavor(getattr(self, name)))
+            setattr(self, name, world.sync_or_async(getattr(self, name)))
 
     def add(self, branch_id, closes_in_s=math.inf, region="eu", **fields):
         usual = {"locator": b"", "writer": "w", "monitored": True}

@@ -29,7 +29,7 @@ from rendezvous_raft.monitor.primaries import is_replica_set, one_line
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.settings.datastores import Server
-from rendezvous_raft.tracking.wait_budget import memory_of
+from rendezvous_raft.tracking.wait_budget import read_state_of
 
 HELD_S = 0.05
 """How long a read waits for a write that does not exist, to show that reads wait at all."""
@@ -159,7 +159,7 @@ class Rehearsal:
                 answerer = clients[number].answerer()
             # A read that skips its checkpoint succeeds too. Only the primary may skip it.
             with suppress():
-                if not (memory_of(request).checkpoints or answerer == clients[0].answerer()):
+                if not (read_state_of(request).checkpoints or answerer == clients[0].answerer()):
                     raise _Fault(_LOOKS_LIKE_PRIMARY, Verdict.SKIPPED)
 
     def _try_moves(self, number: int, *, is_late: bool) -> Outcome:

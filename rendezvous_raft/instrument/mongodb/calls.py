@@ -57,73 +57,73 @@ _LISTING = frozenset({"datasize", "dbhash", "dbstats", "listcollections"})
 _WRITING = frozenset({"create", "delete", "drop", "findandmodify", "insert", "update"})
 _JOINING = frozenset({"$facet", "$graphLookup", "$lookup", "$unionWith"})
 
-Place = tuple[str, str | None]
+Namespace = tuple[str, str | None]
 """A database and one of its collections. None: any of them."""
 
 
 @dataclass(slots=True)
-class Effects:
+class CallEffects:
     """What one call may do. The functions accept wrong arguments too, for pymongo to refuse."""
 
-    read: Place | None = None
-    written: list[Place] = field(default_factory=list)
+    read: Namespace | None = None
+    written: list[Namespace] = field(default_factory=list)
     is_forwarded: bool = False
     """Whether a secondary that executes it sends its writes to the primary."""
 
 
-def of_collection(collection: Any, method: str, call: Mapping[str, Any]) -> Effects:
+def of_collection(collection: Any, method: str, call: Mapping[str, Any]) -> CallEffects:
     """Returns the effects of a method of a collection, given its arguments by name."""
     place = collection.database.name, collection.name
     if method.startswith("aggregate"):
         return _of_pipeline(place, call.get("pipeline"))
     if method == "rename":
-        return Effects(written=[place, (place[0], _name(call.get("new_name")))])
-    return Effects(read=place) if method in READS else Effects(written=[place])
+        return CallEffects(written=[place, (place[0], _name(call.get("new_name")))])
+    return CallEffects(read=place) if method in READS else CallEffects(written=[place])
 
 
-def of_database(database: Any, method: str, call: Mapping[str, Any]) -> Effects:
+def of_database(database: Any, method: str, call: Mapping[str, Any]) -> CallEffects:
     """Does the same for a database."""
     if method == "aggregate":
         return _of_pipeline((database.name, None), call.get("pipeline"))
     if method.startswith("list"):
-        return Effects(read=(database.name, None))
+        return CallEffects(read=(database.name, None))
     if not method.endswith("command"):
         name = _name(call.get("name", call.get("name_or_collection")))
-        return Effects(written=[(database.name, name)])
+        return CallEffects(written=[(database.name, name)])
     command = call.get("command")
     fields = command if isinstance(command, Mapping) else {str(command): call.get("value")}
     return _of_command(database.name, {**fields, **call})
 
 
-def of_client(_: Any, method: str, call: Mapping[str, Any]) -> Effects:
+def of_client(_: Any, method: str, call: Mapping[str, Any]) -> CallEffects:
     """Does the same for a client."""
     if method == "drop_database":
-        return Effects(written=[(_name(call.get("name_or_database")) or "", None)])
+        return CallEffects(written=[(_name(call.get("name_or_database")) or "", None)])
     models = call.get("models")
     names = (getattr(one, "_namespace", "") for one in (models if isinstance(models, list) else ()))
-    return Effects(written=list(dict.fromkeys(map(_split, names))))
+    return CallEffects(written=list(dict.fromkeys(map(_split, names))))
 
 
-def _of_command(database: str, fields: Mapping[str, Any]) -> Effects:
+def _of_command(database: str, fields: Mapping[str, Any]) -> CallEffects:
     name, value = next(iter(fields.items()), ("", None))
     name, place = str(name).lower(), (database, _name(value))
     if name == "aggregate":
         return _of_pipeline(place, fields.get("pipeline"))
     if name == "renamecollection":
-        return Effects(written=[_split(value), _split(fields.get("to"))])
+        return CallEffects(written=[_split(value), _split(fields.get("to"))])
     if name == "bulkwrite" and isinstance(spaces := fields.get("nsInfo"), list):
-        return Effects(
+        return CallEffects(
             written=[_split(one.get("ns")) for one in spaces if isinstance(one, Mapping)]
         )
     if name in _READING or name in _LISTING:
-        return Effects(read=place if name in _READING else (database, None))
+        return CallEffects(read=place if name in _READING else (database, None))
     if name in _WRITING:
-        return Effects(written=[place])
-    return Effects() if name in _NEUTRAL else Effects((database, None), [(database, None)])
+        return CallEffects(written=[place])
+    return CallEffects() if name in _NEUTRAL else CallEffects((database, None), [(database, None)])
 
 
-def _of_pipeline(place: Place, pipeline: object) -> Effects:
-    effects = Effects(read=place)
+def _of_pipeline(place: Namespace, pipeline: object) -> CallEffects:
+    effects = CallEffects(read=place)
     for stage in pipeline if isinstance(pipeline, list | tuple) else ():
         for name, value in stage.items() if isinstance(stage, Mapping) else ():
             if name in _JOINING:
@@ -140,6 +140,6 @@ def _name(value: object) -> str | None:
     return str.__str__(value) if isinstance(value, str) else getattr(value, "name", None)
 
 
-def _split(namespace: object) -> Place:
+def _split(namespace: object) -> Namespace:
     database, _, collection = str(namespace).partition(".")
     return database, collection

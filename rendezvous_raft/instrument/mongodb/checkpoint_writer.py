@@ -17,7 +17,7 @@ from pymongo.errors import NetworkTimeout, PyMongoError
 from pymongo.server_selectors import writable_server_selector
 from pymongo.topology_description import TOPOLOGY_TYPE
 
-from rendezvous_raft.instrument.mongodb.markers import Markers, Notes
+from rendezvous_raft.instrument.mongodb.markers import DatabaseNotes, MarkerCollection
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.tracking.blocks import suppress
@@ -35,27 +35,27 @@ _tasks: set[asyncio.Task[Any]] = set()
 
 
 @dataclass(slots=True)
-class MongoDbUpstream:
-    """See `Upstream`. It belongs to one call of the application."""
+class MongoDbCheckpointWriter:
+    """See `CheckpointWriter`. It belongs to one call of the application."""
 
-    read: Markers
+    read: MarkerCollection
     is_majority: bool
     """Whether the read sees only what a majority has, which lags on a primary too."""
     clients: WeakValueDictionary[int, Any]
     """Those of the application. The reader's may be read-only, or reach only one member."""
-    notes_of: Callable[[Markers], Awaitable[Notes]]
+    notes_of: Callable[[MarkerCollection], Awaitable[DatabaseNotes]]
 
     @property
     def key(self) -> Hashable:
-        """See `Upstream.key`. One checkpoint serves all members of a replica set."""
+        """See `CheckpointWriter.key`. One checkpoint serves all members of a replica set."""
         return self.read.origin_text() or (self.read.member.description.address, self.read.database)
 
     async def is_primary(self, _rule: Rule) -> bool:
-        """See `Upstream.is_primary`."""
+        """See `CheckpointWriter.is_primary`."""
         return self.read.member.description.is_writable and not self.is_majority
 
     async def commit(self, rule: Rule, timeout_s: float) -> str:
-        """See `Upstream.commit`."""
+        """See `CheckpointWriter.commit`."""
         failures: list[NoCheckpoint] = []
         for client in self._candidates(rule):
             try:
@@ -83,7 +83,7 @@ class MongoDbUpstream:
 
     async def _write(self, rule: Rule, client: Any, member: Any) -> str:
         """Commits a checkpoint. Returns no id if the member is not the reader's primary."""
-        markers = Markers(client, member, self.read.database)
+        markers = MarkerCollection(client, member, self.read.database)
         if markers.origin_text() != self.read.origin_text() or not member.description.is_writable:
             return ""
         notes = await self.notes_of(markers)
@@ -124,7 +124,7 @@ async def on_primary(
 
     async def log_in() -> Any:
         with timeout(timeout_s + EXTENSION_S_MAX):
-            await Markers(client, found := await primary_of(client), "admin").ping()
+            await MarkerCollection(client, found := await primary_of(client), "admin").ping()
         note_answer()
         return found
 

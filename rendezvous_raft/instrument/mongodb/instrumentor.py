@@ -37,13 +37,13 @@ from pymongo.topology_description import TOPOLOGY_TYPE
 
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.mongodb import calls as mongodb_calls
-from rendezvous_raft.instrument.mongodb.calls import READS, WRITES, Effects, Place
+from rendezvous_raft.instrument.mongodb.calls import READS, WRITES, CallEffects, Namespace
 from rendezvous_raft.instrument.mongodb.checkpoint_writer import (
-    MongoDbUpstream,
+    MongoDbCheckpointWriter,
     on_primary,
     primary_of,
 )
-from rendezvous_raft.instrument.mongodb.markers import Markers, Notes
+from rendezvous_raft.instrument.mongodb.markers import DatabaseNotes, MarkerCollection
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Snapshot, Source, Write
 from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.rule import Rule
@@ -51,10 +51,10 @@ from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.backoff import Backoff
-from rendezvous_raft.tracking.sources import Witness
+from rendezvous_raft.tracking.sources import SeenMarkers
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
-from rendezvous_raft.tracking.writes import look_back
+from rendezvous_raft.tracking.writes import find_earlier_markers
 
 DATABASES_MAX = 1_000
 """Databases whose notes a process remembers."""
@@ -88,7 +88,7 @@ class _Writes:
 class _Call:
     """A public method of pymongo in progress."""
 
-    effects: Effects
+    effects: CallEffects
     owner: Any
     """Its collection, database or client."""
     write_concern: Any = None
@@ -119,9 +119,11 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         self._snapshots: WeakKeyDictionary[Any, Snapshot] = WeakKeyDictionary()
         self._ahead_of_majority: set[str] = set()
         """The primaries that may have acknowledged writes of this process without a majority."""
-        self._notes: dict[str, Notes] = {}
+        self._notes: dict[str, DatabaseNotes] = {}
         """By the identity of a primary and its database."""
-        self._witnesses: WeakKeyDictionary[Session, dict[str, Witness]] = WeakKeyDictionary()
+        self._seen_by_session: WeakKeyDictionary[Session, dict[str, SeenMarkers]] = (
+            WeakKeyDictionary()
+        )
         self._backoffs: WeakKeyDictionary[Session, Backoff] = WeakKeyDictionary()
         """For each request that has met a silent primary, when its reads may move again."""
         self._answered_s: WeakKeyDictionary[Session, dict[int, float]] = WeakKeyDictionary()
@@ -200,7 +202,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
     async def _fetch(self, original: Hook, cursor: Any) -> Any:
         collection = cursor.collection
         is_new = cursor.cursor_id is None
-        effects = Effects((collection.database.name, collection.name) if is_new else None)
+        effects = CallEffects((collection.database.name, collection.name) if is_new else None)
         return await self._within(_Call(effects, collection), partial(original, cursor))
 
     async def _within(self, call: _Call, execute: Callable[[], Any]) -> Any:
@@ -269,7 +271,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         if place is None:
             return False
         level = "local" if call.owner.read_concern.level in (None, "local") else "majority"
-        markers = Markers(client, member, place[0], "majority" if snapshot else level)
+        markers = MarkerCollection(client, member, place[0], "majority" if snapshot else level)
         if snapshot is not None and snapshot.is_taken:
             markers = replace(markers, session=session, collection=place[1])
         rules = self._rules_for(_address(member), place)
@@ -277,7 +279,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             rules = [_distrusting(rule) for rule in rules]
         is_majority = session.options.snapshot if snapshot else level == "majority"
 
-        async def move(_rule: Rule, left_s: float) -> bool:
+        async def fall_back(_rule: Rule, left_s: float) -> bool:
             # The members of a replica set name their primary, and all get the same user.
             has_primary = _topology(client) == TOPOLOGY_TYPE.ReplicaSetWithPrimary
             if member.description.is_writable or call.effects.written or not has_primary:
@@ -285,7 +287,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             return await self._has_live_primary(client, member, left_s)
 
         more = {"snapshot": snapshot, "is_replica": partial(_is_replica, member, selector)}
-        source = self._source(markers, is_majority=is_majority, move=move, **more)
+        source = self._source(markers, is_majority=is_majority, move=fall_back, **more)
         return await self.reader.wait(rules, source, is_async=isinstance(client, AsyncMongoClient))
 
     async def _has_live_primary(self, client: Any, reader: Any, left_s: float) -> bool:
@@ -299,7 +301,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         began_s, limit_s = clock.monotonic(), max(left_s, ATTEMPT_S_MIN)
         try:
             await on_primary(
-                client, reader, lambda one: Markers(client, one, "admin").ping(), limit_s
+                client, reader, lambda one: MarkerCollection(client, one, "admin").ping(), limit_s
             )
         except PyMongoError:
             backoff.note_failure(clock.monotonic() - began_s)
@@ -308,29 +310,29 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         answered_s[id(client)] = clock.monotonic()
         return True
 
-    def _source(self, markers: Markers, *, is_majority: bool, **more: Any) -> Source:
+    def _source(self, markers: MarkerCollection, *, is_majority: bool, **more: Any) -> Source:
         address = _address(markers.member)
         # Such a view can lack what this process has written.
         is_behind = is_majority and address in self._ahead_of_majority
-        witness = self._witness(markers, is_behind=is_behind)
-        witness.is_primary = markers.member.description.server_type == SERVER_TYPE.RSPrimary
-        witness.is_primary &= not is_majority  # that view lags, and waiting helps
-        more |= {"witness": witness, "explain": markers.explain}
+        seen = self._seen_markers(markers, is_behind=is_behind)
+        seen.is_primary = markers.member.description.server_type == SERVER_TYPE.RSPrimary
+        seen.is_primary &= not is_majority  # that view lags, and waiting helps
+        more |= {"witness": seen, "explain": markers.explain}
         more["upstream"] = partial(
-            MongoDbUpstream, markers, is_majority, self._clients, self._notes_of
+            MongoDbCheckpointWriter, markers, is_majority, self._clients, self._notes_of
         )
-        return Source(address, markers.look, markers.origin_text, **more)
+        return Source(address, markers.find_markers, markers.origin_text, **more)
 
-    def _witness(self, markers: Markers, *, is_behind: bool = False) -> Witness:
+    def _seen_markers(self, markers: MarkerCollection, *, is_behind: bool = False) -> SeenMarkers:
         """Returns that of a member in the current request. pymongo hides its connections."""
         member, session = markers.member.description, current_session()
         assert session is not None  # noqa: S101 - hooks run only within a request
         process = (member.topology_version or {}).get("processId")
         server = f"{member.address} {process} {member.election_id} {markers.database}"
         identity = server if member.is_writable and not is_behind else ""
-        witnesses = self._witnesses.setdefault(session, {})
+        seen_by_server = self._seen_by_session.setdefault(session, {})
         key = f"{server} {markers.level} {identity}"
-        return witnesses.get(key) or witnesses.setdefault(key, Witness(identity))
+        return seen_by_server.get(key) or seen_by_server.setdefault(key, SeenMarkers(identity))
 
     def _snapshot(self, session: Any) -> Snapshot:
         is_first = session._starting_transaction or (  # noqa: SLF001
@@ -342,7 +344,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
                 self._snapshots[session].taken_s = float("-inf")
         return self._snapshots[session]
 
-    def _rules_for(self, address: str, place: Place) -> list[Rule]:
+    def _rules_for(self, address: str, place: Namespace) -> list[Rule]:
         database, collection = place
         server = f"{address}/{database}"
         if database in _INTERNAL or collection == MARKER_TABLE:
@@ -355,35 +357,37 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             if any(_may_match(database, pattern) for pattern in rule.patterns)
         ]
 
-    async def _begin(self, writes: _Writes, places: Iterable[Place]) -> None:
+    async def _begin(self, writes: _Writes, places: Iterable[Namespace]) -> None:
         session = current_session()
         assert session is not None  # noqa: S101 - hooks run only within a request
         for place in places:
             server, key = _writer(writes.member), (place[0], session)
             if not (rules := self._rules_for(server, place)):
                 continue
-            markers = Markers(writes.client, writes.member, place[0])
-            witness = self._witness(markers)
+            markers = MarkerCollection(writes.client, writes.member, place[0])
+            seen = self._seen_markers(markers)
             if key not in writes.by_database:
-                notes = await self._notes_of(markers, witness)
+                notes = await self._notes_of(markers, seen)
                 writes.journals = notes.needs_journal and not writes.may_be_lost
                 origin = markers.origin(notes.ids).text
                 for rule in rules:
-                    await look_back(session, rule, origin, witness, markers.look)
+                    await find_earlier_markers(session, rule, origin, seen, markers.find_markers)
                 writes.by_database[key] = self.begin_write(
                     (),
                     server,
                     origin=origin,
                     is_async=isinstance(writes.client, AsyncMongoClient),
-                    witness=witness,
+                    witness=seen,
                     ulid=partial(notes.clock.ulid, session.request_id),
                     locator=BESIDE + markers.origin_text().encode(),  # for released readers
                 )
-            writes.by_database[key].move_to(server, witness)  # a retry may find another primary
+            writes.by_database[key].move_to(server, seen)  # a retry may find another primary
             writes.by_database[key].add(rules)
 
-    async def _notes_of(self, markers: Markers, witness: Witness | None = None) -> Notes:
-        identity = (witness or self._witness(markers)).identity
+    async def _notes_of(
+        self, markers: MarkerCollection, seen: SeenMarkers | None = None
+    ) -> DatabaseNotes:
+        identity = (seen or self._seen_markers(markers)).identity
         notes = self._notes.get(identity)
         if notes is None or clock.monotonic() >= notes.expires_s:
             self._notes = self._notes if len(self._notes) < DATABASES_MAX else {}
@@ -397,7 +401,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         for (database, _), write in pending.items():
             notes = self._notes.get(write.witness.identity if write.witness else "")
             if notes is not None and not notes.is_tidy and write.is_marked:
-                await Markers(writes.client, writes.member, database).tidy(notes)
+                await MarkerCollection(writes.client, writes.member, database).tidy(notes)
             await write.confirm_async()
 
     async def _check_in(self, original: Hook, pool: Any, connection: Any) -> Any:
@@ -564,7 +568,9 @@ async def _mark(
         retry = partial(_insert_again, writes.client, primary, database, branch_ids)
         if failure is None:
             try:
-                markers = Markers(writes.client, writes.member, database, journals=writes.journals)
+                markers = MarkerCollection(
+                    writes.client, writes.member, database, journals=writes.journals
+                )
                 await markers.insert(branch_ids, connection)
             except BaseException as caught:  # noqa: BLE001 - a cancellation is raised below
                 failure = caught
@@ -584,4 +590,4 @@ async def _insert_again(client: Any, primary: object, database: str, branch_ids:
     member = await primary_of(client)
     if primary not in (None, member.description.address):
         raise NotPrimaryError("the primary has changed, and may have lost the write")
-    await Markers(client, member, database).insert(branch_ids)
+    await MarkerCollection(client, member, database).insert(branch_ids)

@@ -21,8 +21,8 @@ from rendezvous_raft.protocol.markers import (
 )
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.data_identity import Origin
-from rendezvous_raft.tracking.sources import Absence
+from rendezvous_raft.tracking.data_identity import DataIdentity
+from rendezvous_raft.tracking.sources import AbsenceReason
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.writes import ServerClock
 
@@ -37,7 +37,7 @@ _log = Logger("rendezvous_raft.instrument.mongodb_markers")  # the released name
 
 
 @dataclass(slots=True)
-class Notes:
+class DatabaseNotes:
     """What a writer knows about a database. See `protocol/horizon.py`."""
 
     ids: list[str] = field(default_factory=list)
@@ -50,7 +50,7 @@ class Notes:
 
 
 @dataclass(frozen=True, slots=True)
-class Markers:
+class MarkerCollection:
     """The collection of markers as one member shows it."""
 
     client: Any
@@ -64,20 +64,20 @@ class Markers:
     collection: str | None = None
     """In a snapshot, where the branches of a shim may be."""
     journals: bool = False
-    """Whether a write waits for the member's journal. See `Notes.needs_journal`."""
+    """Whether a write waits for the member's journal. See `DatabaseNotes.needs_journal`."""
 
     def origin_text(self) -> str:
         """See `Source.origin`. The name of a replica set alone is often just `rs0`."""
         name, hosts = self.member.description.replica_set_name, self.member.description.all_hosts
         return "{}@{}:{}/{}".format(name, *min(hosts), self.database) if name and hosts else ""
 
-    def origin(self, notes: Sequence[str]) -> Origin:
+    def origin(self, notes: Sequence[str]) -> DataIdentity:
         """Returns the data that the member holds."""
         servers = [self.origin_text().partition("/")[0]]
         ids = horizon.origin_ids(notes)
-        return Origin(kind="d", servers=servers, database=self.database, ids=ids)
+        return DataIdentity(kind="d", servers=servers, database=self.database, ids=ids)
 
-    async def look(self, _: object, branch_ids: Sequence[str]) -> set[str]:
+    async def find_markers(self, _: object, branch_ids: Sequence[str]) -> set[str]:
         """See `Source.look`."""
         wanted, count = {"$in": list(branch_ids)}, len(branch_ids)
         found = {one["_id"] for one in await self._find({"_id": wanted}, count)}
@@ -86,7 +86,7 @@ class Markers:
             found.update(entry["id"] for one in documents for entry in one[MONGODB_BRANCHES])
         return found
 
-    async def explain(self, _: object, missing: Mapping[str, str]) -> dict[str, Absence]:
+    async def explain(self, _: object, missing: Mapping[str, str]) -> dict[str, AbsenceReason]:
         """See `Source.explain`."""
         notes = await self._notes()
         return self.origin(notes).explain(missing, horizon.latest(notes))
@@ -105,9 +105,9 @@ class Markers:
         """Waits for an answer of the member, and logs in if its pool has no idle connection."""
         await self._command({"ping": 1})
 
-    async def read_notes(self) -> Notes:
+    async def read_notes(self) -> DatabaseNotes:
         """Returns what a writer needs. The write itself reports a member that does not answer."""
-        notes = Notes(expires_s=clock.monotonic() + NOTES_S)
+        notes = DatabaseNotes(expires_s=clock.monotonic() + NOTES_S)
         try:
             notes.ids = await self._notes()
             hello = await self._command({"hello": 1})
@@ -119,7 +119,7 @@ class Markers:
         notes.clock.stay_after(horizon.latest(notes.ids))
         return notes
 
-    async def tidy(self, notes: Notes) -> None:
+    async def tidy(self, notes: DatabaseNotes) -> None:
         """Stores the notes that are due, and deletes some markers behind the horizon."""
         notes.is_tidy = True
         try:
@@ -131,7 +131,7 @@ class Markers:
         except PyMongoError as error:
             _log.warning("Old markers in %s are not deleted: %s", self.database, error)
 
-    async def _delete_some(self, notes: Notes) -> int:
+    async def _delete_some(self, notes: DatabaseNotes) -> int:
         now_ms, latest = notes.clock.now_ms(), horizon.latest(notes.ids)
         if horizon.is_due(latest, now_ms):
             await self._delete(horizon.superseded(notes.ids))

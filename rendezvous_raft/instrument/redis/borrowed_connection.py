@@ -23,12 +23,12 @@ _OCCUPYING = frozenset(
 _MODAL = _OCCUPYING | {"CLIENT", "DISCARD", "EXEC", "RESET", "SELECT"}
 
 
-class Occupied(redis.RedisError, RuntimeError):
+class ConnectionOccupied(redis.RedisError, RuntimeError):
     """The connection cannot take a command of ours. See `Source.look` for the second base."""
 
 
 @dataclass(frozen=True, slots=True)
-class Mode:
+class ConnectionMode:
     """What earlier commands have done to a connection."""
 
     has_selected: bool = False
@@ -37,12 +37,14 @@ class Mode:
     """The server would queue a command of ours, or not answer it."""
 
 
-FRESH = Mode()
-_modes: WeakKeyDictionary[Any, tuple[object, Mode]] = WeakKeyDictionary()
+FRESH = ConnectionMode()
+_modes: WeakKeyDictionary[Any, tuple[object, ConnectionMode]] = WeakKeyDictionary()
 """The mode of each connection, and the socket to which it applies. None: the next socket."""
 
 
-def follow(connection: Any, commands: Iterable[Command]) -> tuple[Mode, Mode]:
+def track_mode(
+    connection: Any, commands: Iterable[Command]
+) -> tuple[ConnectionMode, ConnectionMode]:
     """Notes commands that are about to be sent. Returns the mode before them and after them."""
     socket, before = _modes.get(connection, (None, FRESH)) if _modes else (None, FRESH)
     if socket is not None and socket is not _socket(connection):
@@ -59,16 +61,16 @@ def follow(connection: Any, commands: Iterable[Command]) -> tuple[Mode, Mode]:
             # After RESET, the server speaks RESP2, whatever the parser of the connection expects.
             is_confused = name == "RESET" and str(_protocol(connection)) == "3"
             is_occupied = name in _OCCUPYING or is_confused
-        after = Mode(after.has_selected or name in {"RESET", "SELECT"}, is_occupied)
+        after = ConnectionMode(after.has_selected or name in {"RESET", "SELECT"}, is_occupied)
     if after is not FRESH:
         _modes[connection] = _socket(connection), after
     return before, after
 
 
-class Guest:
+class BorrowedConnection:
     """Our use of a connection."""
 
-    def __init__(self, connection: Any, mode: Mode = FRESH) -> None:
+    def __init__(self, connection: Any, mode: ConnectionMode = FRESH) -> None:
         self._connection = plain = _without_cache(connection)
         self.mode = mode
         self.database = int(getattr(plain, "db", 0) or 0)
@@ -106,7 +108,7 @@ class Guest:
     async def send(self, commands: Sequence[Command]) -> None:
         """Sends commands. The caller must receive their answers."""
         if self.mode.is_occupied:
-            raise Occupied("the connection is within MULTI, or gets no answers")
+            raise ConnectionOccupied("the connection is within MULTI, or gets no answers")
         try:
             await resolved(self._connection.send_packed_command([_pack(commands)]))
         except Exception as error:
@@ -134,7 +136,7 @@ class Guest:
         await resolved(self._connection.disconnect())
 
 
-class _StandIn:
+class _ConnectionProxy:
     """Passes on to a connection whatever it does not define."""
 
     _connection: Any
@@ -143,7 +145,7 @@ class _StandIn:
         return getattr(self._connection, name)
 
 
-class Trailer(_StandIn):
+class CommandAppender(_ConnectionProxy):
     """Stands in for a connection, and sends our commands right after those of the application."""
 
     def __init__(self, connection: Any, commands: Sequence[Command]) -> None:
@@ -169,19 +171,24 @@ class Trailer(_StandIn):
         return self._connection.send_packed_command([*first, bytes(last) + self._packed], **options)
 
 
-class Forerunner(_StandIn):
+class CommandPrepender(_ConnectionProxy):
     """Stands in for a connection, and sends our commands right before one of the application.
 
-    It needs a connection that `Trailer.fits`.
+    It needs a connection that `CommandAppender.fits`.
     """
 
     def __init__(
-        self, connection: Any, guest: Guest, commands: Sequence[Command], *, is_async: bool
+        self,
+        connection: Any,
+        borrowed: BorrowedConnection,
+        commands: Sequence[Command],
+        *,
+        is_async: bool,
     ) -> None:
-        self._connection, self._guest, self._commands = connection, guest, commands
+        self._connection, self._borrowed, self._commands = connection, borrowed, commands
         self._is_async = is_async
         self.answers: list[Any] | None = None
-        """See `Guest.receive`. None: they have not arrived."""
+        """See `BorrowedConnection.receive`. None: they have not arrived."""
 
     def send_command(self, *words: Any, **options: Any) -> Any:
         """See `redis.Connection`. It also receives our answers."""
@@ -192,7 +199,7 @@ class Forerunner(_StandIn):
 
     async def _exchange(self, pieces: list[bytes], check_health: object) -> None:
         await resolved(self._connection.send_packed_command(pieces, check_health=check_health))
-        self.answers = await self._guest.receive(len(self._commands))
+        self.answers = await self._borrowed.receive(len(self._commands))
 
 
 def _pack(commands: Sequence[Command]) -> bytes:

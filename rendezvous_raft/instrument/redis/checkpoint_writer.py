@@ -18,8 +18,8 @@ from weakref import WeakValueDictionary
 
 import redis
 
-from rendezvous_raft.instrument.redis.borrowed_connection import Guest
-from rendezvous_raft.instrument.redis.markers import History, Place, Role
+from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
+from rendezvous_raft.instrument.redis.markers import MarkerPlace, PrimaryHistory, Role
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import NO_CLUSTER
@@ -36,7 +36,7 @@ _LOGIN = ("username", "password", "credential_provider", "protocol")
 
 
 @dataclass(slots=True)
-class _Writer:
+class _PrimaryConnection:
     """Our connection to a server that may be the primary."""
 
     connection: Any
@@ -44,19 +44,21 @@ class _Writer:
     role: Role = field(default_factory=Role)
 
     async def commit(self, rule: Rule) -> str:
-        guest, place = Guest(self.connection), Place.of(rule)
-        history = History.of(f"{self.role.histories[0]}/{guest.database}")
-        await history.origin(guest, place, self.role)  # deletes old counters
-        if guest.loss is not None:
-            raise guest.loss
+        borrowed, place = BorrowedConnection(self.connection), MarkerPlace.of(rule)
+        history = PrimaryHistory.of(f"{self.role.histories[0]}/{borrowed.database}")
+        await history.origin(borrowed, place, self.role)  # deletes old counters
+        if borrowed.loss is not None:
+            raise borrowed.loss
         note_answer()
         if history.is_sharded:
             raise NoCheckpoint(NO_CLUSTER)
         counter = history.take(now_ms := history.clock.now_ms())
         branch_id = branch_prefix(rule.service) + counter.advance(now_ms)
-        own = [guest.addressed(one, place.database) for one in counter.commands(branch_id, place)]
-        await guest.send([*own, ("INFO", "replication")])
-        answer, *_, facts = await guest.receive(len(own) + 1)
+        own = [
+            borrowed.addressed(one, place.database) for one in counter.commands(branch_id, place)
+        ]
+        await borrowed.send([*own, ("INFO", "replication")])
+        answer, *_, facts = await borrowed.receive(len(own) + 1)
         if isinstance(answer, Exception):
             raise answer
         role = Role.of(facts)
@@ -68,12 +70,12 @@ class _Writer:
 
 
 @dataclass(slots=True)
-class Primaries:
+class RedisPrimaries:
     """What an instrumentor knows about the servers that may be primaries."""
 
     pools: WeakValueDictionary[int, Any] = field(default_factory=WeakValueDictionary)
     """Those of the application, whether they have connected or not."""
-    idle: dict[Hashable, _Writer] = field(default_factory=dict)
+    idle: dict[Hashable, _PrimaryConnection] = field(default_factory=dict)
 
     def close(self) -> None:
         """Closes our connections. redis-py leaves those of a parent process open for the parent."""
@@ -83,11 +85,11 @@ class Primaries:
 
 
 @dataclass(slots=True)
-class RedisUpstream:
-    """See `Upstream`. It belongs to one call of the application."""
+class RedisCheckpointWriter:
+    """See `CheckpointWriter`. It belongs to one call of the application."""
 
-    known: Primaries
-    guest: Guest
+    known: RedisPrimaries
+    borrowed: BorrowedConnection
     pool: Any
     ask_role: Callable[[], Awaitable[Role]]
     is_async: bool
@@ -96,39 +98,39 @@ class RedisUpstream:
 
     @property
     def key(self) -> str:
-        """See `Upstream.key`."""
-        return self.guest.server
+        """See `CheckpointWriter.key`."""
+        return self.borrowed.server
 
     async def is_primary(self, _rule: Rule) -> bool:
-        """See `Upstream.is_primary`. A proxy can send a mere read elsewhere without any sign."""
+        """See `CheckpointWriter.is_primary`. A proxy can send a mere read elsewhere without any sign."""
         return self.is_write
 
     async def commit(self, rule: Rule, timeout_s: float) -> str:
-        """See `Upstream.commit`."""
+        """See `CheckpointWriter.commit`."""
         key = os.getpid(), self.key, rule.service, self.is_async, timeout_s
         failures: list[NoCheckpoint] = []
         silent: set[str] = set()
 
-        def attempt(writer: _Writer, reader: Role | None) -> str:
-            guest = Guest(writer.connection)
+        def attempt(writer: _PrimaryConnection, reader: Role | None) -> str:
+            borrowed = BorrowedConnection(writer.connection)
             try:
                 if reader is not None:
                     writer.connection.connect()
                     note_answer()
-                    writer.role = run_now(_role_of_primary(guest, reader))
+                    writer.role = run_now(_role_of_primary(borrowed, reader))
                 branch_id = run_now(writer.commit(rule))
             except (redis.RedisError, NoCheckpoint) as error:
                 writer.connection.disconnect()
                 is_silent = isinstance(error, redis.TimeoutError)
-                silent.update([guest.address] * is_silent)
-                failures.append(NoCheckpoint(f"{guest.address}: {error}", is_silent=is_silent))
+                silent.update([borrowed.address] * is_silent)
+                failures.append(NoCheckpoint(f"{borrowed.address}: {error}", is_silent=is_silent))
                 return ""
             if len(self.known.idle) >= CONNECTIONS_MAX:
                 self.known.close()
             self.known.idle[key] = writer
             return branch_id
 
-        async def run(writer: _Writer, reader: Role | None) -> str:
+        async def run(writer: _PrimaryConnection, reader: Role | None) -> str:
             if self.is_async:
                 return await asyncio.to_thread(attempt, writer, reader)
             return attempt(writer, reader)
@@ -141,14 +143,16 @@ class RedisUpstream:
         if not (role := await self.ask_role()).histories:
             raise NoCheckpoint("the server does not answer INFO replication")
         for connection in self._candidates(rule, role, timeout_s):
-            writer = _Writer(connection, clock.monotonic() + CHOICE_S)
-            if Guest(connection).address not in silent and (branch_id := await run(writer, role)):
+            writer = _PrimaryConnection(connection, clock.monotonic() + CHOICE_S)
+            if BorrowedConnection(connection).address not in silent and (
+                branch_id := await run(writer, role)
+            ):
                 return branch_id
         raise NoCheckpoint.of_all(failures)
 
     def _candidates(self, rule: Rule, role: Role, timeout_s: float) -> Iterator[Any]:
         """Yields connections that are not open yet, the most likely one first."""
-        likely, database = role.primary or self.guest.address, self.guest.database
+        likely, database = role.primary or self.borrowed.address, self.borrowed.database
         ways: list[tuple[str, Any]] = []
         for pool in (*filter(None, [one() for one in self.known.pools.valuerefs()]), self.pool):
             options = pool.connection_kwargs
@@ -167,15 +171,15 @@ class RedisUpstream:
             yield _connection(address, pool, database, timeout_s)
 
 
-async def _role_of_primary(guest: Guest, reader: Role) -> Role:
+async def _role_of_primary(borrowed: BorrowedConnection, reader: Role) -> Role:
     """Returns the role of a server, or raises unless it is the primary of the reader's server."""
-    role = Role.of(await guest.ask(("INFO", "replication")))
+    role = Role.of(await borrowed.ask(("INFO", "replication")))
     if role.is_replica or not role.histories:
         raise NoCheckpoint("it is a replica")
     # A promoted replica keeps the former id as its second one.
     is_followed = role.histories[0] == next(iter(reader.histories), "")
     may_be_followed = reader.is_cut_off and not set(role.histories).isdisjoint(reader.histories)
-    if not (is_followed or may_be_followed or guest.address == reader.primary):
+    if not (is_followed or may_be_followed or borrowed.address == reader.primary):
         raise NoCheckpoint("it holds other data")
     return role
 

@@ -86,7 +86,7 @@ _REPEATABLE = READS - _ANY_KEY - {"MEMORY", "OBJECT", "TOUCH", "WATCH", "XREAD"}
 _ANYWHERE = frozenset(_WITH_KEYS_ANYWHERE.split())
 
 
-class Effects(NamedTuple):
+class CommandEffects(NamedTuple):
     """What the commands of one call may do. `keys_of` returns the keys that they name."""
 
     reads: bool = False
@@ -105,11 +105,11 @@ class Effects(NamedTuple):
     """A command does more than read the keys that it names."""
 
 
-def effects_of(commands: Sequence[Command]) -> Effects:
+def effects_of(commands: Sequence[Command]) -> CommandEffects:
     """Returns what commands may do. Accepts malformed ones too, for Redis to refuse."""
     if len(commands) == 1:
         return _effects_of(commands[0])
-    return Effects(*map(any, zip(*set(map(_effects_of, commands)), strict=True)))
+    return CommandEffects(*map(any, zip(*set(map(_effects_of, commands)), strict=True)))
 
 
 def keys_of(commands: Iterable[Command], *, written: bool) -> Iterator[str]:
@@ -124,7 +124,7 @@ def keys_of(commands: Iterable[Command], *, written: bool) -> Iterator[str]:
             yield from map(text, words[_place(words[0], words)])
 
 
-def _effects_of(command: Command) -> Effects:
+def _effects_of(command: Command) -> CommandEffects:
     effects = _EFFECTS.get(name := name_of(command), _UNKNOWN)
     if effects.has_script:
         return effects._replace(writes_any=list(map(text, words_of(command)[2:3])) == ["0"])
@@ -134,11 +134,11 @@ def _effects_of(command: Command) -> Effects:
     return effects
 
 
-_UNKNOWN = Effects(reads_any=True, writes_any=True, may_block=True, is_unrepeatable=True)
+_UNKNOWN = CommandEffects(reads_any=True, writes_any=True, may_block=True, is_unrepeatable=True)
 _EFFECTS = {
     **dict.fromkeys(("FLUSHALL", "FLUSHDB", "SWAPDB"), _UNKNOWN._replace(flushes=True)),
     **{
-        name: Effects(
+        name: CommandEffects(
             reads=name not in WRITES and name not in BLOCKING,
             writes=name in WRITES or name in BLOCKING,
             reads_any=name in _ANY_KEY,
@@ -148,7 +148,7 @@ _EFFECTS = {
         )
         for name in READS | WRITES | BLOCKING
     },
-    **dict.fromkeys(NEUTRAL, Effects(is_unrepeatable=True)),
+    **dict.fromkeys(NEUTRAL, CommandEffects(is_unrepeatable=True)),
 }
 """The effects of each command, as far as its name decides them."""
 

@@ -33,16 +33,16 @@ from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.redis import markers as redis_markers
 from rendezvous_raft.instrument.redis.borrowed_connection import (
     FRESH,
-    Forerunner,
-    Guest,
-    Mode,
-    Trailer,
-    follow,
+    BorrowedConnection,
+    CommandAppender,
+    CommandPrepender,
+    ConnectionMode,
+    track_mode,
 )
-from rendezvous_raft.instrument.redis.checkpoint_writer import Primaries, RedisUpstream
+from rendezvous_raft.instrument.redis.checkpoint_writer import RedisCheckpointWriter, RedisPrimaries
 from rendezvous_raft.instrument.redis.commands import (
     Command,
-    Effects,
+    CommandEffects,
     effects_of,
     hide_markers,
     is_marker,
@@ -50,7 +50,13 @@ from rendezvous_raft.instrument.redis.commands import (
     text,
     words_of,
 )
-from rendezvous_raft.instrument.redis.markers import Counter, History, Place, Role, RoleQuery
+from rendezvous_raft.instrument.redis.markers import (
+    MarkerCounter,
+    MarkerPlace,
+    PrimaryHistory,
+    Role,
+    RoleQuery,
+)
 from rendezvous_raft.instrument.redis.sentinel import SentinelCoverage
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol import counters
@@ -67,21 +73,21 @@ from rendezvous_raft.system import clock
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.blocks import is_suppressed
-from rendezvous_raft.tracking.data_identity import Origin
+from rendezvous_raft.tracking.data_identity import DataIdentity
 from rendezvous_raft.tracking.missing_evidence import reported
-from rendezvous_raft.tracking.sources import Absence, Witness, policy_of
+from rendezvous_raft.tracking.sources import AbsenceReason, SeenMarkers, policy_of
 from rendezvous_raft.tracking.sync_async import resolved, run_now
-from rendezvous_raft.tracking.writes import UNREPLACED_MAX, ServerClock, look_back
+from rendezvous_raft.tracking.writes import UNREPLACED_MAX, ServerClock, find_earlier_markers
 
 ROLE_S = 60.0
 """How long a writer remembers the role of a server."""
 KEYS_SEARCHED_MAX = 10_000
 """How many keys DBSIZE and RANDOMKEY may search to leave out the markers."""
-GLIMPSED_MAX = 8
+PIPELINED_MARKERS_MAX = 8
 """With more markers, a look does not share the round trip of its read."""
 _CHECKPOINT = "rendezvous_checkpoint"
 """The option with which `checkpoint` passes a list for its rules through redis-py."""
-_CHECKPOINTING = Effects(writes_any=True, is_unrepeatable=True)
+_CHECKPOINTING = CommandEffects(writes_any=True, is_unrepeatable=True)
 _UNPROVEN = object()
 
 
@@ -95,7 +101,7 @@ class RedisRule(Rule):
     """The database for the markers, which the monitors watch. None: that of the client."""
     marker_ttl: float = MARKER_TTL_S
     """Seconds for which a counter outlasts its last write, if no horizon replaces it before."""
-    _place: Place = field(init=False, repr=False, compare=False)
+    _place: MarkerPlace = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         Rule.__post_init__(self)
@@ -106,18 +112,18 @@ class RedisRule(Rule):
         if database is not None and (type(database) is not int or database < 0):
             raise InvalidArgument.for_field("marker_database", "must be the number of a database")
         check_marker_ttl(self.marker_ttl)
-        object.__setattr__(self, "_place", Place(prefix, database, int(self.marker_ttl)))
+        object.__setattr__(self, "_place", MarkerPlace(prefix, database, int(self.marker_ttl)))
 
 
 @dataclass(slots=True)
-class _Peer:
+class _PeerState:
     """What the server at the other end of one socket has said."""
 
     # A proxy can send the reads of a connection elsewhere without any sign, so reads always look.
-    witness: Witness = field(default_factory=lambda: Witness(is_direct=False))
+    seen: SeenMarkers = field(default_factory=lambda: SeenMarkers(is_direct=False))
     role: Role = field(default_factory=Role)
     asked_s: float = float("-inf")
-    origins: dict[Place, Origin] = field(default_factory=dict)
+    origins: dict[MarkerPlace, DataIdentity] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -156,13 +162,13 @@ class RedisInstrumentor(OrderedInstrumentor):
 
     def __init__(self, rules: Iterable[Rule], **clients: Any) -> None:
         super().__init__(rules, **clients)
-        self._peers: WeakKeyDictionary[object, _Peer] = WeakKeyDictionary()
+        self._peers: WeakKeyDictionary[object, _PeerState] = WeakKeyDictionary()
         """By socket: behind one address, there may be several servers."""
         self._role_queries: defaultdict[str, RoleQuery] = defaultdict(RoleQuery)
         """By address."""
         self._homes: set[tuple[str, str]] = set()
         """Each service, with the servers on which this process has used its keys."""
-        self._primaries = Primaries()
+        self._primaries = RedisPrimaries()
         self._sentinel = SentinelCoverage(self)
 
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
@@ -213,19 +219,25 @@ class RedisInstrumentor(OrderedInstrumentor):
         return self._begin(call)
 
     def _begin(self, call: _Call) -> Any:
-        before, after = follow(call.connection, call.commands)
+        before, after = track_mode(call.connection, call.commands)
         if is_suppressed():
             return call.send(call.connection)
         call.is_async = isinstance(call.store, redis.asyncio.Redis)
-        steps = self._execute(call, current_session(), Guest(call.connection, before), after)
+        steps = self._execute(
+            call, current_session(), BorrowedConnection(call.connection, before), after
+        )
         return steps if call.is_async else run_now(steps)
 
     async def _execute(
-        self, call: _Call, session: Session | None, guest: Guest, after: Mode
+        self,
+        call: _Call,
+        session: Session | None,
+        borrowed: BorrowedConnection,
+        after: ConnectionMode,
     ) -> Any:
         effects = effects_of(call.commands) if call.checkpoint is None else _CHECKPOINTING
-        read, written = self._rules_for(guest.server, call.commands, effects)
-        self._sentinel.check(call.store.connection_pool, guest)
+        read, written = self._rules_for(borrowed.server, call.commands, effects)
+        self._sentinel.check(call.store.connection_pool, borrowed)
         if self.reader.observes:
             keys = keys_of(call.commands, written=False)
             prefix, colon, _ = next(iter(keys), "").partition(":")
@@ -233,61 +245,72 @@ class RedisInstrumentor(OrderedInstrumentor):
         if session is None or session.unprotected:
             if not (effects.writes or effects.writes_any):
                 await self._count_read(
-                    call, guest, self.select(guest.server) if effects.reads_any else read
+                    call, borrowed, self.select(borrowed.server) if effects.reads_any else read
                 )
             if session is None:
                 return await resolved(call.send(call.connection))
-        role, origin, peer = None, "", self._peer(guest)
+        role, origin, peer = None, "", self._peer(borrowed)
         if written:
             role = peer.role
             if clock.monotonic() - peer.asked_s >= ROLE_S:
-                role, peer = await self._role(guest, ROLE_S), self._peer(guest)
-            origin = await self._prepare_write(session, guest, peer, written, effects, role)
-            if origin and History.of(peer.witness.identity).is_sharded:
+                role, peer = await self._role(borrowed, ROLE_S), self._peer(borrowed)
+            origin = await self._prepare_write(session, borrowed, peer, written, effects, role)
+            if origin and PrimaryHistory.of(peer.seen.identity).is_sharded:
                 self._count_write_to_cluster(written[0])  # Releases accept it with any rule.
                 role = None
                 if call.checkpoint is not None:
                     call.checkpoint += written
         elif len(read) == 1 and not effects.is_unrepeatable:
-            result = await self._read_at_once(call, session, guest, peer.witness, read[0])
+            result = await self._read_at_once(call, session, borrowed, peer.seen, read[0])
             if result is not _UNPROVEN:
                 return result
         if effects.reads_any:
-            read = await self._rules_for_any_key(guest, effects, read)
+            read = await self._rules_for_any_key(borrowed, effects, read)
         if read and not self.reader.is_idle(session):
             is_write = effects.writes and role is not None and not role.is_replica
-            source = self._source(call, guest, is_write=is_write and not effects.has_script)
+            source = self._source(call, borrowed, is_write=is_write and not effects.has_script)
             await self.reader.wait(read, source, is_async=call.is_async)
-        if guest.loss and (guest.mode.has_selected or getattr(call.store, "watching", False)):
-            raise guest.loss  # a new connection would silently lack the SELECT or the WATCH
-        guest.mode = after
-        peer = self._peer(guest) if guest.loss or read else peer  # it may have connected again
+        if borrowed.loss and (borrowed.mode.has_selected or getattr(call.store, "watching", False)):
+            raise borrowed.loss  # a new connection would silently lack the SELECT or the WATCH
+        borrowed.mode = after
+        peer = (
+            self._peer(borrowed) if borrowed.loss or read else peer
+        )  # it may have connected again
         if role is None:
             result = await resolved(call.send(call.connection))
         else:
-            result = await self._write(call, session, guest, peer, effects, written, origin)
+            result = await self._write(call, session, borrowed, peer, effects, written, origin)
         if effects.reads_any:
-            result = await self._hide_markers(call, guest, result)
+            result = await self._hide_markers(call, borrowed, result)
         return result
 
-    async def _count_read(self, call: _Call, guest: Guest, rules: list[Rule]) -> None:
+    async def _count_read(
+        self, call: _Call, borrowed: BorrowedConnection, rules: list[Rule]
+    ) -> None:
         """Reports a read that no request protects. See `tracking/unprotected.py`."""
         # The question may end the connection, and with it a SELECT or a WATCH.
-        if rules and guest.mode is FRESH and not getattr(call.store, "watching", False):
-            await self._role(guest, ROLE_S)
-        unprotected.note_read(rules, is_replica=self._peer(guest).role.is_replica)
+        if rules and borrowed.mode is FRESH and not getattr(call.store, "watching", False):
+            await self._role(borrowed, ROLE_S)
+        unprotected.note_read(rules, is_replica=self._peer(borrowed).role.is_replica)
 
-    async def _hide_markers(self, call: _Call, guest: Guest, result: Any) -> Any:
-        prefixes = tuple(Place.of(one).prefix for one in self.rules if one.serves(guest.server))
+    async def _hide_markers(self, call: _Call, borrowed: BorrowedConnection, result: Any) -> Any:
+        prefixes = tuple(
+            MarkerPlace.of(one).prefix for one in self.rules if one.serves(borrowed.server)
+        )
         answers = result if call.is_batch else [result]
         for command, answer in zip(call.commands, answers, strict=False):
             hide_markers(command, answer, prefixes)
-        if prefixes and not call.is_batch and not guest.mode.is_occupied:
-            return await _without_markers(call, guest, result, prefixes)
+        if prefixes and not call.is_batch and not borrowed.mode.is_occupied:
+            return await _without_markers(call, borrowed, result, prefixes)
         return result
 
     async def _read_at_once(
-        self, call: _Call, session: Session, guest: Guest, witness: Witness, rule: Rule
+        self,
+        call: _Call,
+        session: Session,
+        borrowed: BorrowedConnection,
+        seen: SeenMarkers,
+        rule: Rule,
     ) -> Any:
         """Sends a read right behind the look for its counters. Returns its result, or `_UNPROVEN`.
 
@@ -295,61 +318,65 @@ class RedisInstrumentor(OrderedInstrumentor):
         """
         changes = session.changes
         markers = self.reader.sufficient_markers(session, rule)
-        if not markers or len(markers) > GLIMPSED_MAX or witness.is_settled(session, rule.service):
+        if (
+            not markers
+            or len(markers) > PIPELINED_MARKERS_MAX
+            or seen.is_settled(session, rule.service)
+        ):
             return _UNPROVEN
         # A discarded read may end the connection, and with it a SELECT or a WATCH.
-        has_state = guest.mode is not FRESH or getattr(call.store, "watching", False)
-        if call.is_batch or has_state or not Trailer.fits(call.connection):
+        has_state = borrowed.mode is not FRESH or getattr(call.store, "watching", False)
+        if call.is_batch or has_state or not CommandAppender.fits(call.connection):
             return _UNPROVEN
-        place = Place.of(rule)
-        needed, looks = [], []
+        place = MarkerPlace.of(rule)
+        needed, gets = [], []
         for branch_id in markers:
             needed.append(counter := counters.counter_of(branch_id, place.prefix))
-            looks.append(guest.addressed(("GET", counter[0]), place.database))
-        look = Forerunner(call.connection, guest, looks, is_async=call.is_async)
+            gets.append(borrowed.addressed(("GET", counter[0]), place.database))
+        prepender = CommandPrepender(call.connection, borrowed, gets, is_async=call.is_async)
         try:
-            result = await call.send(look) if call.is_async else call.send(look)
+            result = await call.send(prepender) if call.is_async else call.send(prepender)
         except Exception as error:
-            if look.answers is None or counters.reach(needed, look.answers):
+            if prepender.answers is None or counters.reach(needed, prepender.answers):
                 raise
             # Old data can cause an error too: it may have another type, or not be text.
             if not isinstance(error, redis.ResponseError):
-                await guest.close()
+                await borrowed.close()
             return _UNPROVEN
-        if not counters.reach(needed, look.answers or ()):
+        if not counters.reach(needed, prepender.answers or ()):
             return _UNPROVEN
-        witness.settle(session, rule.service, markers, changes)
+        seen.settle(session, rule.service, markers, changes)
         return result
 
     async def _prepare_write(
         self,
         session: Session,
-        guest: Guest,
-        peer: _Peer,
+        borrowed: BorrowedConnection,
+        peer: _PeerState,
         written: list[Rule],
-        effects: Effects,
+        effects: CommandEffects,
         role: Role,
     ) -> str:
         """Returns the origin of a write. It may send commands, so it precedes the call."""
         if role.is_replica:
             return ""
-        witness = peer.witness
-        history, place = History.of(witness.identity), Place.of(written[0])
-        origin = history.recent_origin(place) or await history.origin(guest, place, role)
+        seen = peer.seen
+        history, place = PrimaryHistory.of(seen.identity), MarkerPlace.of(written[0])
+        origin = history.recent_origin(place) or await history.origin(borrowed, place, role)
         # A flush deletes the earlier markers, so its own has to replace all of them.
         at_least = 1 if effects.flushes else UNREPLACED_MAX
         for rule in written if session.earlier or not session.is_blank else ():
-            look = partial(redis_markers.look, guest)
-            await look_back(session, rule, origin, witness, look, at_least=at_least)
+            find_markers = partial(redis_markers.find_markers, borrowed)
+            await find_earlier_markers(session, rule, origin, seen, find_markers, at_least=at_least)
         return origin
 
     async def _write(
         self,
         call: _Call,
         session: Session,
-        guest: Guest,
-        peer: _Peer,
-        effects: Effects,
+        borrowed: BorrowedConnection,
+        peer: _PeerState,
+        effects: CommandEffects,
         written: list[Rule],
         origin: str,
     ) -> Any:
@@ -358,35 +385,37 @@ class RedisInstrumentor(OrderedInstrumentor):
         The branch of a call that may block, or may turn out to be a read, begins after the answer.
         """
         role = peer.role
-        is_plain = not (effects.may_block or role.is_replica or guest.mode.is_occupied)
+        is_plain = not (effects.may_block or role.is_replica or borrowed.mode.is_occupied)
         marking = None
-        if is_plain and Trailer.fits(call.connection):
-            marking = self._begin_marking(call, guest, peer, role, effects, written, origin)
+        if is_plain and CommandAppender.fits(call.connection):
+            marking = self._begin_marking(call, borrowed, peer, role, effects, written, origin)
         result: Any = None
         error: BaseException | None = None
         try:
-            result = call.send(marking.trailer if marking else call.connection)
+            result = call.send(marking.appender if marking else call.connection)
             result = await result if call.is_async else result
         except BaseException as caught:
             error = caught
             raise
         finally:
-            if not _is_answered(call, error) and (marking is None or marking.trailer.is_sent):
-                await guest.close()
+            if not _is_answered(call, error) and (marking is None or marking.appender.is_sent):
+                await borrowed.close()
             is_rejected = _is_rejected(call, effects, error)
             if marking is not None:
                 await marking.end_together(error, is_rejected=is_rejected)
             elif not is_rejected:
-                if role.is_replica and guest.is_connected:  # it may have been promoted
-                    role = await self._role(guest, 0.0)
+                if role.is_replica and borrowed.is_connected:  # it may have been promoted
+                    role = await self._role(borrowed, 0.0)
                     origin = await self._prepare_write(
-                        session, guest, self._peer(guest), written, effects, role
+                        session, borrowed, self._peer(borrowed), written, effects, role
                     )
                 if not role.is_replica:
-                    marking = self._begin_marking(call, guest, peer, role, effects, written, origin)
+                    marking = self._begin_marking(
+                        call, borrowed, peer, role, effects, written, origin
+                    )
                     await marking.end_afterwards(error)
-        if guest.loss and getattr(call.store, "watching", False):
-            raise guest.loss
+        if borrowed.loss and getattr(call.store, "watching", False):
+            raise borrowed.loss
         if marking is not None:
             if not self.reader.is_standalone:
                 await marking.write.confirm_async()
@@ -397,31 +426,31 @@ class RedisInstrumentor(OrderedInstrumentor):
     def _begin_marking(
         self,
         call: _Call,
-        guest: Guest,
-        peer: _Peer,
+        borrowed: BorrowedConnection,
+        peer: _PeerState,
         role: Role,
-        effects: Effects,
+        effects: CommandEffects,
         written: list[Rule],
         origin: str,
-    ) -> _Marking:
-        history = History.of(peer.witness.identity)
+    ) -> _MarkerWriter:
+        history = PrimaryHistory.of(peer.seen.identity)
         counter = history.take(now_ms := history.clock.now_ms())
         write = self.begin_write(
             written,
-            guest.address,
+            borrowed.address,
             origin=origin,
             is_async=call.is_async,
-            witness=peer.witness,
+            witness=peer.seen,
             ulid=partial(str, counter.advance(now_ms)),
             locator=COUNTED_LOCATOR + origin.encode(),
         )
         if effects.flushes:
             history.forget_notes()
         extras = not self.reader.is_standalone, origin if effects.flushes else None
-        return _Marking(call, guest, write, role, history, counter, extras)
+        return _MarkerWriter(call, borrowed, write, role, history, counter, extras)
 
     def _rules_for(
-        self, server: str, commands: Sequence[Command], effects: Effects
+        self, server: str, commands: Sequence[Command], effects: CommandEffects
     ) -> tuple[list[Rule], list[Rule]]:
         """Returns the rules for the keys that a call reads, and those for what it may write."""
         read = self.select(server, keys_of(commands, written=False)) if effects.reads else []
@@ -439,42 +468,42 @@ class RedisInstrumentor(OrderedInstrumentor):
         return [one for one in self.select(server) if (one.service, server) in self._homes]
 
     async def _rules_for_any_key(
-        self, guest: Guest, effects: Effects, named: list[Rule]
+        self, borrowed: BorrowedConnection, effects: CommandEffects, named: list[Rule]
     ) -> list[Rule]:
         """Returns the rules that a call waits for if it may read keys that it does not name."""
-        rules = self.select(guest.server)
+        rules = self.select(borrowed.server)
         if rules and (effects.writes or effects.writes_any):
-            role = await self._role(guest, ROLE_S)
+            role = await self._role(borrowed, ROLE_S)
             if role.histories and not role.is_replica:  # a write must not depend on Rendezvous
                 return [one for one in rules if one in named or not one.trust_connection]
         return rules
 
-    def _peer(self, guest: Guest) -> _Peer:
-        if (socket := guest.socket) is None:
-            return _Peer()
-        return self._peers.get(socket) or self._peers.setdefault(socket, _Peer())
+    def _peer(self, borrowed: BorrowedConnection) -> _PeerState:
+        if (socket := borrowed.socket) is None:
+            return _PeerState()
+        return self._peers.get(socket) or self._peers.setdefault(socket, _PeerState())
 
-    async def _role(self, guest: Guest, age_s_max: float) -> Role:
-        peer, now_s = self._peer(guest), clock.monotonic()
+    async def _role(self, borrowed: BorrowedConnection, age_s_max: float) -> Role:
+        peer, now_s = self._peer(borrowed), clock.monotonic()
         if now_s - peer.asked_s < age_s_max:
             return peer.role
-        role = await self._role_queries[guest.address].ask(guest)
-        peer = self._peer(guest)  # the question may have opened the connection
+        role = await self._role_queries[borrowed.address].ask(borrowed)
+        peer = self._peer(borrowed)  # the question may have opened the connection
         peer.role, peer.asked_s = role, now_s
         if role.histories:
-            peer.witness.identity = "" if role.is_replica else _identity(role, guest)
-        elif not peer.witness.identity:  # a failover ends the socket at least
-            peer.witness.identity = ServerClock().ulid()
+            peer.seen.identity = "" if role.is_replica else _identity(role, borrowed)
+        elif not peer.seen.identity:  # a failover ends the socket at least
+            peer.seen.identity = ServerClock().ulid()
         return role
 
-    def _source(self, call: _Call, guest: Guest, *, is_write: bool) -> Source:
-        peer = self._peer(guest)
+    def _source(self, call: _Call, borrowed: BorrowedConnection, *, is_write: bool) -> Source:
+        peer = self._peer(borrowed)
 
-        async def look(rule: Rule, branch_ids: Sequence[str]) -> list[str]:
+        async def find_markers(rule: Rule, branch_ids: Sequence[str]) -> list[str]:
             try:
-                return await redis_markers.look(guest, rule, branch_ids)
+                return await redis_markers.find_markers(borrowed, rule, branch_ids)
             except redis.ResponseError as error:
-                await self._role(guest, ROLE_S)  # the primary needs no look
+                await self._role(borrowed, ROLE_S)  # the primary needs no look
                 if redis_markers.is_cross_slot(error):
                     raise RuntimeError(NO_CLUSTER) from None
                 raise (
@@ -483,38 +512,44 @@ class RedisInstrumentor(OrderedInstrumentor):
             except (redis.ConnectionError, redis.TimeoutError) as error:
                 raise ConnectionError(str(error)) from error
 
-        async def explain(rule: Rule, missing: Mapping[str, str]) -> dict[str, Absence]:
-            place = Place.of(rule)
-            if place not in peer.origins or not redis_markers.is_late(peer.origins[place], missing):
-                role = await self._role(guest, 0.0)
-                peer.origins[place] = await redis_markers.describe(guest, rule, role)
+        async def explain(rule: Rule, missing: Mapping[str, str]) -> dict[str, AbsenceReason]:
+            place = MarkerPlace.of(rule)
+            if place not in peer.origins or not redis_markers.is_lagging(
+                peer.origins[place], missing
+            ):
+                role = await self._role(borrowed, 0.0)
+                peer.origins[place] = await redis_markers.describe(borrowed, rule, role)
             return peer.origins[place].explain(missing, "")
 
         async def origin() -> str:
-            return _identity(await self._role(guest, ROLE_S), guest)
+            return _identity(await self._role(borrowed, ROLE_S), borrowed)
 
-        def upstream() -> RedisUpstream:
-            pool, ask_role = call.store.connection_pool, partial(self._role, guest, 0.0)
-            return RedisUpstream(self._primaries, guest, pool, ask_role, call.is_async, is_write)
+        def checkpoint_writer() -> RedisCheckpointWriter:
+            pool, ask_role = call.store.connection_pool, partial(self._role, borrowed, 0.0)
+            return RedisCheckpointWriter(
+                self._primaries, borrowed, pool, ask_role, call.is_async, is_write
+            )
 
-        has_lost = partial(self._has_lost, guest)
+        has_lost = partial(self._has_lost, borrowed)
         return Source(
-            guest.address,
-            look,
+            borrowed.address,
+            find_markers,
             origin,
             None,
-            peer.witness,
+            peer.seen,
             explain,
             has_lost=has_lost,
-            upstream=upstream,
-            is_replica=lambda: self._peer(guest).role.is_replica,
+            upstream=checkpoint_writer,
+            is_replica=lambda: self._peer(borrowed).role.is_replica,
         )
 
-    async def _has_lost(self, guest: Guest, rule: Rule, branch_ids: Sequence[str]) -> bool:
+    async def _has_lost(
+        self, borrowed: BorrowedConnection, rule: Rule, branch_ids: Sequence[str]
+    ) -> bool:
         """See `Source.has_lost`."""
-        role = await self._role(guest, ROLE_S)
+        role = await self._role(borrowed, ROLE_S)
         is_primary = bool(role.histories) and not role.is_replica
-        return is_primary or await redis_markers.are_evicted(guest, rule, branch_ids)
+        return is_primary or await redis_markers.are_evicted(borrowed, rule, branch_ids)
 
     def _command_in_cluster(
         self, original: Hook, store: Any, /, *command: Any, **options: Any
@@ -546,48 +581,48 @@ _Step = tuple[Command, int | None, bool]
 """A command, its database, and whether a marker depends on it."""
 
 
-class _Marking:
+class _MarkerWriter:
     """Writes the markers of one call, and ends its `Write`. Raises only if it is cancelled."""
 
     def __init__(
         self,
         call: _Call,
-        guest: Guest,
+        borrowed: BorrowedConnection,
         write: Write,
         role: Role,
-        history: History,
-        counter: Counter,
+        history: PrimaryHistory,
+        counter: MarkerCounter,
         extras: tuple[bool, str | None],
     ) -> None:
         self.write = write
-        self._counter, self._guest, self._pool = counter, guest, call.store.connection_pool
+        self._counter, self._borrowed, self._pool = counter, borrowed, call.store.connection_pool
         self._announces, self._flushed_origin = extras
         self._restored = () if self._flushed_origin is None else write.replaces
         """The markers that a flush deletes, although monitors may still look for them."""
-        self._identity = _identity(role, guest)
+        self._identity = _identity(role, borrowed)
         """Empty: a marker on another connection may reach another history."""
         self._history = history
         self._steps = self._plan(uses_counter=True)
-        self.trailer = Trailer(call.connection, _addressed(guest, self._steps))
+        self.appender = CommandAppender(call.connection, _addressed(borrowed, self._steps))
 
     async def end_together(self, error: BaseException | None, *, is_rejected: bool) -> None:
-        """Takes the answers to the markers that `trailer` has sent."""
-        if is_rejected or not self.trailer.is_sent:
+        """Takes the answers to the markers that `appender` has sent."""
+        if is_rejected or not self.appender.is_sent:
             self.write.rolled_back()
-        if not self.trailer.is_sent:
+        if not self.appender.is_sent:
             self._history.give_back(self._counter)
         else:
-            await self._end(error, partial(_check_marks, self._guest, self._steps))
+            await self._end(error, partial(_check_marks, self._borrowed, self._steps))
 
     async def end_afterwards(self, error: BaseException | None) -> None:
         """Writes the markers after the answer to the call."""
-        if self._guest.mode.is_occupied:
+        if self._borrowed.mode.is_occupied:
             await self._end(error, self._apart())
         else:
-            await self._end(error, partial(_mark, self._guest, self._steps))
+            await self._end(error, partial(_mark, self._borrowed, self._steps))
 
     async def _end(self, error: BaseException | None, mark: Callable[[], Any]) -> None:
-        if error is not None and not self._guest.is_connected:
+        if error is not None and not self._borrowed.is_connected:
             self._identity = ""  # nothing was acknowledged, so a failover loses nothing
             self.write.marker_failed(error, self._apart())
             return
@@ -603,8 +638,8 @@ class _Marking:
         else:
             self.write.committed()
             for rule, _ in self.write.markers:
-                self._counter.listed_in.add(Place.of(rule))
-            if self._identity or not self._guest.mode.is_occupied:
+                self._counter.listed_in.add(MarkerPlace.of(rule))
+            if self._identity or not self._borrowed.mode.is_occupied:
                 self._history.give_back(self._counter)
 
     def _apart(self) -> Callable[[], Any]:
@@ -615,7 +650,7 @@ class _Marking:
     def _plan(self, *, uses_counter: bool) -> list[_Step]:
         steps: list[_Step] = []
         for rule, branch_id in self.write.markers:
-            place = Place.of(rule)
+            place = MarkerPlace.of(rule)
             if uses_counter:
                 own = self._counter.commands(branch_id, place)
             else:
@@ -623,7 +658,7 @@ class _Marking:
             if self._announces:
                 own.append(redis_markers.announcement(branch_id, rule.service, place))
             if self._flushed_origin and not steps:  # the origin is that of the first rule
-                own.append(redis_markers.naming(place, self._flushed_origin))
+                own.append(redis_markers.origin_command(place, self._flushed_origin))
             for owner, earlier in self._restored:
                 if owner is rule:
                     key, value = counters.counter_of(earlier, place.prefix)
@@ -635,27 +670,27 @@ class _Marking:
 async def _mark_apart(pool: Any, identity: str, steps: list[_Step]) -> None:
     """Writes markers on a new connection, which takes no place in the pool."""
     connection = pool.connection_class(**pool.connection_kwargs)
-    guest = Guest(connection)
+    borrowed = BorrowedConnection(connection)
     try:
         await resolved(connection.connect())
-        if identity and _identity(await Role.ask(guest), guest) != identity:
+        if identity and _identity(await Role.ask(borrowed), borrowed) != identity:
             raise redis.RedisError("the primary has changed, and may have lost the write")
-        await _mark(guest, steps)
+        await _mark(borrowed, steps)
     finally:
-        await guest.close()
+        await borrowed.close()
 
 
-async def _mark(guest: Guest, steps: list[_Step]) -> None:
-    await guest.send(_addressed(guest, steps))
-    await _check_marks(guest, steps)
+async def _mark(borrowed: BorrowedConnection, steps: list[_Step]) -> None:
+    await borrowed.send(_addressed(borrowed, steps))
+    await _check_marks(borrowed, steps)
 
 
-def _addressed(guest: Guest, steps: list[_Step]) -> list[Command]:
-    return [guest.addressed(command, database) for command, database, _ in steps]
+def _addressed(borrowed: BorrowedConnection, steps: list[_Step]) -> list[Command]:
+    return [borrowed.addressed(command, database) for command, database, _ in steps]
 
 
-async def _check_marks(guest: Guest, steps: list[_Step]) -> None:
-    for answer, (_, _, is_proof) in zip(await guest.receive(len(steps)), steps, strict=True):
+async def _check_marks(borrowed: BorrowedConnection, steps: list[_Step]) -> None:
+    for answer, (_, _, is_proof) in zip(await borrowed.receive(len(steps)), steps, strict=True):
         if is_proof and isinstance(answer, Exception):
             raise answer
 
@@ -667,7 +702,7 @@ def _is_answered(call: _Call, error: BaseException | None) -> bool:
     return isinstance(error, Exception) and not call.is_pipeline
 
 
-def _is_rejected(call: _Call, effects: Effects, error: BaseException | None) -> bool:
+def _is_rejected(call: _Call, effects: CommandEffects, error: BaseException | None) -> bool:
     """Returns whether a call has definitely changed nothing. Redis does not roll back."""
     if error is None:
         return False
@@ -687,7 +722,7 @@ def _was_caught_within(cause: BaseException, error: BaseException) -> bool:
 
 
 async def _without_markers(
-    call: _Call, guest: Guest, answer: Any, prefixes: tuple[str, ...]
+    call: _Call, borrowed: BorrowedConnection, answer: Any, prefixes: tuple[str, ...]
 ) -> Any:
     """Corrects the answer to DBSIZE or RANDOMKEY, as far as a short search allows."""
     name = words_of(call.commands[0])[0]
@@ -695,7 +730,7 @@ async def _without_markers(
     if not is_size and not (name == "RANDOMKEY" and is_marker(answer, prefixes)):
         return answer
     try:
-        cursor, keys = await guest.ask(("SCAN", 0, "COUNT", KEYS_SEARCHED_MAX + 1))
+        cursor, keys = await borrowed.ask(("SCAN", 0, "COUNT", KEYS_SEARCHED_MAX + 1))
     except redis.ResponseError:  # no permission
         return answer
     own = [key for key in set(keys) if not is_marker(key, prefixes)]
@@ -707,5 +742,5 @@ async def _without_markers(
     return None if is_complete else answer
 
 
-def _identity(role: Role, guest: Guest) -> str:
-    return f"{role.histories[0]}/{guest.database}" if role.histories else ""
+def _identity(role: Role, borrowed: BorrowedConnection) -> str:
+    return f"{role.histories[0]}/{borrowed.database}" if role.histories else ""

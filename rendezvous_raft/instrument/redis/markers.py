@@ -16,14 +16,14 @@ from typing import Any, NamedTuple
 
 import redis
 
-from rendezvous_raft.instrument.redis.borrowed_connection import Guest
+from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.redis.commands import Command, text
 from rendezvous_raft.protocol import counters, horizon
 from rendezvous_raft.protocol.markers import MARKER_PREFIX, MARKER_TTL_S, marker_key, stream_key
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
-from rendezvous_raft.tracking.data_identity import ID_LENGTH, Origin
-from rendezvous_raft.tracking.sources import Absence
+from rendezvous_raft.tracking.data_identity import ID_LENGTH, DataIdentity
+from rendezvous_raft.tracking.sources import AbsenceReason
 from rendezvous_raft.tracking.writes import ServerClock
 
 NOTES_S = 60.0
@@ -37,7 +37,7 @@ HISTORIES_MAX = 1_000
 """Primaries that a process remembers."""
 
 
-class Place(NamedTuple):
+class MarkerPlace(NamedTuple):
     """Where a rule has its markers."""
 
     prefix: str
@@ -45,12 +45,12 @@ class Place(NamedTuple):
     ttl_s: int
 
     @classmethod
-    def of(cls, rule: Any) -> Place:
+    def of(cls, rule: Any) -> MarkerPlace:
         """Returns the place of a `RedisRule`, or the default for another rule."""
         return getattr(rule, "_place", _DEFAULT_PLACE)
 
 
-_DEFAULT_PLACE = Place(MARKER_PREFIX, None, int(MARKER_TTL_S))
+_DEFAULT_PLACE = MarkerPlace(MARKER_PREFIX, None, int(MARKER_TTL_S))
 
 
 class Role(NamedTuple):
@@ -67,10 +67,10 @@ class Role(NamedTuple):
     """Whether it answers INFO. A proxy may do that without naming a history."""
 
     @classmethod
-    async def ask(cls, guest: Guest) -> Role:
+    async def ask(cls, borrowed: BorrowedConnection) -> Role:
         """Asks the server."""
         try:
-            return cls.of(await guest.ask(("INFO", "replication")))
+            return cls.of(await borrowed.ask(("INFO", "replication")))
         except redis.RedisError:
             return cls()
 
@@ -94,19 +94,19 @@ class RoleQuery:
     def __init__(self) -> None:
         self._backoff, self._has_answered = Backoff(), False
 
-    async def ask(self, guest: Guest) -> Role:
+    async def ask(self, borrowed: BorrowedConnection) -> Role:
         """Returns the answer, or an empty role. It may connect again."""
         if self._backoff.is_active:
             return Role()
-        loss, role = guest.loss, await Role.ask(guest)
-        is_frozen = self._has_answered and isinstance(guest.loss, redis.TimeoutError)
-        if guest.loss is not loss and not is_frozen:
-            loss = guest.loss
+        loss, role = borrowed.loss, await Role.ask(borrowed)
+        is_frozen = self._has_answered and isinstance(borrowed.loss, redis.TimeoutError)
+        if borrowed.loss is not loss and not is_frozen:
+            loss = borrowed.loss
             with ignore(redis.RedisError):
-                await guest.ask(("PING",))
-            if guest.loss is loss:
-                role = await Role.ask(guest)
-                if guest.loss is not loss and not self._has_answered:
+                await borrowed.ask(("PING",))
+            if borrowed.loss is loss:
+                role = await Role.ask(borrowed)
+                if borrowed.loss is not loss and not self._has_answered:
                     self._backoff.note_refusal()
         if role.has_info:
             self._has_answered = True
@@ -115,20 +115,20 @@ class RoleQuery:
 
 
 @dataclass(slots=True)
-class Counter:
+class MarkerCounter:
     """A counter that a write has taken."""
 
     began_ms: int
     name: str = field(default_factory=lambda: _random_digits(counters.NAME_LENGTH))
     value: int = 0
-    listed_in: set[Place] = field(default_factory=set)
+    listed_in: set[MarkerPlace] = field(default_factory=set)
 
     def advance(self, now_ms: int) -> str:
         """Returns the end of the id of the next write."""
         self.value = max(now_ms << SEQUENCE_BITS, self.value + 1)
         return horizon.as_digits(self.value, counters.VALUE_LENGTH) + self.name
 
-    def commands(self, branch_id: str, place: Place) -> list[Command]:
+    def commands(self, branch_id: str, place: MarkerPlace) -> list[Command]:
         """Returns the command that proves a write, and then one that may fail."""
         key = counters.key_of(self.name, place.prefix)
         value = branch_id[-horizon.ULID_LENGTH : -counters.NAME_LENGTH]
@@ -138,35 +138,35 @@ class Counter:
         return commands
 
 
-class History:
+class PrimaryHistory:
     """What this process knows about a primary, until its replication id changes."""
 
     def __init__(self) -> None:
         self.clock = ServerClock()
         self.is_sharded = False
         """Whether it runs in cluster mode, and has not shown that it is the only shard."""
-        self._idle: list[Counter] = []
+        self._idle: list[MarkerCounter] = []
         self._backoff = Backoff()
-        self._notes: dict[Place, tuple[str, float]] = {}
+        self._notes: dict[MarkerPlace, tuple[str, float]] = {}
         """The origin of writes, and when to ask again."""
 
     @classmethod
-    def of(cls, identity: str) -> History:
-        """Returns the history of a `Witness.identity`."""
+    def of(cls, identity: str) -> PrimaryHistory:
+        """Returns the history of a `SeenMarkers.identity`."""
         if identity not in _histories and len(_histories) >= HISTORIES_MAX:
             _histories.clear()
         return _histories.get(identity) or _histories.setdefault(identity, cls())
 
-    def take(self, now_ms: int) -> Counter:
+    def take(self, now_ms: int) -> MarkerCounter:
         """Returns a counter that no write uses. The time is that of `clock`."""
         try:
             while not 0 <= now_ms - (counter := self._idle.pop()).began_ms < COUNTER_MS:
                 pass
         except IndexError:
-            return Counter(now_ms)
+            return MarkerCounter(now_ms)
         return counter
 
-    def give_back(self, counter: Counter) -> None:
+    def give_back(self, counter: MarkerCounter) -> None:
         """Frees a counter whose new value was acknowledged or never sent. No other is reused."""
         self._idle.append(counter)
 
@@ -174,28 +174,28 @@ class History:
         """Notes that the server has deleted all keys."""
         self._notes = {}
 
-    def recent_origin(self, place: Place) -> str:
+    def recent_origin(self, place: MarkerPlace) -> str:
         """Returns the result of `origin` if that would send no command, or else an empty text."""
         origin, due_s = self._notes.get(place, ("", 0.0))
         return origin if clock.monotonic() < due_s else ""
 
-    async def origin(self, guest: Guest, place: Place, role: Role) -> str:
+    async def origin(self, borrowed: BorrowedConnection, place: MarkerPlace, role: Role) -> str:
         """Returns what a context says of a write. Once a minute, this also tidies the server."""
         origin, due_s = self._notes.get(place, ("", 0.0))
         if clock.monotonic() >= due_s:
             # Concurrent writes do not ask too.
-            server = guest.address, guest.database, place
+            server = borrowed.address, borrowed.database, place
             if not role.histories:
                 origin = _nameless_origins.get(server, origin)
-            origin = origin or _origin(guest, place, role, None).text
+            origin = origin or _origin(borrowed, place, role, None).text
             self._notes[place] = origin, clock.monotonic() + NOTES_S
             try:
-                stored, is_tidy = await self._read_and_tidy(guest, place, role, origin)
+                stored, is_tidy = await self._read_and_tidy(borrowed, place, role, origin)
             except redis.RedisError:  # The write itself reports a broken connection.
                 self._notes[place] = origin, clock.monotonic() + self._backoff.note_failure()
                 return origin
             self._backoff.note_success()
-            origin = _origin(guest, place, role, stored).text
+            origin = _origin(borrowed, place, role, stored).text
             self._notes[place] = origin, clock.monotonic() + NOTES_S * is_tidy
             if stored and not role.histories:
                 if len(_nameless_origins) >= HISTORIES_MAX:
@@ -204,20 +204,20 @@ class History:
         return origin
 
     async def _read_and_tidy(
-        self, guest: Guest, place: Place, role: Role, origin: str
+        self, borrowed: BorrowedConnection, place: MarkerPlace, role: Role, origin: str
     ) -> tuple[Any, bool]:
         """Returns the id of the data, and whether no old counter is left."""
         origin_key, horizon_key = place.prefix + counters.ORIGIN, place.prefix + counters.HORIZON
         registry = place.prefix + counters.REGISTRY
         keys = [origin_key, horizon_key]
-        commands = [naming(place, "" if role.histories else origin), ("MGET", *keys)]
+        commands = [origin_command(place, "" if role.histories else origin), ("MGET", *keys)]
         # Proxies that know no INFO may hang up on TIME too.
         commands += [("INFO", "cluster")] * role.has_info + [("TIME",)] * bool(role.histories)
-        _, notes, *facts = await _ask(guest, place, commands)
+        _, notes, *facts = await _ask(borrowed, place, commands)
         is_cluster = is_cross_slot(notes) or any("cluster_enabled:1" in str(one) for one in facts)
-        self.is_sharded = is_cluster and not (role.histories and await _is_only_shard(guest))
+        self.is_sharded = is_cluster and not (role.histories and await _is_only_shard(borrowed))
         if is_cross_slot(notes) and not self.is_sharded:
-            notes = await _get_each(guest, place, keys)
+            notes = await _get_each(borrowed, place, keys)
         if isinstance(notes, Exception):
             return None, True
         now = facts[-1:] if role.histories else []
@@ -230,7 +230,7 @@ class History:
         # The margin allows for another writer that stores a slightly lower horizon afterwards.
         old_ms = limit_ms - COUNTER_MS - horizon.STEP_MS
         raised, names = await _ask(
-            guest,
+            borrowed,
             place,
             [
                 ("SET", horizon_key, max(horizon.as_digits(limit_ms), latest)),
@@ -241,19 +241,19 @@ class History:
             return notes[0], True
         keys = [counters.key_of(text(one), place.prefix) for one in names]
         deletes: list[Command] = [("DEL", one) for one in keys] if is_cluster else [("DEL", *keys)]
-        answers = await _ask(guest, place, [*deletes, ("ZREM", registry, *map(text, names))])
+        answers = await _ask(borrowed, place, [*deletes, ("ZREM", registry, *map(text, names))])
         has_failed = any(isinstance(one, Exception) for one in answers)
         return notes[0], has_failed or len(names) < horizon.DELETED_AT_ONCE_MAX
 
 
-_histories: dict[str, History] = {}
+_histories: dict[str, PrimaryHistory] = {}
 os.register_at_fork(after_in_child=_histories.clear)  # two processes must not share a counter
-_nameless_origins: dict[tuple[str, object, Place], str] = {}
-"""The last origin at each address, database and place. Without INFO, a `History` ends with its
+_nameless_origins: dict[tuple[str, object, MarkerPlace], str] = {}
+"""The last origin at each address, database and place. Without INFO, a `PrimaryHistory` ends with its
 connection, and the next connection must still restore the same id after a flush."""
 
 
-def naming(place: Place, origin: str) -> Command:
+def origin_command(place: MarkerPlace, origin: str) -> Command:
     """Returns the command that gives data without an id that of an origin, or else a new one.
 
     Without INFO, only this id tells a late replica from another shard, so it must outlast a flush.
@@ -262,50 +262,52 @@ def naming(place: Place, origin: str) -> Command:
     return "SET", place.prefix + counters.ORIGIN, stored, "NX"
 
 
-def lone_marker(branch_id: str, place: Place) -> Command:
+def lone_marker(branch_id: str, place: MarkerPlace) -> Command:
     """Returns the command for a marker that proves no other write, in whichever history."""
     return "SET", marker_key(branch_id, place.prefix), clock.time_ns() // 10**6, "EX", place.ttl_s
 
 
-def announcement(branch_id: str, service: str, place: Place) -> Command:
+def announcement(branch_id: str, service: str, place: MarkerPlace) -> Command:
     """Returns the command that lets monitors learn of a marker at once."""
     stream = stream_key(service, place.prefix)
     return "XADD", stream, "MAXLEN", "~", STREAM_ENTRIES_MAX, "*", "branch", branch_id
 
 
-async def look(guest: Guest, rule: Any, branch_ids: Sequence[str]) -> list[str]:
+async def find_markers(
+    borrowed: BorrowedConnection, rule: Any, branch_ids: Sequence[str]
+) -> list[str]:
     """See `Source.look`."""
-    place = Place.of(rule)
+    place = MarkerPlace.of(rule)
     keys = counters.keys_to_read(branch_ids, place.prefix)
     try:
-        values = await guest.ask(guest.addressed(("MGET", *keys), place.database))
+        values = await borrowed.ask(borrowed.addressed(("MGET", *keys), place.database))
     except redis.ResponseError as error:
-        if not (is_cross_slot(error) and await _is_only_shard(guest)):
+        if not (is_cross_slot(error) and await _is_only_shard(borrowed)):
             raise
-        values = await _get_each(guest, place, keys)
+        values = await _get_each(borrowed, place, keys)
     return counters.visible(branch_ids, place.prefix, dict(zip(keys, values, strict=True)))
 
 
-async def are_evicted(guest: Guest, rule: Any, branch_ids: Sequence[str]) -> bool:
+async def are_evicted(borrowed: BorrowedConnection, rule: Any, branch_ids: Sequence[str]) -> bool:
     """Returns whether the server has had the counters of all these writes, and has none of them.
 
     The registry does not expire, so it outlasts them. This is no evidence for a read: a later write
     may have set a counter again.
     """
-    place = Place.of(rule)
+    place = MarkerPlace.of(rule)
     names = {one[-counters.NAME_LENGTH :] for one in branch_ids}
     keys = [counters.key_of(one, place.prefix) for one in names]
     listings = [("ZSCORE", place.prefix + counters.REGISTRY, one) for one in names]
     # In this order, a counter that arrives in between does not look evicted.
-    *scores, count = await _ask(guest, place, [*listings, ("EXISTS", *keys)])
+    *scores, count = await _ask(borrowed, place, [*listings, ("EXISTS", *keys)])
     return count == 0 and not any(one is None or isinstance(one, Exception) for one in scores)
 
 
-async def describe(guest: Guest, rule: Any, role: Role) -> Origin:
+async def describe(borrowed: BorrowedConnection, rule: Any, role: Role) -> DataIdentity:
     """Returns the data that the server of a connection holds."""
-    place = Place.of(rule)
-    command = guest.addressed(("MGET", place.prefix + counters.ORIGIN), place.database)
-    return _origin(guest, place, role, (await guest.ask(command))[0])
+    place = MarkerPlace.of(rule)
+    command = borrowed.addressed(("MGET", place.prefix + counters.ORIGIN), place.database)
+    return _origin(borrowed, place, role, (await borrowed.ask(command))[0])
 
 
 def is_cross_slot(answer: object) -> bool:
@@ -313,23 +315,25 @@ def is_cross_slot(answer: object) -> bool:
     return isinstance(answer, redis.ResponseError) and "same slot" in str(answer)
 
 
-def is_late(origin: Origin, missing: Mapping[str, str]) -> bool:
+def is_lagging(origin: DataIdentity, missing: Mapping[str, str]) -> bool:
     """Returns whether an earlier description says that all of these markers are on their way."""
-    return list(origin.explain(missing, "").values()) == [Absence.LATE] * len(missing)
+    return list(origin.explain(missing, "").values()) == [AbsenceReason.LAGGING] * len(missing)
 
 
-def _origin(guest: Guest, place: Place, role: Role, stored: bytes | None) -> Origin:
-    return Origin(
+def _origin(
+    borrowed: BorrowedConnection, place: MarkerPlace, role: Role, stored: bytes | None
+) -> DataIdentity:
+    return DataIdentity(
         kind="r",
         servers=role.histories,
-        database=str(guest.database if place.database is None else place.database),
+        database=str(borrowed.database if place.database is None else place.database),
         ids=[text(stored)] if stored else [],
         is_copy=role.is_cut_off,
         may_lose_ids=role.is_replica or not role.histories,
     )
 
 
-async def _is_only_shard(guest: Guest) -> bool:
+async def _is_only_shard(borrowed: BorrowedConnection) -> bool:
     """Returns whether a server in cluster mode replicates all keys in one order.
 
     A proxy can present several shards as one, and a counter on one of them proves nothing about
@@ -337,25 +341,29 @@ async def _is_only_shard(guest: Guest) -> bool:
     node stays safe when the cluster grows, because it refuses the keys of other shards.
     """
     try:
-        await guest.send([("INFO", "replication"), ("CLUSTER", "INFO")])
-        role, cluster = await guest.receive(2)  # The text of a refusal has neither fact.
+        await borrowed.send([("INFO", "replication"), ("CLUSTER", "INFO")])
+        role, cluster = await borrowed.receive(2)  # The text of a refusal has neither fact.
     except redis.RedisError:
         return False
     return bool(Role.of(role).histories) and "cluster_size:1" in text(cluster).split()
 
 
-async def _get_each(guest: Guest, place: Place, keys: Sequence[str]) -> list[Any]:
+async def _get_each(
+    borrowed: BorrowedConnection, place: MarkerPlace, keys: Sequence[str]
+) -> list[Any]:
     """Returns what one MGET would, which a server in cluster mode refuses for several slots."""
-    answers = await _ask(guest, place, [("MGET", key) for key in keys])
+    answers = await _ask(borrowed, place, [("MGET", key) for key in keys])
     for answer in answers:
         if isinstance(answer, Exception):
             raise answer
     return [value for (value,) in answers]
 
 
-async def _ask(guest: Guest, place: Place, commands: Sequence[Command]) -> list[Any]:
-    await guest.send([guest.addressed(one, place.database) for one in commands])
-    return await guest.receive(len(commands))
+async def _ask(
+    borrowed: BorrowedConnection, place: MarkerPlace, commands: Sequence[Command]
+) -> list[Any]:
+    await borrowed.send([borrowed.addressed(one, place.database) for one in commands])
+    return await borrowed.receive(len(commands))
 
 
 def _random_digits(length: int) -> str:

@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor
-from rendezvous_raft.instrument.redis.borrowed_connection import Guest
+from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.system import Logger
 from rendezvous_raft.tracking.missing_evidence import reported
@@ -38,7 +38,7 @@ class SentinelCoverage:
         self._covered: WeakKeyDictionary[Any, set[tuple[str, int]]] = WeakKeyDictionary()
         """For each `Sentinel` client, the groups and databases in which a rule has applied."""
 
-    def check(self, pool: Any, connection: Guest) -> None:
+    def check(self, pool: Any, connection: BorrowedConnection) -> None:
         """Reports a call that is about to use an uncovered server, if Sentinel has chosen it."""
         sentinel = getattr(pool, "sentinel_manager", None)
         if sentinel is None or not connection.is_connected:  # Connecting chooses the server.

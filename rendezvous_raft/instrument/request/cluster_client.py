@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from rendezvous_raft.context.session import onlookers
 from rendezvous_raft.settings import inputs
-from rendezvous_raft.tracking.close_waits import Closes
+from rendezvous_raft.tracking.close_waits import CloseWaiter
 
 if TYPE_CHECKING:  # they load gRPC
     from rendezvous_raft.client import AsyncClient, Client
@@ -18,7 +18,7 @@ NEEDS_CLUSTER = (
     "needs a cluster, because {}. Remove it, or set standalone = false and see deploy/README.md"
 )
 
-_closes: dict[bool, Closes] = {}
+_waiters: dict[bool, CloseWaiter] = {}
 """By whether the client is one for asyncio."""
 
 
@@ -29,19 +29,19 @@ def is_standalone() -> bool:
 
 def use_clients(client: Client, async_client: AsyncClient) -> None:
     """Shares the clients of an instrumentor. Those of the latest one count."""
-    _closes.update({False: Closes(client), True: Closes(async_client)})
+    _waiters.update({False: CloseWaiter(client), True: CloseWaiter(async_client)})
     if inputs.is_switched_on(REGISTER_ALL_VARIABLE, os.environ):
         onlookers.add(REGISTER_ALL_VARIABLE)
 
 
-def closes(*, is_async: bool) -> Closes:
+def close_waiter(*, is_async: bool) -> CloseWaiter:
     """Returns a shared client. Without an instrumentor, it has the settings of `Client.from_env`.
 
     Raises:
         InvalidArgument: One of these settings is missing or malformed.
     """
-    if is_async not in _closes:
+    if is_async not in _waiters:
         from rendezvous_raft.client import AsyncClient, Client  # noqa: PLC0415 - loads gRPC
 
-        _closes.setdefault(is_async, Closes((AsyncClient if is_async else Client).from_env()))
-    return _closes[is_async]
+        _waiters.setdefault(is_async, CloseWaiter((AsyncClient if is_async else Client).from_env()))
+    return _waiters[is_async]

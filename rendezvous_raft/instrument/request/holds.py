@@ -23,8 +23,8 @@ from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.blocks import is_tracked
 from rendezvous_raft.tracking.sync_async import run_now
-from rendezvous_raft.tracking.wait_budget import Budget, memory_of
-from rendezvous_raft.tracking.writes import ledger
+from rendezvous_raft.tracking.wait_budget import WaitBudget, read_state_of
+from rendezvous_raft.tracking.writes import recent_writes
 
 if TYPE_CHECKING:
     from rendezvous_raft.client.results import BranchDescription
@@ -126,8 +126,8 @@ class Hold:
         is_idle = not session.has_writes if self._is_response else is_blank
         if is_idle or session.changes == self._changes or observations.is_on():
             return self._is_visible
-        self._changes, memory = session.changes, memory_of(session)
-        budget, began_s = memory.other_budgets.setdefault("", Budget()), clock.monotonic()
+        self._changes, shared = session.changes, read_state_of(session)
+        budget, began_s = shared.other_budgets.setdefault("", WaitBudget()), clock.monotonic()
         try:
             deadline_s = began_s + self._timeout_s - budget.spent_s(began_s)
             problem = await self._find_problem(session, deadline_s, is_async=is_async)
@@ -137,8 +137,8 @@ class Hold:
             budget.charge(began_s, clock.monotonic())
         if problem and self._is_visible:  # a streamed response counts once
             warning = f"a hold has ended without evidence: {problem}"
-            evidence.count(evidence.Reason.HOLD, "" if memory.has_warned else warning)
-            memory.has_warned = True
+            evidence.count(evidence.Reason.HOLD, "" if shared.has_warned else warning)
+            shared.has_warned = True
         self._is_visible &= not problem
         return not problem
 
@@ -147,23 +147,25 @@ class Hold:
         if cluster_client.is_standalone():
             return f"hold() {NEEDS_CLUSTER}"
         named = {*session.markers, *session.unacknowledged} - self._inherited
-        uncommitted = {one for one in named if ledger.is_open(one, session)}
+        uncommitted = {one for one in named if recent_writes.is_open(one, session)}
 
         def selects(branch: BranchDescription) -> bool:
-            if ledger.is_open(branch.branch_id, session) or is_tracked(branch.service):
+            if recent_writes.is_open(branch.branch_id, session) or is_tracked(branch.service):
                 uncommitted.add(branch.branch_id)
                 return False
             is_own = branch.branch_id not in self._inherited
-            return branch.monitored and is_own and ledger.is_needed(branch.branch_id, session)
+            return (
+                branch.monitored and is_own and recent_writes.is_needed(branch.branch_id, session)
+            )
 
-        closes = cluster_client.closes(is_async=is_async)
+        waiter = cluster_client.close_waiter(is_async=is_async)
         if not session.is_blank:
-            await closes.wait(session, named - uncommitted, selects, deadline_s - clock.monotonic())
+            await waiter.wait(session, named - uncommitted, selects, deadline_s - clock.monotonic())
         # A page that follows a redirect may announce what the request before it has written.
         if (earlier := session.earlier) is not None and not self._is_response:
             for one in _requests_in(earlier, session.request_id):
                 named = {*one.markers, *one.unacknowledged}
-                await closes.wait(one, named, selects, deadline_s - clock.monotonic())
+                await waiter.wait(one, named, selects, deadline_s - clock.monotonic())
             if earlier.is_cut or UNREPORTED in (earlier.passed_on or ()):
                 return _INCOMPLETE
         return UNCOMMITTED if uncommitted else ""

@@ -22,7 +22,7 @@ from rendezvous_raft.propagation import edge, find_context
 from rendezvous_raft.propagation.cookie import BrowserCookie
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking.unprotected import Orphan
+from rendezvous_raft.tracking.unprotected import ContextlessSession
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client
@@ -43,7 +43,7 @@ def receiving(message: object, *, on_missing: OnMissing = "raise") -> Generator[
             `on_timeout` of their rule. `"proceed"`: they do not wait, and the message is counted.
     """
     check_policy("on_missing", on_missing)
-    if (session := Arrivals(on_missing=on_missing).of_message(message)) is None:
+    if (session := IncomingPolicy(on_missing=on_missing).of_message(message)) is None:
         evidence.count(evidence.Reason.NO_CONTEXT)
     with use_session(session):
         yield
@@ -82,7 +82,7 @@ def use_shards_of(*clients: Client | AsyncClient) -> None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Arrivals:
+class IncomingPolicy:
     """The policy for what one library receives. `Reception` describes the fields."""
 
     start_requests: bool = False
@@ -136,4 +136,4 @@ class Arrivals:
             session = new_request()
             session.note_loss(may_repair=is_damaged)
             return session
-        return Orphan.private(new_request_id()) if self.start_requests else None
+        return ContextlessSession.private(new_request_id()) if self.start_requests else None

@@ -35,7 +35,7 @@ from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.decision import RECENT_S
 from rendezvous_raft.tracking.observations import Finding
 from rendezvous_raft.tracking.sync_async import run_now
-from rendezvous_raft.tracking.wait_budget import Budget, memory_of
+from rendezvous_raft.tracking.wait_budget import WaitBudget, read_state_of
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import Client
@@ -48,7 +48,7 @@ REPORT_S = 2.0
 PATIENCE_S = 60.0
 """How long it does."""
 PAUSE_S = 0.02
-LATE = "Is a worker running, and was its job sent within `with work.expected():`?"
+LATE_JOB_ADVICE = "Is a worker running, and was its job sent within `with work.expected():`?"
 
 ValueT = TypeVar("ValueT")
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
@@ -57,7 +57,7 @@ _ids = IdFactory(now_ms=clock.time_ms)
 _log = Logger("rendezvous_raft.instrument.work")  # the released name
 
 
-class Block(Generic[ValueT]):
+class WorkBlock(Generic[ValueT]):
     """Works with `with`, with `async with`, and as the decorator of a function."""
 
     def __init__(self, steps: Callable[..., AbstractAsyncContextManager[ValueT]]) -> None:
@@ -89,12 +89,12 @@ class Block(Generic[ValueT]):
 
         @wraps(function)
         def call(*arguments: Any, **options: Any) -> Any:
-            with Block(self._steps):
+            with WorkBlock(self._steps):
                 return function(*arguments, **options)
 
         @wraps(function)
         async def call_async(*arguments: Any, **options: Any) -> Any:
-            async with Block(self._steps):
+            async with WorkBlock(self._steps):
                 return await function(*arguments, **options)
 
         return cast("FunctionT", call_async if iscoroutinefunction(function) else call)
@@ -143,20 +143,20 @@ class Work:
         self.name = name
         self._timeout_s, self._on_timeout = check_timeout("timeout", timeout), on_timeout
 
-    def expected(self) -> Block[None]:
+    def expected(self) -> WorkBlock[None]:
         """Announces one job. Send it within the block. If the block raises, nobody waits for it."""
-        return Block(lambda **_: self._expect())
+        return WorkBlock(lambda **_: self._expect())
 
-    def performed(self) -> Block[None]:
+    def performed(self) -> WorkBlock[None]:
         """Reports the end of the job at the end of the block. If it raises, the job stays open."""
-        return Block(self._perform)
+        return WorkBlock(self._perform)
 
-    def awaited(self) -> Block[bool]:
+    def awaited(self) -> WorkBlock[bool]:
         """Waits before the block for the jobs of this request, and of its cookie or token.
 
         Yields whether all of them have ended. Instrumented reads then see what they have written.
         """
-        return Block(self._await)
+        return WorkBlock(self._await)
 
     @asynccontextmanager
     async def _expect(self) -> AsyncGenerator[None]:
@@ -168,7 +168,7 @@ class Work:
         branch_id = _ids.branch_id(self.name)
         spec = BranchSpec(self.name, branch_id=branch_id, monitored=False)
         job = Registration(
-            cluster_client.closes(is_async=False).client, session, spec, is_urgent=False
+            cluster_client.close_waiter(is_async=False).client, session, spec, is_urgent=False
         )
         session.note_shared()  # A worker in a thread gets no context, and may write after the end.
         jobs = [*(one for one in _jobs_in(session) if not self._is_own(one)), branch_id]
@@ -189,12 +189,12 @@ class Work:
         yield
         if session is None or not (jobs := list(filter(self._is_own, _jobs_in(session)))):
             return
-        closes = cluster_client.closes(is_async=False)
+        waiter = cluster_client.close_waiter(is_async=False)
         background.hurry()
-        call = partial(_report, closes.client, session, jobs[0])
+        call = partial(_report, waiter.client, session, jobs[0])
         branches = len(session.unacknowledged)
-        report: Future[None] = reports.report(closes.client, branches, call)
-        if closes.outage.is_known(session) or session.is_cluster_down:
+        report: Future[None] = reports.report(waiter.client, branches, call)
+        if waiter.outage.is_known(session) or session.is_cluster_down:
             return
         # Some workers end their process after each job, without waiting for threads.
         if is_async:
@@ -202,7 +202,9 @@ class Work:
         else:
             wait([report], REPORT_S)
         if not report.done():
-            await closes.outage.check(cluster_client.closes(is_async=is_async).client, session)
+            await waiter.outage.check(
+                cluster_client.close_waiter(is_async=is_async).client, session
+            )
         elif error := report.exception():
             _log.error("Readers wait for %s until they time out: %s", jobs[0], error)
 
@@ -218,7 +220,7 @@ class Work:
     def _observe(self, session: Session, place: str) -> None:
         from rendezvous_raft.client import background  # noqa: PLC0415 - loads gRPC
 
-        def look() -> None:
+        def check() -> None:
             problem = run_now(self._first_problem(session, 0.0, is_async=False))
             if problem is None:
                 observations.note(Finding.FRESH, self.name)
@@ -227,11 +229,14 @@ class Work:
                 observations.note(finding, self.name, place, str(problem[0]))
 
         if session.earlier is not None or not session.is_blank:
-            background.run_in_thread(cluster_client.closes(is_async=False).client, look)
+            background.run_in_thread(cluster_client.close_waiter(is_async=False).client, check)
 
     async def _wait(self, session: Session, *, is_async: bool) -> bool:
-        memory = memory_of(session)
-        budget, began_s = memory.other_budgets.setdefault(self.name, Budget()), clock.monotonic()
+        shared = read_state_of(session)
+        budget, began_s = (
+            shared.other_budgets.setdefault(self.name, WaitBudget()),
+            clock.monotonic(),
+        )
         deadline_s = began_s + self._timeout_s - budget.spent_s(began_s)
         try:
             problem = await self._first_problem(session, deadline_s, is_async=is_async)
@@ -241,16 +246,16 @@ class Work:
         if problem is None:
             return True
         error, is_cookie = problem
-        advice = LATE if _is_late(error) else f"The work is {self.name!r}"
+        advice = LATE_JOB_ADVICE if _is_late(error) else f"The work is {self.name!r}"
         if not (is_cookie or session.proceeds or self._on_timeout == "proceed"):
             error.add_note(advice)
             raise error
         reason = evidence.Reason.COOKIE if is_cookie else evidence.reason_of(error)
-        warning = "" if memory.has_warned else f"{error}. {advice}"
+        warning = "" if shared.has_warned else f"{error}. {advice}"
         evidence.count(reason or evidence.Reason.UNAVAILABLE, warning)
         if reason and _is_late(error):
             evidence.count_late_job(reason)
-        memory.has_warned = True
+        shared.has_warned = True
         return False
 
     async def _first_problem(
@@ -294,8 +299,8 @@ class Work:
         named = [one for one in request.unacknowledged if self._is_own(one) or is_placeholder(one)]
         young = set(named).difference(own, horizon.covered(named, horizon.as_digits(old_ms)))
         try:
-            closes = cluster_client.closes(is_async=is_async)
-            await closes.wait(request, young, selects, deadline_s - clock.monotonic())
+            waiter = cluster_client.close_waiter(is_async=is_async)
+            await waiter.wait(request, young, selects, deadline_s - clock.monotonic())
         except RendezvousError as error:
             return error
         if not abandoned:

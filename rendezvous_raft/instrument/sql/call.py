@@ -23,29 +23,32 @@ from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection import database_aliases, marker_table, two_phase
 from rendezvous_raft.instrument.sql.connection.factories import reopener
-from rendezvous_raft.instrument.sql.connection.internal_statements import ALREADY_FAILED, Aside
-from rendezvous_raft.instrument.sql.connection.link import Link, Peer, Status
-from rendezvous_raft.instrument.sql.connection.privileges import Doubt
-from rendezvous_raft.instrument.sql.connection.tracked import Owner
-from rendezvous_raft.instrument.sql.connection.transaction import Outcome
-from rendezvous_raft.instrument.sql.connection.two_phase import Prepared
+from rendezvous_raft.instrument.sql.connection.internal_statements import (
+    ALREADY_FAILED,
+    InternalStatements,
+)
+from rendezvous_raft.instrument.sql.connection.link import Link, PeerState, Status
+from rendezvous_raft.instrument.sql.connection.privileges import PossibleWrite
+from rendezvous_raft.instrument.sql.connection.tracked import OwningInstrumentor
+from rendezvous_raft.instrument.sql.connection.transaction import WriteOutcome
+from rendezvous_raft.instrument.sql.connection.two_phase import PreparedTransaction
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.dialects import READ_ONLY
-from rendezvous_raft.instrument.sql.language.statements import DATA_STEPS, Statement, Step
-from rendezvous_raft.instrument.sql.marker_check import Lookout
+from rendezvous_raft.instrument.sql.language.statements import DATA_KINDS, Statement, StatementKind
+from rendezvous_raft.instrument.sql.marker_check import SqlMarkerCheck
 from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.sources import Snapshot
 from rendezvous_raft.tracking.sync_async import run_now
-from rendezvous_raft.tracking.writes import Write, look_back
+from rendezvous_raft.tracking.writes import Write, find_earlier_markers
 
 VARIABLES_MAX = 100
 """Custom variables of one connection that a moved read copies."""
 _TOO_MANY = frozenset({statements.HIDDEN})
 _FILLS_TABLE = frozenset({"refresh", "truncate"})
-_SECOND_PHASE = {Step.COMMIT_PREPARED, Step.ROLLBACK_PREPARED}
+_SECOND_PHASE = {StatementKind.COMMIT_PREPARED, StatementKind.ROLLBACK_PREPARED}
 
 
 class Call:
@@ -61,7 +64,7 @@ class Call:
 
     def __init__(
         self,
-        owner: Owner,
+        owner: OwningInstrumentor,
         link: Link,
         statement: Statement | str | None,
         *,
@@ -81,8 +84,10 @@ class Call:
         self._had_autocommit = link.has_autocommit()
         self._is_marked = False
         self._transaction_id = ""
-        self._aside = Aside(link, self._state, owner.catalog(link.dialect, self.tracked.address))
-        self._lookout = Lookout(owner, link, self._aside)
+        self._internal = InternalStatements(
+            link, self._state, owner.catalog(link.dialect, self.tracked.address)
+        )
+        self._marker_check = SqlMarkerCheck(owner, link, self._internal)
 
     def __enter__(self) -> None:
         run_now(self.__aenter__())
@@ -105,13 +110,13 @@ class Call:
         if statement is None:
             return
         await self._settle()
-        state.has_seal = False
+        state.has_commit_probe = False
         is_usable = self._link.status() not in {Status.FAILED, Status.LOST}
         if is_usable and (self._session is not None or not is_suppressed()):
             self._link.is_preparing = True
             try:
                 if self.tracked.may_be_alias:
-                    await database_aliases.resolve(self._owner, self.tracked, self._aside)
+                    await database_aliases.resolve(self._owner, self.tracked, self._internal)
                 if self._owner.reader.observes:
                     observations.name_data(statements.first_table(self._text))
                 if self._session is not None:
@@ -122,21 +127,21 @@ class Call:
                 self._link.is_preparing = False
                 if not state.is_open:
                     state.snapshot = Snapshot()
-                    if self._link.status() is Status.OPEN or self._lookout.is_wrapped:
+                    if self._link.status() is Status.OPEN or self._marker_check.is_wrapped:
                         await self._link.end("ROLLBACK")
-                if self._aside.fatal is None:
+                if self._internal.fatal is None:
                     raise
             self._link.is_preparing = False
         if self.tracked.writes and state.commits(statement):
             await self._join_writers()
-            if self._aside.is_free():
+            if self._internal.is_free():
                 await self._mark_transaction()
-                if statement.steps[0] is Step.PREPARE:
-                    self._transaction_id = await two_phase.transaction_id(self._aside)
-        if self._aside.fatal is not None:
+                if statement.kinds[0] is StatementKind.PREPARE:
+                    self._transaction_id = await two_phase.transaction_id(self._internal)
+        if self._internal.fatal is not None:
             await self._give_up()
             if self._link.has_own_errors or self._link.status() is not Status.LOST:
-                raise self._aside.fatal
+                raise self._internal.fatal
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         """Finds out what the statement has done to the transaction, and ends its writes.
@@ -147,7 +152,7 @@ class Call:
         """
         link, tracked, statement = self._link, self.tracked, self._statement
         tracked.peer.note_call(statement)
-        if self._lookout.is_wrapped:
+        if self._marker_check.is_wrapped:
             await link.end("COMMIT")
         writes = list(tracked.writes.values())
         if statement is None:
@@ -165,10 +170,13 @@ class Call:
             )
             if error is None:
                 self._note_effects(statement)
-                if Step.PREPARE in statement.steps and outcome is not Outcome.ROLLED_BACK:
-                    is_partial = was_partial or Step.COMMIT in statement.steps
+                if (
+                    StatementKind.PREPARE in statement.kinds
+                    and outcome is not WriteOutcome.ROLLED_BACK
+                ):
+                    is_partial = was_partial or StatementKind.COMMIT in statement.kinds
                     await self._note_first_phase(statement, is_partial=is_partial)
-                elif statement.only_step in _SECOND_PHASE:
+                elif statement.only_kind in _SECOND_PHASE:
                     await self._note_second_phase(statement)
         self._conclude(outcome)
         for write in tracked.writes.values():
@@ -180,7 +188,7 @@ class Call:
         for write in writes if error is None and not tracked.writes else ():
             if write.is_marked:
                 for rule, branch_id in write.markers:
-                    identity = tracked.peer.witness.identity
+                    identity = tracked.peer.seen.identity
                     self._owner.primaries.note_marker(identity, rule.service, branch_id)
                 await self._tidy(write)
             await write.confirm_async()
@@ -189,11 +197,11 @@ class Call:
         """Makes a write without data. Returns False if no rule is for the connection."""
         server = self.tracked.address.server
         async with self:
-            await database_aliases.resolve(self._owner, self.tracked, self._aside)
+            await database_aliases.resolve(self._owner, self.tracked, self._internal)
             if self._session is not None and (rules := self._owner.select(server)):
                 write = await self._new_write(rules)
                 write.add(rules)
-                await self._aside.insert_now(write)
+                await self._internal.insert_now(write)
                 await write.confirm_async()
         return bool(self._owner.rules_of(server))
 
@@ -202,8 +210,8 @@ class Call:
     async def _prepare(self, statement: Statement, session: Session) -> None:
         """Waits for what the statement reads, and begins the branches of what it writes."""
         state = self._state
-        begins_snapshot = Step.BEGIN in statement.steps and "snapshot" in statement.words
-        if DATA_STEPS.isdisjoint(statement.steps) and not begins_snapshot:
+        begins_snapshot = StatementKind.BEGIN in statement.kinds and "snapshot" in statement.words
+        if DATA_KINDS.isdisjoint(statement.kinds) and not begins_snapshot:
             return
         if self.tracked.rules is None:
             self.tracked.rules = self._owner.whole_rules(self.tracked.address.server)
@@ -216,85 +224,92 @@ class Call:
         if begins_snapshot:
             await self._wait(rules, None)
             return
-        if state.is_unsure and self._aside.is_free():
+        if state.is_unsure and self._internal.is_free():
             await self._ask_is_open()
         is_within = state.is_open or not self._had_autocommit
         has_waited = False
         if is_within and not state.snapshot.is_taken and state.takes_snapshot(statement):
             # The snapshot serves the later reads too, whatever this statement reads.
             has_waited = (statement.reads and all(rule.is_whole for rule in rules)) or (
-                (statement.reads or Step.QUERY in statement.steps) and await self._aside.is_fixed()
+                (statement.reads or StatementKind.QUERY in statement.kinds)
+                and await self._internal.is_fixed()
             )
             if has_waited:
                 await self._wait(rules, state.snapshot)
             state.note_snapshot()
-        reach = await self._aside.catalog.reach(statement, rules, self._aside.ask)
-        if reach.tables:
-            self._owner.matching(reach.tables)  # reports the patterns that match nothing
-        has_changed = Step.CHANGE in statement.steps or Step.DEFINITION in statement.steps
-        writes = bool(reach.written) and await self._can_write(
-            statement, reach.written[0], has_changed=has_changed
+        access = await self._internal.catalog.access_of(statement, rules, self._internal.ask)
+        if access.tables:
+            self._owner.matching(access.tables)  # reports the patterns that match nothing
+        has_changed = (
+            StatementKind.CHANGE in statement.kinds or StatementKind.DEFINITION in statement.kinds
+        )
+        writes = bool(access.written) and await self._can_write(
+            statement, access.written[0], has_changed=has_changed
         )
         if writes and session.is_lasting and not await self._can_track_outside(statement):
             session.note_loss()
             writes, self._is_lazy = False, True
         is_lazy = self._is_lazy
-        self._is_lazy |= writes or statement.only_step is not Step.QUERY
-        if reach.read and not has_waited:
-            is_fixed = is_within and await self._aside.is_fixed()
-            await self._wait(reach.read, state.snapshot if is_fixed else None)
-        if has_pipeline and self._aside.is_free():
-            await self._lookout.look_ahead(rules, session)
+        self._is_lazy |= writes or statement.only_kind is not StatementKind.QUERY
+        if access.read and not has_waited:
+            is_fixed = is_within and await self._internal.is_fixed()
+            await self._wait(access.read, state.snapshot if is_fixed else None)
+        if has_pipeline and self._internal.is_free():
+            await self._marker_check.check_ahead(rules, session)
         if writes:
             is_first = not (self.tracked.writes or self.tracked.due)
-            await self._begin(reach.written, session)
+            await self._begin(access.written, session)
             self.tracked.has_changed |= has_changed
             self._link.note_write()
-            if is_first and not (await self._aside.facts()).may_mark:
-                self.tracked.doubt = doubt = Doubt(statement, state, is_lazy=is_lazy)
-                await doubt.prepare(self._aside, is_pooled=self.tracked.peer.witness.is_pooled)
-        if self.tracked.writes and is_within and statement.only_step is Step.UNKNOWN:
-            await self._aside.seal()
+            if is_first and not (await self._internal.facts()).may_mark:
+                self.tracked.possible_write = possible_write = PossibleWrite(
+                    statement, state, is_lazy=is_lazy
+                )
+                await possible_write.prepare(
+                    self._internal, is_pooled=self.tracked.peer.seen.is_pooled
+                )
+        if self.tracked.writes and is_within and statement.only_kind is StatementKind.UNKNOWN:
+            await self._internal.set_commit_probe()
 
     async def _can_write(self, statement: Statement, rule: Rule, *, has_changed: bool) -> bool:
         """Returns False if a statement goes to a replica, where nobody must write a marker."""
-        aside = self._aside
-        if aside.catalog.is_split or not await aside.is_read_only(in_doubt=not has_changed):
+        internal = self._internal
+        if internal.catalog.is_split or not await internal.is_read_only(in_doubt=not has_changed):
             return True
         if has_changed:
-            if (answer := await aside.reaches_primary(rule, insists=True)) is not None:
+            if (answer := await internal.reaches_primary(rule, insists=True)) is not None:
                 return answer
-        elif statement.only_step is Step.QUERY:  # It goes where our own query has gone.
+        elif statement.only_kind is StatementKind.QUERY:  # It goes where our own query has gone.
             return False
-        if not (await self._lookout.identify()).is_pooled:
+        if not (await self._marker_check.identify()).is_pooled:
             return False
-        return has_changed or bool(await aside.reaches_primary(rule, insists=False))
+        return has_changed or bool(await internal.reaches_primary(rule, insists=False))
 
     async def _can_track_outside(self, statement: Statement) -> bool:
         """Returns False for the writes of a migration, which may lack or drop our table."""
-        if Step.DEFINITION in statement.steps and _FILLS_TABLE.isdisjoint(statement.words):
+        if StatementKind.DEFINITION in statement.kinds and _FILLS_TABLE.isdisjoint(statement.words):
             return False
-        return (await self._aside.facts()).may_mark
+        return (await self._internal.facts()).may_mark
 
     async def _count_read(self, statement: Statement) -> None:
         """Reports a read that no request protects. See `tracking/unprotected.py`."""
-        aside = self._aside
+        internal = self._internal
         if not self._link.returns_rows:
             return
         if not (rules := self._owner.select(self.tracked.address.server)):
             return
         if self._text and self._session is None:  # it was only skimmed
-            statement = statements.describe(self._text, is_mysql=aside.dialect.is_mysql)
-        if not statement.reads or Step.QUERY not in statement.steps:
+            statement = statements.describe(self._text, is_mysql=internal.dialect.is_mysql)
+        if not statement.reads or StatementKind.QUERY not in statement.kinds:
             return
-        is_replica = await self._lookout.is_replica()
+        is_replica = await self._marker_check.is_replica()
         if is_replica and not all(rule.is_whole for rule in rules):
-            rules = list((await aside.catalog.reach(statement, rules, aside.ask)).read)
+            rules = list((await internal.catalog.access_of(statement, rules, internal.ask)).read)
         unprotected.note_read(rules, is_replica=is_replica)
 
     async def _begin(self, rules: Sequence[Rule], session: Session) -> None:
         tracked = self.tracked
-        tracked.doubt = None
+        tracked.possible_write = None
         if not (tracked.writes or tracked.due):
             tracked.has_changed = False
         if session not in tracked.writes:
@@ -313,27 +328,29 @@ class Call:
 
     async def _new_write(self, rules: Sequence[Rule]) -> Write:
         assert self._session is not None  # noqa: S101 - only a request writes
-        facts, witness = await self._aside.facts(), await self._lookout.identify()
-        origin = await marker_table.origin_of_write(self._aside, rules[0])
+        facts, seen = await self._internal.facts(), await self._marker_check.identify()
+        origin = await marker_table.origin_of_write(self._internal, rules[0])
         for rule in rules:
-            await look_back(self._session, rule, origin, witness, self._lookout.look)
+            await find_earlier_markers(
+                self._session, rule, origin, seen, self._marker_check.find_markers
+            )
         return self._owner.begin_write(
             (),
             self.tracked.address.server,
             origin=origin,
             is_async=self._link.is_async,
-            witness=witness,
+            witness=seen,
             ulid=partial(facts.clock.ulid, self._session.request_id),
             locator=BESIDE + facts.origin.encode(),  # as released readers expect it
         )
 
     async def _wait(self, rules: Sequence[Rule], snapshot: Snapshot | None) -> None:
-        await self._lookout.wait(rules, snapshot, is_lazy=self._is_lazy)
+        await self._marker_check.wait(rules, snapshot, is_lazy=self._is_lazy)
 
     async def _mark_transaction(self) -> None:
         """Inserts the markers before the COMMIT. If that fails, they follow it."""
         try:
-            await self._aside.insert(list(self.tracked.writes.values()))
+            await self._internal.insert(list(self.tracked.writes.values()))
             self._is_marked = True
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
             if error_code(error) == ALREADY_FAILED:
@@ -351,40 +368,44 @@ class Call:
     # After the call
 
     def _note_effects(self, statement: Statement) -> None:
-        tracked, step = self.tracked, statement.only_step
-        if Step.DEFINITION in statement.steps:
-            self._aside.catalog.forget_names()
+        tracked, kind = self.tracked, statement.only_kind
+        if StatementKind.DEFINITION in statement.kinds:
+            self._internal.catalog.forget_names()
             if not statement.words.isdisjoint((MARKER_TABLE, "schema", "database", "owned")):
-                self._aside.catalog.forget_facts()  # Our table may have come or gone.
-        may_set = step is not Step.QUERY or statement.keeps_state or "set_config" in statement.words
+                self._internal.catalog.forget_facts()  # Our table may have come or gone.
+        may_set = (
+            kind is not StatementKind.QUERY
+            or statement.keeps_state
+            or "set_config" in statement.words
+        )
         if statement.variables and may_set:
             variables = tracked.peer.variables | statement.variables
             tracked.peer.variables = variables if len(variables) <= VARIABLES_MAX else _TOO_MANY
         if "use" in statement.words and statement.subject:
             tracked.address = tracked.address._replace(database=statement.subject)
             tracked.rules = None
-            tracked.peer = Peer(variables=tracked.peer.variables, reopen=tracked.peer.reopen)
+            tracked.peer = PeerState(variables=tracked.peer.variables, reopen=tracked.peer.reopen)
 
     async def _note_first_phase(self, statement: Statement, *, is_partial: bool) -> None:
-        """Hands the writes to a `Prepared`. No marker may follow them before the second phase."""
+        """Hands the writes to a `PreparedTransaction`. No marker may follow them before the second phase."""
         tracked, state = self.tracked, self._state
         if not (tracked.writes and state.prepares(statement)):
             return
         writes, tracked.writes = list(tracked.writes.values()), {}
         name, number = statement.subject, self._transaction_id
-        tracked.prepared = Prepared(
+        tracked.prepared = PreparedTransaction(
             self._link,
             writes,
-            identity=(self._aside.catalog.known_facts or await self._aside.facts()).identity,
+            identity=(self._internal.catalog.known_facts or await self._internal.facts()).identity,
             name=name,
-            number=number or await two_phase.transaction_id(self._aside, name[1:-1]),
+            number=number or await two_phase.transaction_id(self._internal, name[1:-1]),
             is_marked=self._is_marked,
             is_partial=is_partial,
         )
 
     async def _note_second_phase(self, statement: Statement) -> None:
         tracked, session, own = self.tracked, self._session, self.tracked.prepared
-        is_commit = statement.only_step is Step.COMMIT_PREPARED
+        is_commit = statement.only_kind is StatementKind.COMMIT_PREPARED
         if own is None or own.name != statement.subject:
             own = None
             if session is not None or not is_commit:
@@ -398,34 +419,36 @@ class Call:
         # A transaction also belongs to the request that commits it, such as that of a coordinator.
         is_new = is_commit and session is not None and not (own and own.belongs_to(session))
         if session and is_new and (rules := self._owner.select(tracked.address.server)):
-            reach = await self._aside.catalog.reach(statements.UNKNOWN, rules, self._aside.ask)
-            if reach.written:
-                await self._begin(reach.written, session)
+            access = await self._internal.catalog.access_of(
+                statements.UNKNOWN, rules, self._internal.ask
+            )
+            if access.written:
+                await self._begin(access.written, session)
                 tracked.has_changed = True
 
-    def _conclude(self, outcome: Outcome) -> None:
+    def _conclude(self, outcome: WriteOutcome) -> None:
         self.tracked.conclude(outcome, is_marked=self._is_marked)
 
     async def _tidy(self, write: Write) -> None:
         """Lets a write pay for the deletion of old markers, once it is committed."""
-        if not (self._state.is_open or self.tracked.due) and self._aside.is_free():
+        if not (self._state.is_open or self.tracked.due) and self._internal.is_free():
             for rule, _ in write.markers:
-                await marker_table.tidy(self._aside, rule)
+                await marker_table.tidy(self._internal, rule)
 
     async def _settle(self) -> None:
         """Writes the markers that are due, if the connection is idle."""
         tracked, state = self.tracked, self._state
         if not (tracked.writes or tracked.due):
             return
-        if state.is_unsure and self._aside.is_free():
+        if state.is_unsure and self._internal.is_free():
             await self._ask_is_open()
-        if tracked.doubt and self._aside.is_free():
-            doubt, tracked.doubt = tracked.doubt, None
-            if await doubt.is_refuted(self._aside):
+        if tracked.possible_write and self._internal.is_free():
+            possible_write, tracked.possible_write = tracked.possible_write, None
+            if await possible_write.is_refuted(self._internal):
                 writes = [*tracked.writes.values(), *tracked.due]
                 tracked.writes, tracked.due = {}, []
                 tracked.roll_back(writes)
-        if tracked.due and self._aside.is_free() and (not state.is_open or state.is_pristine):
+        if tracked.due and self._internal.is_free() and (not state.is_open or state.is_pristine):
             await self._mark_afterwards()
         unclear = tracked.writes.values() if state.may_have_committed else ()
         for write in (*tracked.due, *unclear):
@@ -435,13 +458,13 @@ class Call:
         tracked = self.tracked
         writes, tracked.due = tracked.due, []
         try:
-            await self._aside.insert(writes)
+            await self._internal.insert(writes)
         except BaseException as error:
             if error_code(error) in READ_ONLY and not (tracked.has_changed or self._state.is_open):
                 for write in writes:
                     write.rolled_back()
                 return
-            await self._aside.retry_later(writes, error)
+            await self._internal.retry_later(writes, error)
             if not isinstance(error, Exception):
                 raise
         else:
@@ -449,13 +472,13 @@ class Call:
                 write.committed()
 
     async def _ask_is_open(self) -> None:
-        is_open = await self._aside.is_sealed() or await self._link.ask_is_open()
+        is_open = await self._internal.is_same_transaction() or await self._link.ask_is_open()
         self._conclude(self._state.observe(Status.OPEN if is_open else Status.IDLE))
 
 
 @contextmanager
 def outermost(
-    owner: Owner, link: Link, statement: Statement | str | None, **details: bool
+    owner: OwningInstrumentor, link: Link, statement: Statement | str | None, **details: bool
 ) -> Generator[None]:
     """Does what a `Call` does, for a synchronous driver whose methods call each other."""
     if link.status() is Status.LOST or (tracked := owner.tracked(link)).is_in_call:

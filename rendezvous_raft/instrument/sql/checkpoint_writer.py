@@ -36,25 +36,25 @@ from rendezvous_raft.instrument.sql.connection.factories import (
     is_bad_login,
     is_refusal,
 )
-from rendezvous_raft.instrument.sql.connection.internal_statements import Aside
+from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.known_primaries import NamedPrimary
 from rendezvous_raft.instrument.sql.connection.link import Address, Link, Status
 from rendezvous_raft.instrument.sql.connection.replication_proof import (
-    Proof,
+    NotItsPrimary,
+    ProofResult,
     Replica,
-    Unrelated,
-    Verdict,
+    StandbyProof,
     as_replica,
     is_named,
     is_named_as_replica,
 )
-from rendezvous_raft.instrument.sql.connection.tracked import Owner
-from rendezvous_raft.instrument.sql.connection.transaction import State
+from rendezvous_raft.instrument.sql.connection.tracked import OwningInstrumentor
+from rendezvous_raft.instrument.sql.connection.transaction import TransactionState
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.dialects import literals
-from rendezvous_raft.instrument.sql.pool.connection_budget import NoRoom, is_full
-from rendezvous_raft.instrument.sql.pool.primary_connection import CHECKPOINTS, Twin
-from rendezvous_raft.instrument.sql.pool.primary_pool import twins
+from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted, is_full
+from rendezvous_raft.instrument.sql.pool.primary_connection import CHECKPOINTS, PrimaryConnection
+from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
 from rendezvous_raft.instrument.sql.pool.session_settings import IDENTIFY
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
@@ -62,7 +62,7 @@ from rendezvous_raft.protocol.markers import MARKER_TABLE
 from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking import checkpoints
-from rendezvous_raft.tracking.sources import Absence, NoCheckpoint, Witness
+from rendezvous_raft.tracking.sources import AbsenceReason, NoCheckpoint, SeenMarkers
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 CHOICE_S = 5.0
@@ -108,7 +108,7 @@ FROM information_schema.processlist WHERE db <=> DATABASE() AND time >= ROUND({{
   AND info LIKE 'INSERT INTO %{MARKER_TABLE} (branch_id%'"""
 
 ResultT = TypeVar("ResultT")
-_Step = Callable[[Twin, Aside], Awaitable[ResultT]]
+_Step = Callable[[PrimaryConnection, InternalStatements], Awaitable[ResultT]]
 _NO_DATABASE = {1044, 1049, "3D000"}
 _OLD_LOGIN = (
     "Without Django or SQLAlchemy, Rendezvous repeats the application's last login to that server,"
@@ -129,13 +129,17 @@ class _NoMarkers(NoCheckpoint):
     """The server lacks the database, or the table of markers."""
 
 
-class SqlUpstream:
-    """See `Upstream`. It belongs to one call of the application."""
+class SqlCheckpointWriter:
+    """See `CheckpointWriter`. It belongs to one call of the application."""
 
     def __init__(
-        self, owner: Owner, link: Link, aside: Aside, identify: Callable[[], Awaitable[Witness]]
+        self,
+        owner: OwningInstrumentor,
+        link: Link,
+        internal: InternalStatements,
+        identify: Callable[[], Awaitable[SeenMarkers]],
     ) -> None:
-        self._owner, self._link, self._aside, self._identify = owner, link, aside, identify
+        self._owner, self._link, self._internal, self._identify = owner, link, internal, identify
         self._known, self._tracked = owner.primaries, owner.tracked(link)
         self.key = self._tracked.address
         self._timeout_s = 0.0
@@ -143,10 +147,10 @@ class SqlUpstream:
         """Each server and user whose login has got an answer."""
 
     async def is_primary(self, rule: Rule) -> bool:
-        """See `Upstream.is_primary`."""
+        """See `CheckpointWriter.is_primary`."""
         if not await self._follows_nobody(rule):
             return False
-        if is_named_as_replica(rule, self.key) and not self._tracked.peer.witness.is_primary:
+        if is_named_as_replica(rule, self.key) and not self._tracked.peer.seen.is_primary:
             if await self._has_named_primary(rule):
                 return False
             _warn_of_promotion(self.key.server)
@@ -183,11 +187,13 @@ class SqlUpstream:
     ) -> None:
         """Updates `named`. Sends nothing on the application's connection."""
 
-        async def is_other_primary(twin: Twin, aside: Aside) -> bool:
-            await _check_takes_writes(rule, twin, aside)
-            return twin.identity != identity
+        async def is_other_primary(
+            connection: PrimaryConnection, internal: InternalStatements
+        ) -> bool:
+            await _check_takes_writes(rule, connection, internal)
+            return connection.identity != identity
 
-        identity, began_s = self._tracked.peer.witness.identity, clock.monotonic()
+        identity, began_s = self._tracked.peer.seen.identity, clock.monotonic()
         answer, is_silent, self._timeout_s = False, False, checkpoints.ANSWER_S
         for target in self._untried(targets):
             if not (answer or is_silent) and is_named(
@@ -205,32 +211,36 @@ class SqlUpstream:
         named.until_s = clock.monotonic() + (CHOICE_S if answer else 0.0)
 
     async def _follows_nobody(self, rule: Rule) -> bool:
-        aside, witness, known = self._aside, self._tracked.peer.witness, self._known
-        if witness.is_primary:  # A fallback can lead to one of several primaries.
-            return not (aside.dialect.is_mysql and (await aside.facts()).is_galera)
-        facts = await aside.facts()
+        internal, seen, known = self._internal, self._tracked.peer.seen, self._known
+        if seen.is_primary:  # A fallback can lead to one of several primaries.
+            return not (internal.dialect.is_mysql and (await internal.facts()).is_galera)
+        facts = await internal.facts()
         if facts.may_lag or not facts.identity:
             return False
-        if aside.dialect.is_mysql:
-            witness.identity = ""  # its connections outlast a switchover
+        if internal.dialect.is_mysql:
+            seen.identity = ""  # its connections outlast a switchover
         await self._identify()
-        if witness.is_pooled:
-            if not (witness.identity or aside.fatal):
+        if seen.is_pooled:
+            if not (seen.identity or internal.fatal):
                 known.with_replicas.add(self.key.server)
             if self.key.server in known.with_replicas:
                 return False
-        if not witness.identity:  # in PostgreSQL, also for a read-only transaction
-            return await _takes_writes(aside)
+        if not seen.identity:  # in PostgreSQL, also for a read-only transaction
+            return await _takes_writes(internal)
         now_s = clock.monotonic()
-        if aside.dialect.is_mysql and now_s >= known.independent_until_s.get(witness.identity, 0):
-            if await aside.would_fix_snapshot() or await as_replica(aside, rule) or aside.fatal:
+        if internal.dialect.is_mysql and now_s >= known.independent_until_s.get(seen.identity, 0):
+            if (
+                await internal.would_fix_snapshot()
+                or await as_replica(internal, rule)
+                or internal.fatal
+            ):
                 return False
-            known.independent_until_s[witness.identity] = now_s + CHOICE_S
+            known.independent_until_s[seen.identity] = now_s + CHOICE_S
         return True
 
     async def commit(self, rule: Rule, timeout_s: float) -> str:
-        """See `Upstream.commit`."""
-        if (facts := self._aside.catalog.known_facts) and facts.is_unordered_group:
+        """See `CheckpointWriter.commit`."""
+        if (facts := self._internal.catalog.known_facts) and facts.is_unordered_group:
             raise NoCheckpoint(_SEVERAL_PRIMARIES)
         self._timeout_s, key = timeout_s, (self.key, rule.service)
         failures: dict[Target, NoCheckpoint] = {}
@@ -253,17 +263,19 @@ class SqlUpstream:
                 return branch_id
         raise NoCheckpoint.of_all(failures.values())
 
-    async def rival_of(self, rule: Rule, primary: Twin, look: str, timeout_s: float) -> str:
+    async def rival_of(
+        self, rule: Rule, primary: PrimaryConnection, marker_query: str, timeout_s: float
+    ) -> str:
         """Returns another server of a rule that could be the source of the reader's server.
 
-        Such a server takes writes, and `look` finds a row there. One that does not answer may be
+        Such a server takes writes, and `marker_query` finds a row there. One that does not answer may be
         one too. Empty: there is none.
         """
 
-        async def is_rival(twin: Twin, aside: Aside) -> bool:
-            ((is_read_only,),) = await aside.query(aside.dialect.is_read_only)
-            is_other = is_read_only == "0" and twin.identity != primary.identity
-            return is_other and bool(await aside.query(look))
+        async def is_rival(connection: PrimaryConnection, internal: InternalStatements) -> bool:
+            ((is_read_only,),) = await internal.query(internal.dialect.is_read_only)
+            is_other = is_read_only == "0" and connection.identity != primary.identity
+            return is_other and bool(await internal.query(marker_query))
 
         self._timeout_s, known = timeout_s, {self.key.server, primary.address.server}
         answers: dict[str, bool] = {}
@@ -281,12 +293,14 @@ class SqlUpstream:
                     answers[server] = answers.get(server) or isinstance(error, _NoMarkers)
         return next((server for server in answers if not answers[server]), "")
 
-    async def _commit_on(self, rule: Rule, twin: Twin, aside: Aside) -> str:
+    async def _commit_on(
+        self, rule: Rule, connection: PrimaryConnection, internal: InternalStatements
+    ) -> str:
         # MySQL lets an administrator write to a server that has just become a replica.
-        if aside.dialect.is_mysql:
-            await _check_takes_writes(rule, twin, aside)
-        branch_id = await _write(rule, twin, aside)
-        self._known.note_marker(twin.identity, rule.service, branch_id)
+        if internal.dialect.is_mysql:
+            await _check_takes_writes(rule, connection, internal)
+        branch_id = await _write(rule, connection, internal)
+        self._known.note_marker(connection.identity, rule.service, branch_id)
         return branch_id
 
     async def _choose(
@@ -303,8 +317,8 @@ class SqlUpstream:
             )
 
         replica = None
-        if not await self._aside.would_fix_snapshot():
-            replica = await as_replica(self._aside, rule)
+        if not await self._internal.would_fix_snapshot():
+            replica = await as_replica(self._internal, rule)
         best, best_rank = None, -1
         self._tried &= {(one.address.server, one.factory.user) for one in failures}
         for target in self._untried(sorted(self._candidates(rule), key=order)):
@@ -354,24 +368,26 @@ class SqlUpstream:
     async def _rank(self, rule: Rule, replica: Replica | None, target: Target) -> int:
         """Returns how likely the reader's server follows another one. Raises if it cannot."""
 
-        async def check_is_primary(twin: Twin, aside: Aside) -> None:
-            await _check_takes_writes(rule, twin, aside)
-            if (await aside.facts()).is_subscriber or (
-                aside.dialect.is_mysql and await as_replica(aside, rule)
+        async def check_is_primary(
+            connection: PrimaryConnection, internal: InternalStatements
+        ) -> None:
+            await _check_takes_writes(rule, connection, internal)
+            if (await internal.facts()).is_subscriber or (
+                internal.dialect.is_mysql and await as_replica(internal, rule)
             ):
                 raise NoCheckpoint("it is a replica")
 
         async def ask(query: str) -> Rows | None:
-            return await self._on(target, lambda _, aside: aside.ask_if_allowed(query))
+            return await self._on(target, lambda _, internal: internal.ask_if_allowed(query))
 
         await self._on(target, check_is_primary)
-        own, server = self._aside, target.address.server
+        own, server = self._internal, target.address.server
         try:
             if replica is not None:
                 is_pair = is_named(rule, primary=target.address, replica=self.key)
-                verdict = await replica.follows(ask, Proof(), is_named=is_pair)
-                return _PROVEN if verdict is Verdict.FOLLOWS else _POSSIBLE
-        except Unrelated as error:
+                result = await replica.follows(ask, StandbyProof(), is_named=is_pair)
+                return _PROVEN if result is ProofResult.FOLLOWS else _POSSIBLE
+        except NotItsPrimary as error:
             # The others can get markers by way of a third server.
             if not (
                 own.dialect.is_mysql or (await own.facts()).is_subscriber or own.catalog.is_split
@@ -379,9 +395,11 @@ class SqlUpstream:
                 raise NoCheckpoint(f"{server}: {error}") from None
         if not await own.would_fix_snapshot():
             origin = await self._on(
-                target, lambda _, aside: marker_table.origin_of_write(aside, rule)
+                target, lambda _, internal: marker_table.origin_of_write(internal, rule)
             )
-            if (await marker_table.explain(own, rule, {"": origin})).get("") is Absence.FOREIGN:
+            if (await marker_table.explain(own, rule, {"": origin})).get(
+                ""
+            ) is AbsenceReason.FOREIGN:
                 raise NoCheckpoint(f"{server}: it holds other data")
         return _DOUBTFUL
 
@@ -391,85 +409,89 @@ class SqlUpstream:
         If only one of the reader and the factory uses asyncio, the step runs in another thread.
         """
         if target.factory.is_async == self._link.is_async:
-            return await self._on_twin(target, step)
+            return await self._on_connection(target, step)
         if self._link.is_async:
-            return await asyncio.to_thread(lambda: run_now(self._on_twin(target, step)))
+            return await asyncio.to_thread(lambda: run_now(self._on_connection(target, step)))
         loop = _own_loop(os.getpid())
-        return asyncio.run_coroutine_threadsafe(self._on_twin(target, step), loop).result()
+        return asyncio.run_coroutine_threadsafe(self._on_connection(target, step), loop).result()
 
-    async def _on_twin(self, target: Target, step: _Step[ResultT]) -> ResultT:
+    async def _on_connection(self, target: Target, step: _Step[ResultT]) -> ResultT:
         address, factory = target
-        twin = await self._take(target)
+        connection = await self._take(target)
         try:
-            if twin.is_new:
-                await twin.open(target, self._timeout_s, _keep_late)
+            if connection.is_new:
+                await connection.open(target, self._timeout_s, _keep_late_login)
                 checkpoints.note_answer()
             self._tried.add((address.server, factory.user))
-            result = await self._run(twin, step)
+            result = await self._run(connection, step)
         except _Stuck:
-            twins.give_back(twin)
+            shared_pool.give_back(connection)
             raise NoCheckpoint(f"{address.server}: an earlier marker is still stuck") from None
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
-            is_silent = twin.has_expired or isinstance(error, TimeoutError)
-            was_lost = not (twin.is_new or is_silent) and twin.link.status() is Status.LOST
-            twins.discard(twin)
-            if twin.has_expired:
+            is_silent = connection.has_expired or isinstance(error, TimeoutError)
+            was_lost = (
+                not (connection.is_new or is_silent) and connection.link.status() is Status.LOST
+            )
+            shared_pool.discard(connection)
+            if connection.has_expired:
                 self._known.abandoned.add(address.server)
             if was_lost:  # while it was idle, which says nothing about the server
-                return await self._on_twin(target, step)
-            if is_full(error) and twins.do_without(twin, is_full=True):
-                return await self._on_twin(target, step)
+                return await self._on_connection(target, step)
+            if is_full(error) and shared_pool.do_without(connection, is_full=True):
+                return await self._on_connection(target, step)
             if is_refusal(error) or is_full(error):
                 self._tried.add((address.server, factory.user))
             kind = (
                 _NoMarkers if error_code(error) in _NO_DATABASE | MISSING_TABLES else NoCheckpoint
             )
             cause = "it has not answered in time" if is_silent else str(error).partition("\n")[0]
-            if twin.is_new and isinstance(factory, RepeatedCall) and is_bad_login(error):
+            if connection.is_new and isinstance(factory, RepeatedCall) and is_bad_login(error):
                 cause += f". {_OLD_LOGIN}"
             raise kind(f"{address.server}: {cause}", is_silent=is_silent) from None
         except BaseException:
-            twins.discard(twin)
+            shared_pool.discard(connection)
             raise
-        twins.give_back(twin)
+        shared_pool.give_back(connection)
         checkpoints.note_answer()
         return result
 
-    async def _take(self, target: Target) -> Twin:
+    async def _take(self, target: Target) -> PrimaryConnection:
         """Returns a twin, and waits for one if all are busy. Raises `NoCheckpoint`."""
         (address, factory), began_s = target, clock.monotonic()
         apart, is_async = address._replace(role=CHECKPOINTS), factory.is_async
-        take = partial(twins.take, apart, factory, is_async=is_async, state=self._timeout_s)
+        take = partial(shared_pool.take, apart, factory, is_async=is_async, state=self._timeout_s)
         try:
-            while not (twin := take(account=factory, waited_s=clock.monotonic() - began_s)):
+            while not (connection := take(account=factory, waited_s=clock.monotonic() - began_s)):
                 if clock.monotonic() >= began_s + self._timeout_s:
                     self._tried.add((address.server, factory.user))
                     raise NoCheckpoint(f"{address.server}: all our connections to it are busy")
                 await resolved((clock.sleep_async if is_async else time.sleep)(QUEUE_PAUSE_S))
-        except NoRoom as error:
+        except BudgetExhausted as error:
             raise NoCheckpoint(f"{address.server}: {error}") from None
-        return twin
+        return connection
 
-    async def _run(self, twin: Twin, step: _Step[ResultT]) -> ResultT:
+    async def _run(self, connection: PrimaryConnection, step: _Step[ResultT]) -> ResultT:
         dialect = self._link.dialect
-        with twin.within(self._timeout_s):
-            if not (dialect.is_mysql or twin.link.has_autocommit()):
-                await twin.link.use_autocommit()
-            if twin.address.server in self._known.abandoned:
+        with connection.within(self._timeout_s):
+            if not (dialect.is_mysql or connection.link.has_autocommit()):
+                await connection.link.use_autocommit()
+            if connection.address.server in self._known.abandoned:
                 query = _STUCK_IN_MYSQL if dialect.is_mysql else _STUCK_IN_POSTGRES
-                if await twin.link.run(query.format(seconds=min(self._timeout_s, 1.0) / 2)):
+                if await connection.link.run(query.format(seconds=min(self._timeout_s, 1.0) / 2)):
                     raise _Stuck
-                self._known.abandoned.discard(twin.address.server)
-            if twin.state != self._timeout_s:
-                await _set_up(twin, self._timeout_s)
-                twin.state = self._timeout_s
-            if not twin.is_admitted:
-                await _admit(twin)
-            catalog = self._owner.catalog(dialect, self._owner.tracked(twin.link).address)
-            state = State(is_mysql=dialect.is_mysql, was_used=False)
-            result = await step(twin, aside := Aside(twin.link, state, catalog))
-        if aside.fatal is not None and result is None:
-            raise aside.fatal
+                self._known.abandoned.discard(connection.address.server)
+            if connection.state != self._timeout_s:
+                await _set_up(connection, self._timeout_s)
+                connection.state = self._timeout_s
+            if not connection.is_admitted:
+                await _admit(connection)
+            catalog = self._owner.catalog(dialect, self._owner.tracked(connection.link).address)
+            state = TransactionState(is_mysql=dialect.is_mysql, was_used=False)
+            result = await step(
+                connection, internal := InternalStatements(connection.link, state, catalog)
+            )
+        if internal.fatal is not None and result is None:
+            raise internal.fatal
         return result
 
 
@@ -493,82 +515,90 @@ def _own_loop(_pid: int) -> asyncio.AbstractEventLoop:
     return loop
 
 
-def _keep_late(twin: Twin) -> None:
-    twins.keep_late(twin)
+def _keep_late_login(connection: PrimaryConnection) -> None:
+    shared_pool.keep_late_login(connection)
     checkpoints.note_answer()
 
 
-async def _admit(twin: Twin) -> None:
-    """Raises `NoRoom` if a new twin has to close. Closing frees nothing behind a pooler."""
-    if not (twin.is_pooled or twin.room.is_hidden):
+async def _admit(connection: PrimaryConnection) -> None:
+    """Raises `BudgetExhausted` if a new twin has to close. Closing frees nothing behind a pooler."""
+    if not (connection.is_pooled or connection.budget.is_hidden):
         try:
-            await twin.check_usage()
+            await connection.check_usage()
         except Exception:
-            if twin.has_expired or twin.link.status() is Status.LOST:
+            if connection.has_expired or connection.link.status() is Status.LOST:
                 raise
-            twin.room.is_hidden, twin.room.share = True, 0.0
-    twins.admit(twin)
+            connection.budget.is_hidden, connection.budget.share = True, 0.0
+    shared_pool.admit(connection)
     checkpoints.note_answer()
 
 
-async def _set_up(twin: Twin, timeout_s: float) -> None:
+async def _set_up(connection: PrimaryConnection, timeout_s: float) -> None:
     """Prepares a twin for checkpoints with this time limit."""
-    link, is_mysql = twin.link, twin.link.dialect.is_mysql
-    ((backend, twin.identity),) = await link.run(link.dialect.identify if is_mysql else IDENTIFY)
-    twin.note_backend(backend)
+    link, is_mysql = connection.link, connection.link.dialect.is_mysql
+    ((backend, connection.identity),) = await link.run(
+        link.dialect.identify if is_mysql else IDENTIFY
+    )
+    connection.note_backend(backend)
     lock_s = math.ceil(min(timeout_s, LOCK_S_MAX)) + 1  # after we have given up
     if is_mysql:
         limits = f"lock_wait_timeout = {lock_s}, innodb_lock_wait_timeout = {lock_s}"
-        await link.run("SET autocommit = 1" if twin.is_pooled else f"SET autocommit = 1, {limits}")
+        await link.run(
+            "SET autocommit = 1" if connection.is_pooled else f"SET autocommit = 1, {limits}"
+        )
         await link.run("SET SESSION TRANSACTION READ WRITE")
-    elif not twin.is_pooled:
+    elif not connection.is_pooled:
         await link.run(f"SET lock_timeout = '{lock_s}s'")
 
 
-async def _check_takes_writes(rule: Rule, twin: Twin, aside: Aside) -> None:
-    if not await _takes_writes(aside) and not (
-        twin.is_pooled and await aside.reaches_primary(rule, insists=False)
+async def _check_takes_writes(
+    rule: Rule, connection: PrimaryConnection, internal: InternalStatements
+) -> None:
+    if not await _takes_writes(internal) and not (
+        connection.is_pooled and await internal.reaches_primary(rule, insists=False)
     ):
         raise NoCheckpoint("it is a replica")
 
 
-async def _takes_writes(aside: Aside) -> bool:
-    rows = await aside.ask(aside.dialect.is_read_only)
+async def _takes_writes(internal: InternalStatements) -> bool:
+    rows = await internal.ask(internal.dialect.is_read_only)
     return bool(rows and rows[0][0] == "0")
 
 
-async def _write(rule: Rule, twin: Twin, aside: Aside) -> str:
+async def _write(rule: Rule, connection: PrimaryConnection, internal: InternalStatements) -> str:
     """Commits a checkpoint, and lets it pay for the deletion of old markers."""
-    link, dialect, facts = twin.link, aside.dialect, await aside.facts()
+    link, dialect, facts = connection.link, internal.dialect, await internal.facts()
     schema, prefix = facts.schema(rule), branch_prefix(rule.service)
-    await marker_table.origin_of_write(aside, rule)  # keeps the clock clear of the horizon
+    await marker_table.origin_of_write(internal, rule)  # keeps the clock clear of the horizon
     if not dialect.is_mysql and facts.may_mark and facts.isolation == "read committed":
-        branch_id = await _write_shared(rule, twin, aside)
+        branch_id = await _write_shared(rule, connection, internal)
     else:
         branch_id = prefix + facts.clock.ulid()
         async with _writing(link):
             await link.run(dialect.insert(schema, [branch_id]))
-    if schema not in aside.catalog.tidy:
+    if schema not in internal.catalog.tidy:
         async with _writing(link):
-            await marker_table.tidy(aside, rule)
+            await marker_table.tidy(internal, rule)
     return branch_id
 
 
-async def _write_shared(rule: Rule, twin: Twin, aside: Aside) -> str:
+async def _write_shared(
+    rule: Rule, connection: PrimaryConnection, internal: InternalStatements
+) -> str:
     """Returns a checkpoint of PostgreSQL, which is new only if something else has committed."""
-    link, facts, known = twin.link, await aside.facts(), aside.catalog.checkpoints
+    link, facts, known = connection.link, await internal.facts(), internal.catalog.checkpoints
     time_ms = (facts.clock.now_ms() // NAME_MS + 1) * NAME_MS
     head, schema = branch_prefix(rule.service) + horizon.as_digits(time_ms), facts.schema(rule)
     last, new_count = known.get((schema, rule.service), ("", 0))
     if last and new_count <= 1:  # A busy database is not worth the second round trip.
-        ((snapshot, started),) = await link.run(twin.planned_once(_POSITION))
+        ((snapshot, started),) = await link.run(connection.planned_once(_POSITION))
         _, first_unfinished, running = snapshot.split(":")
         ended = int(first_unfinished) - (len(running.split(",")) if running else 0)
         if last == f"{head}{started[-7:].upper()}{(ended - 1) % 16**9:09X}":
             known[schema, rule.service] = last, 0
             return last
     query = _SHARED_CHECKPOINT.format(head=literals([head]), table=link.dialect.table(schema))
-    ((branch_id, _),) = await link.run(twin.planned_once(query, _PREPARED))
+    ((branch_id, _),) = await link.run(connection.planned_once(query, _PREPARED))
     known[schema, rule.service] = branch_id, 0 if branch_id == last else new_count + 1
     return branch_id
 

@@ -21,12 +21,12 @@ from rendezvous_raft.instrument.patching.patcher import Always, Hook, check_hook
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.connection.factories import Factory
-from rendezvous_raft.instrument.sql.connection.known_primaries import Primaries, Route
+from rendezvous_raft.instrument.sql.connection.known_primaries import KnownPrimaries, Route
 from rendezvous_raft.instrument.sql.connection.link import Address, Link
-from rendezvous_raft.instrument.sql.connection.tracked import Tracked
+from rendezvous_raft.instrument.sql.connection.tracked import TrackedConnection
 from rendezvous_raft.instrument.sql.language.catalog import Catalog, SqlRule
 from rendezvous_raft.instrument.sql.language.dialects import Dialect
-from rendezvous_raft.instrument.sql.pool.primary_pool import twins
+from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
 from rendezvous_raft.shims.sql_drivers import of_this_thread, packages_of, unwrapped
 from rendezvous_raft.system import clock
 
@@ -60,14 +60,14 @@ class SqlInstrumentor(OrderedInstrumentor):
 
     def __init__(self, rules: Iterable[Rule], **clients: Any) -> None:
         super().__init__(rules, **clients)
-        self._connections: dict[int, Tracked] = {}
+        self._connections: dict[int, TrackedConnection] = {}
         self._catalogs: dict[Address, Catalog] = {}
         self._additions: list[Callable[[], None]] = []
         self.pooled: set[str] = set()
         """Each `Address.server` that has turned out to be a pooler or a proxy."""
         self.routes: dict[tuple[Address, Address], Route] = {}
         """For moved reads, by their replica and the other server."""
-        self.primaries = Primaries(_factories)
+        self.primaries = KnownPrimaries(_factories)
         """For checkpoints and moved reads."""
 
     @property
@@ -78,7 +78,7 @@ class SqlInstrumentor(OrderedInstrumentor):
 
     @property
     def writers(self) -> dict[str, tuple[Address, str]]:
-        """The address and `Facts.identity` of each primary. No read relies on an address."""
+        """The address and `DatabaseFacts.identity` of each primary. No read relies on an address."""
         known = ((address, one.known_facts) for address, one in list(self._catalogs.items()))
         return {
             address.server: (address, facts.identity)
@@ -105,7 +105,7 @@ class SqlInstrumentor(OrderedInstrumentor):
         """See `Patcher.uninstrument`."""
         while self._additions:
             forget(self._additions.pop())
-        twins.close_idle()
+        shared_pool.close_idle()
         super().uninstrument()
         self._connections.clear()
 
@@ -120,22 +120,24 @@ class SqlInstrumentor(OrderedInstrumentor):
             link = self.link_to(connection)
         return link is not None and await Call(self, link, None).checkpoint()
 
-    def tracked(self, link: Link) -> Tracked:
+    def tracked(self, link: Link) -> TrackedConnection:
         """Returns what is known about a connection."""
         key = id(link.connection)
         if key not in self._connections:
-            self.primaries.note(link, self._connections.setdefault(key, Tracked(link)).address)
+            self.primaries.note(
+                link, self._connections.setdefault(key, TrackedConnection(link)).address
+            )
             weakref.finalize(link.connection, self._forget, key, os.getpid())
         tracked = self._connections[key]
         if (
             self.pooled
-            and not tracked.peer.witness.is_pooled
+            and not tracked.peer.seen.is_pooled
             and tracked.address.server in self.pooled
         ):
-            tracked.peer.witness.is_pooled, tracked.peer.witness.is_direct = True, False
+            tracked.peer.seen.is_pooled, tracked.peer.seen.is_direct = True, False
         return tracked
 
-    def known(self, connection: object) -> Tracked | None:
+    def known(self, connection: object) -> TrackedConnection | None:
         """Does the same for a connection of a driver that the hooks have seen."""
         return self._connections.get(id(connection)) or self._connections.get(
             id(unwrapped(connection))
@@ -194,8 +196,8 @@ class SqlInstrumentor(OrderedInstrumentor):
 
     @classmethod
     def _modules(cls, rules: Iterable[Rule]) -> tuple[str, ...]:
-        moves = any(rule.when_late == "primary" or rule.fresh for rule in rules)
-        return *cls.libraries, *(MAPPERS if moves else ())
+        falls_back = any(rule.when_late == "primary" or rule.fresh for rule in rules)
+        return *cls.libraries, *(MAPPERS if falls_back else ())
 
     def _add(self, library: str) -> None:
         if sys.modules[library].__name__ != library:  # see pymysql.install_as_MySQLdb

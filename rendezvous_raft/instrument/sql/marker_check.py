@@ -14,19 +14,25 @@ from typing import Any
 
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql.checkpoint_writer import SqlUpstream
+from rendezvous_raft.instrument.sql.checkpoint_writer import SqlCheckpointWriter
 from rendezvous_raft.instrument.sql.connection import marker_table, two_phase
 from rendezvous_raft.instrument.sql.connection.factories import reopener
-from rendezvous_raft.instrument.sql.connection.internal_statements import Aside
+from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.link import Link, Status
-from rendezvous_raft.instrument.sql.connection.tracked import Owner
+from rendezvous_raft.instrument.sql.connection.tracked import OwningInstrumentor
 from rendezvous_raft.instrument.sql.language.dialects import batches
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
 from rendezvous_raft.system import Logger, clock
-from rendezvous_raft.tracking.sources import Absence, MissingTable, Snapshot, Source, Witness
-from rendezvous_raft.tracking.writes import ledger
+from rendezvous_raft.tracking.sources import (
+    AbsenceReason,
+    MissingTable,
+    SeenMarkers,
+    Snapshot,
+    Source,
+)
+from rendezvous_raft.tracking.writes import recent_writes
 
 LONG_WAIT_S = 1.0
 """A read that has waited so long for its snapshot says why it has not moved."""
@@ -34,29 +40,29 @@ LONG_WAIT_S = 1.0
 _log = Logger("rendezvous_raft.instrument.sql.lookout")  # the released name
 
 
-class Lookout:
+class SqlMarkerCheck:
     """Our looks during one call of the application.
 
     Args:
         owner: The instrumentor.
         link: The connection.
-        aside: Runs our statements on it.
+        internal: Runs our statements on it.
     """
 
-    def __init__(self, owner: Owner, link: Link, aside: Aside) -> None:
+    def __init__(self, owner: OwningInstrumentor, link: Link, internal: InternalStatements) -> None:
         self.is_wrapped = False
         """Whether the read runs in a transaction of ours, which the caller has to end."""
-        self._owner, self._link, self._aside = owner, link, aside
+        self._owner, self._link, self._internal = owner, link, internal
         self._tracked = owner.tracked(link)
         self._is_lazy = self._was_refused = False
 
     @classmethod
-    def on(cls, owner: Owner, link: Link) -> Lookout:
+    def on(cls, owner: OwningInstrumentor, link: Link) -> SqlMarkerCheck:
         """Returns the lookout of a connection that is not within a call."""
         tracked = owner.tracked(link)
         tracked.conclude(tracked.state.observe(link.status()))
         catalog = owner.catalog(link.dialect, tracked.address)
-        return cls(owner, link, Aside(link, tracked.state, catalog))
+        return cls(owner, link, InternalStatements(link, tracked.state, catalog))
 
     async def wait(
         self, rules: Sequence[Rule], snapshot: Snapshot | None, *, is_lazy: bool
@@ -75,7 +81,7 @@ class Lookout:
         self._is_lazy, began_s = is_lazy, clock.monotonic()
         if two_phase.pending:
             await two_phase.catch_up(current_session(), is_async=is_async)
-        if reader.is_standalone and await self._aside.would_fix_snapshot():
+        if reader.is_standalone and await self._internal.would_fix_snapshot():
             await self._wait_apart(rules)
         source = self.source(snapshot, hold=self._hold)
         is_final = self._link.returns_rows or snapshot is not None
@@ -83,48 +89,48 @@ class Lookout:
         try:
             await reader.wait(rules, source, is_async=is_async, decides=decides)
         finally:
-            facts = self._aside.catalog.known_facts
+            facts = self._internal.catalog.known_facts
             for rule in rules if snapshot and facts and facts.is_read_only else ():
                 is_long = clock.monotonic() - began_s >= min(rule.timeout, LONG_WAIT_S) > 0
-                if is_long and rule.when_late == "primary" and self._aside.may_be_fixed():
+                if is_long and rule.when_late == "primary" and self._internal.may_be_fixed():
                     _warn_of_snapshot(source.server)
 
-    async def look_ahead(self, rules: Sequence[Rule], session: Session) -> None:
+    async def check_ahead(self, rules: Sequence[Rule], session: Session) -> None:
         """Looks once, without waiting, for the later reads of a pipeline, which cannot look."""
         requests = (session, *session.earlier.sessions) if session.earlier else (session,)
         known = {name: origin for one in requests for name, origin in one.markers.items()}
         for rule in rules:
             prefix = branch_prefix(rule.service)
             if markers := {name: known[name] for name in known if name.startswith(prefix)}:
-                await self._owner.reader.look_ahead(session, rule, self.source(None), markers)
+                await self._owner.reader.check_ahead(session, rule, self.source(None), markers)
 
     def source(self, snapshot: Snapshot | None, **functions: Any) -> Source:
         """Returns the connection as `tracking` needs it. `functions` are further fields."""
         peer, state = self._tracked.peer, self._tracked.state
-        if peer.witness.is_pooled and state.is_open and peer.found_in is not state.snapshot:
-            peer.witness.found.clear()
+        if peer.seen.is_pooled and state.is_open and peer.found_in is not state.snapshot:
+            peer.seen.found.clear()
             peer.found_in = state.snapshot
-        server, origin = self._tracked.address.server, self._aside.origin
+        server, origin = self._tracked.address.server, self._internal.origin
         return Source(
             server,
-            self.look,
+            self.find_markers,
             origin,
             snapshot,
-            peer.witness,
+            peer.seen,
             self._explain,
             has_lost=self._has_lost,
-            upstream=self.upstream,
+            upstream=self.checkpoint_writer,
             is_replica=self.is_replica,
             **functions,
         )
 
-    async def look(self, rule: Rule, branch_ids: Sequence[str]) -> list[str]:
+    async def find_markers(self, rule: Rule, branch_ids: Sequence[str]) -> list[str]:
         """See `Source.look`."""
         own = self._own_markers()
         if own.issuperset(branch_ids):
             return list(branch_ids)
         try:
-            rows = await self._aside.look(rule, branch_ids)
+            rows = await self._internal.find_markers(rule, branch_ids)
         except RuntimeError:
             self._was_refused = True
             raise
@@ -139,42 +145,42 @@ class Lookout:
 
     async def is_replica(self) -> bool:
         """See `Source.is_replica`."""
-        facts = await self._aside.facts()
-        if self._aside.catalog.known_facts is None:  # as in a pipeline, where nobody can ask
+        facts = await self._internal.facts()
+        if self._internal.catalog.known_facts is None:  # as in a pipeline, where nobody can ask
             return self._tracked.address.role.endswith(" on")  # `in_hot_standby`
         return facts.may_lag
 
-    async def identify(self) -> Witness:
+    async def identify(self) -> SeenMarkers:
         """Returns the witness of the connection, which knows its server if that is a primary."""
         peer = self._tracked.peer
-        if not peer.witness.identity or peer.witness.is_pooled:  # a pooler outlasts a failover
-            peer.witness.identity = ""
-            if rows := await self._aside.ask(self._link.dialect.identify):
-                peer.witness.identity = rows[0][1]
+        if not peer.seen.identity or peer.seen.is_pooled:  # a pooler outlasts a failover
+            peer.seen.identity = ""
+            if rows := await self._internal.ask(self._link.dialect.identify):
+                peer.seen.identity = rows[0][1]
                 self._note_backend(rows[0][0])
-        return peer.witness
+        return peer.seen
 
-    def upstream(self) -> SqlUpstream:
+    def checkpoint_writer(self) -> SqlCheckpointWriter:
         """See `Source.upstream`."""
-        return SqlUpstream(self._owner, self._link, self._aside, self.identify)
+        return SqlCheckpointWriter(self._owner, self._link, self._internal, self.identify)
 
-    async def _explain(self, rule: Rule, missing: Mapping[str, str]) -> dict[str, Absence]:
+    async def _explain(self, rule: Rule, missing: Mapping[str, str]) -> dict[str, AbsenceReason]:
         await self._identify_writer(list(missing))
-        absent = await marker_table.explain(self._aside, rule, missing)
-        late = {one: missing[one] for one in absent if absent[one] is Absence.LATE}
-        self._tracked.peer.witness.detached = await marker_table.detached(self._aside, late)
+        absent = await marker_table.explain(self._internal, rule, missing)
+        lagging = {one: missing[one] for one in absent if absent[one] is AbsenceReason.LAGGING}
+        self._tracked.peer.seen.detached = await marker_table.detached(self._internal, lagging)
         return absent
 
     async def _has_lost(self, _rule: Rule, _branch_ids: Sequence[str]) -> bool:
         """See `Source.has_lost`. MySQL does not tell most users whether it is a replica."""
-        if self._link.dialect.is_mysql or (await self._aside.facts()).is_read_only:
+        if self._link.dialect.is_mysql or (await self._internal.facts()).is_read_only:
             return False
         takes_writes = bool((await self.identify()).identity)
-        return takes_writes and await marker_table.subscribes_to_nothing(self._aside)
+        return takes_writes and await marker_table.subscribes_to_nothing(self._internal)
 
     async def _identify_writer(self, branch_ids: Sequence[str]) -> None:
         """Finds out whether this is the server that has committed a write without its marker."""
-        if any(ledger.lacks_marker(one, ledger.server_of(one)) for one in branch_ids):
+        if any(recent_writes.lacks_marker(one, recent_writes.server_of(one)) for one in branch_ids):
             await self.identify()
 
     def _own_markers(self) -> set[str]:
@@ -186,29 +192,29 @@ class Lookout:
         if self._link.backend() not in {None, int(backend)}:
             self._owner.pooled.add(address.server)
         if address.server in self._owner.pooled:
-            if not peer.witness.is_pooled:
+            if not peer.seen.is_pooled:
                 peer.found_in = self._tracked.state.snapshot
-            peer.witness.is_pooled, peer.witness.is_direct = True, False
+            peer.seen.is_pooled, peer.seen.is_direct = True, False
         elif not self._tracked.state.is_open:  # a proxy sends whole transactions to the primary
-            peer.witness.is_direct = True
+            peer.seen.is_direct = True
 
     async def _hold(self, rule: Rule, branch_ids: Sequence[str]) -> bool:
         """See `Source.hold`. Repeats the look in the transaction of the read."""
         link, peer, state = self._link, self._tracked.peer, self._tracked.state
-        if not peer.witness.is_pooled or state.is_open or self.is_wrapped:
+        if not peer.seen.is_pooled or state.is_open or self.is_wrapped:
             return True
         has_autocommit = link.has_autocommit()
-        if (has_autocommit and self._is_lazy) or not self._aside.is_free():
+        if (has_autocommit and self._is_lazy) or not self._internal.is_free():
             raise RuntimeError(
                 "behind a pooler, this read cannot share a transaction with its marker check"
             )
-        facts, is_held = await self._aside.facts(), False
-        schema, identity = facts.schema(rule), peer.witness.identity
-        missing = {one for one in branch_ids if not ledger.lacks_marker(one, identity)}
+        facts, is_held = await self._internal.facts(), False
+        schema, identity = facts.schema(rule), peer.seen.identity
+        missing = {one for one in branch_ids if not recent_writes.lacks_marker(one, identity)}
         try:
             await link.begin()
             for batch in batches(list(missing)):
-                query = link.dialect.look(schema, batch, is_ordered=facts.is_ordered)
+                query = link.dialect.marker_query(schema, batch, is_ordered=facts.is_ordered)
                 missing -= {row[0] for row in await link.run(query)}
             if missing:
                 stored = [row[0] for row in await link.run(link.dialect.notes(schema))]
@@ -219,7 +225,7 @@ class Lookout:
                 await link.end("ROLLBACK")
         if is_held:
             self.is_wrapped, state.is_open = has_autocommit, not has_autocommit
-            peer.witness.found.intersection_update(branch_ids)
+            peer.seen.found.intersection_update(branch_ids)
             peer.found_in = state.snapshot
         return is_held
 
@@ -233,7 +239,7 @@ class Lookout:
         if self._was_refused and self._link.status() is not Status.LOST:
             with ignore(Exception):  # tidy: allow swallowing: the next look reports it
                 async with reopener(self._link)() as other:
-                    source = Lookout.on(self._owner, other).source(None)
+                    source = SqlMarkerCheck.on(self._owner, other).source(None)
                     await reader.wait(rules, source, is_async=is_async, decides=False)
             self._tracked.state.note_snapshot()
 

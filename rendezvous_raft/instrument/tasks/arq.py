@@ -15,7 +15,7 @@ from typing import Any
 
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.patching.versions import OLDEST
-from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.instrument.warnings.unsupported_queues import warn_not_covered
 from rendezvous_raft.propagation.calls import context_to_send_async
@@ -83,13 +83,15 @@ async def _run_job(_: object, original: Hook, *arguments: Any, **options: Any) -
         _run.reset(token)
 
 
-def _load_job(arrivals: Arrivals, original: Hook, data: bytes, *, deserializer: Any = None) -> Any:
+def _load_job(
+    incoming: IncomingPolicy, original: Hook, data: bytes, *, deserializer: Any = None
+) -> Any:
     found: dict[str, Any] = {}
     job = original(data, deserializer=_reading(found, deserializer))
     if (run := _run.get()) is not None:
         run.data = data
         fields = jobs.own_fields(found) | {jobs.AT_END: found.get(jobs.AT_END)}
-        run.blocks.enter_context(jobs.running(arrivals, fields, name=job[0]))
+        run.blocks.enter_context(jobs.running(incoming, fields, name=job[0]))
     return job
 
 

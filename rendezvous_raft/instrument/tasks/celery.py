@@ -15,7 +15,7 @@ from typing import Any
 from rendezvous_raft.context import entered_session
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.patching.versions import OLDEST
-from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 
 
@@ -86,7 +86,7 @@ def _describe_result(
     return meta
 
 
-def _build_tracer(arrivals: Arrivals, original: Hook, *arguments: Any, **options: Any) -> Any:
+def _build_tracer(incoming: IncomingPolicy, original: Hook, *arguments: Any, **options: Any) -> Any:
     """Wraps the function that runs a task with its signals, and sends the tasks that follow it."""
     trace = original(*arguments, **options)
     if options.get("eager"):  # It runs within its caller.
@@ -95,7 +95,7 @@ def _build_tracer(arrivals: Arrivals, original: Hook, *arguments: Any, **options
 
     @wraps(trace)
     def trace_in_request(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
-        with jobs.running(arrivals, _headers(request), name=name):
+        with jobs.running(incoming, _headers(request), name=name):
             return trace(uuid, args, kwargs, request)
 
     return trace_in_request
@@ -116,15 +116,17 @@ def _report_end(_: object, original: Hook, backend: object, *arguments: Any, **o
         return original(backend, *arguments, **options)
 
 
-def _report_failure(arrivals: Arrivals, original: Hook, *arguments: Any, **options: Any) -> Any:
+def _report_failure(
+    incoming: IncomingPolicy, original: Hook, *arguments: Any, **options: Any
+) -> Any:
     """The main process reports a task that was killed or rejected, and calls its `link_error`."""
     if entered_session() is not None:
-        return _report_end(arrivals, original, *arguments, **options)
+        return _report_end(incoming, original, *arguments, **options)
     request = signature(original).bind(*arguments, **options).arguments.get("request")
     fields = jobs.own_fields(getattr(request, "headers", None) or {})
     if not (fields and (getattr(request, "errbacks", None) or getattr(request, "chord", None))):
         return original(*arguments, **options)
-    with jobs.running(arrivals, fields, after=[None]), jobs.bookkeeping():
+    with jobs.running(incoming, fields, after=[None]), jobs.bookkeeping():
         return original(*arguments, **options)
 
 

@@ -17,7 +17,7 @@ from typing import Any
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.patching.versions import OLDEST
-from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.instrument.warnings.unsupported_queues import warn_not_covered
 
@@ -109,8 +109,8 @@ def _fields(row: Any) -> dict[str, Any]:
     return jobs.own_fields(content) | {jobs.AT_END: content.get(jobs.AT_END)}
 
 
-def _run_task(arrivals: Arrivals, original: Hook, worker: object, db_task_result: Any) -> Any:
-    with jobs.running(arrivals, _fields(db_task_result), name=db_task_result.task_path):
+def _run_task(incoming: IncomingPolicy, original: Hook, worker: object, db_task_result: Any) -> Any:
+    with jobs.running(incoming, _fields(db_task_result), name=db_task_result.task_path):
         return original(worker, db_task_result)
 
 

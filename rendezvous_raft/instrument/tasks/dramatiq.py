@@ -17,7 +17,7 @@ from uuid import NAMESPACE_URL, uuid5
 from rendezvous_raft.context import entered_session
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.patching.versions import OLDEST
-from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 
 _SETTLED = ("ack", "nack")
@@ -35,14 +35,20 @@ def _encode(_: object, original: Hook, message: Any) -> Any:
 
 
 def _before(
-    arrivals: Arrivals, original: Hook, broker: object, signal: str, /, *rest: Any, **options: Any
+    incoming: IncomingPolicy,
+    original: Hook,
+    broker: object,
+    signal: str,
+    /,
+    *rest: Any,
+    **options: Any,
 ) -> Any:
     if signal == "process_message":
         _end_task()  # if an error has kept the last message from being settled
         if entered_session() is None:  # An eager broker runs a task within its caller.
             _task.set(task := ExitStack())
             fields = jobs.own_fields(rest[0].options)
-            task.enter_context(jobs.running(arrivals, fields, name=rest[0].actor_name))
+            task.enter_context(jobs.running(incoming, fields, name=rest[0].actor_name))
     original(broker, signal, *rest, **options)
     if signal in _SETTLED and (settled := _task.get()) is not None:
         settled.enter_context(jobs.bookkeeping())

@@ -16,7 +16,7 @@ from typing import Any
 
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.patching.versions import OLDEST
-from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.instrument.warnings.unsupported_queues import warn_not_covered
 from rendezvous_raft.propagation.messages import parse_json
@@ -81,7 +81,7 @@ def _load_task(_: object, original: Hook, huey: object, data: object) -> Any:
 
 
 def _execute(
-    arrivals: Arrivals, original: Hook, huey: object, task: Any, *rest: Any, **options: Any
+    incoming: IncomingPolicy, original: Hook, huey: object, task: Any, *rest: Any, **options: Any
 ) -> Any:
     """Runs a task with its signals, and sends its retry or the tasks that follow it."""
     if not hasattr(task, _STORED):  # In immediate mode, it runs within its caller.
@@ -89,7 +89,7 @@ def _execute(
     # Each task has a separate class, so there is no common method to replace.
     task.execute = partial(jobs.as_application, None, task.execute)
     try:
-        with jobs.running(arrivals, getattr(task, _STORED), name=task.name), jobs.bookkeeping():
+        with jobs.running(incoming, getattr(task, _STORED), name=task.name), jobs.bookkeeping():
             return original(huey, task, *rest, **options)
     finally:
         del task.execute

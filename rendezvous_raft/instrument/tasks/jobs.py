@@ -39,11 +39,11 @@ from rendezvous_raft.context.session import EARLIER_PATIENCE_S
 from rendezvous_raft.context.value import has_writes
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.request.cluster_client import is_standalone
-from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.propagation.calls import context_to_send, wait_until
 from rendezvous_raft.propagation.dropped_contexts import report_drop
 from rendezvous_raft.tracking.blocks import is_suppressed, suppress, suppressed
-from rendezvous_raft.tracking.cluster_outages import RETRY_S, Outage
+from rendezvous_raft.tracking.cluster_outages import RETRY_S, ClusterOutages
 
 RESULT_DELAY_S_MAX = 2.0
 """How long a task waits for its registrations before it reports its end."""
@@ -60,7 +60,7 @@ AT_END = "rendezvous_end"
 
 Fields = Mapping[str, Any]
 
-_outage = Outage()
+_outage = ClusterOutages()
 _confirmers: set[int] = set()
 """The processes that have waited for registrations, and so know themselves of an outage."""
 _learned: WeakKeyDictionary[Session, set[int]] = WeakKeyDictionary()
@@ -75,7 +75,7 @@ def fields_to_send(previous: Fields | None = None, *, blocks_loop: bool = True) 
     Args:
         previous: The fields of a task that is sent again. If another request has sent it before,
             the task waits for the writes of both.
-        blocks_loop: See `context_with_room`.
+        blocks_loop: See `context_with_space`.
     """
     session, kept = current_session(), own_fields(previous or {})
     other = _context_in(kept)
@@ -115,25 +115,25 @@ def own_fields(carrier: Fields) -> dict[str, Any]:
 
 
 def running(
-    arrivals: Arrivals, fields: Fields, after: Iterable[object] = (), *, name: object = ""
+    incoming: IncomingPolicy, fields: Fields, after: Iterable[object] = (), *, name: object = ""
 ) -> AbstractContextManager[object]:
     """Returns the block in which a task runs, with all that follows from its end. See `arrive`."""
-    return serving(arrive(arrivals, fields, after, name=name))
+    return serving(arrive(incoming, fields, after, name=name))
 
 
 def arrive(
-    arrivals: Arrivals, fields: Fields, after: Iterable[object] = (), *, name: object = ""
+    incoming: IncomingPolicy, fields: Fields, after: Iterable[object] = (), *, name: object = ""
 ) -> Session | None:
     """Returns the request of a task. Never raises for what the fields contain.
 
     Args:
-        arrivals: Decides about a task without a readable context.
+        incoming: Decides about a task without a readable context.
         fields: The task's fields. With `AT_END`, it has run before, and needs its own writes.
         after: The context at the end of each task that it depends on. None: it is not known.
         name: The name of the task in its queue.
     """
     context = _context_in(fields) if fields.get(ALL_MARKERS) else None
-    session = Session(context) if context else arrivals.of_message(fields)
+    session = Session(context) if context else incoming.of_message(fields)
     for text in (*after, *filter(None, [fields.get(AT_END)])):
         end = RendezvousContext.decode(text)
         if session is None:

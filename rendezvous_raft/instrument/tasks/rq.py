@@ -15,7 +15,7 @@ from typing import Any
 from rendezvous_raft.context import current_session, use_session
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.patching.versions import OLDEST
-from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 
 _AFTER = "rendezvous_after:"
@@ -76,22 +76,28 @@ def _text(value: object) -> str:
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
 
 
-def _perform(arrivals: Arrivals, original: Hook, job: Any, *arguments: Any, **options: Any) -> Any:
-    return _run(arrivals, job, lambda: original(job, *arguments, **options))
+def _perform(
+    incoming: IncomingPolicy, original: Hook, job: Any, *arguments: Any, **options: Any
+) -> Any:
+    return _run(incoming, job, lambda: original(job, *arguments, **options))
 
 
 def _call_back(
-    arrivals: Arrivals, original: Hook, job: Any, *arguments: Any, **options: Any
+    incoming: IncomingPolicy, original: Hook, job: Any, *arguments: Any, **options: Any
 ) -> Any:
     """Another process calls back for a job that was stopped or abandoned."""
-    return _run(arrivals, job, lambda: original(job, *arguments, **options), is_over=True)
+    return _run(incoming, job, lambda: original(job, *arguments, **options), is_over=True)
 
 
-def _call_handlers(arrivals: Arrivals, original: Hook, worker: object, job: Any, *rest: Any) -> Any:
-    return _run(arrivals, job, lambda: original(worker, job, *rest), is_over=True)
+def _call_handlers(
+    incoming: IncomingPolicy, original: Hook, worker: object, job: Any, *rest: Any
+) -> Any:
+    return _run(incoming, job, lambda: original(worker, job, *rest), is_over=True)
 
 
-def _run(arrivals: Arrivals, job: Any, work: Callable[[], Any], *, is_over: bool = False) -> Any:
+def _run(
+    incoming: IncomingPolicy, job: Any, work: Callable[[], Any], *, is_over: bool = False
+) -> Any:
     """Runs a job or one of its callbacks in the request of the job, and then stores its end."""
     if not hasattr(job, _STORED):  # A synchronous queue runs it within its caller.
         try:
@@ -104,7 +110,7 @@ def _run(arrivals: Arrivals, job: Any, work: Callable[[], Any], *, is_over: bool
         ends = [fields.get(_AFTER + one) or _end_of(job, one) for one in others]
         if is_over:  # The process that knew what the job has written is gone.
             ends.append(None)
-        setattr(job, _SESSION, jobs.arrive(arrivals, fields, after=ends, name=_name_of(job)))
+        setattr(job, _SESSION, jobs.arrive(incoming, fields, after=ends, name=_name_of(job)))
     with use_session(getattr(job, _SESSION)):
         try:
             return work()

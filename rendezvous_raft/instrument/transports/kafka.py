@@ -25,13 +25,13 @@ from rendezvous_raft.instrument.patching.imports import after_import
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.patching.signatures import FunctionProxy
 from rendezvous_raft.instrument.patching.versions import OLDEST, check_version, warn_once
-from rendezvous_raft.instrument.request.incoming import Arrivals, new_request_id
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy, new_request_id
 from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async
-from rendezvous_raft.tracking.unprotected import Orphan
+from rendezvous_raft.tracking.unprotected import ContextlessSession
 
 EXTENSION = "confluent_kafka.cimpl"
 FETCHES = {"AIOKafkaConsumer.getone", "AIOKafkaConsumer.getmany", "AIOKafkaConsumer.__anext__"}
-"""The methods that need to be a `Fetch`."""
+"""The methods that need to be a `FetchMethod`."""
 
 
 @cache
@@ -61,7 +61,7 @@ def _derive_classes() -> None:
                 setattr(module, name, kind)
 
 
-class Fetch(FunctionProxy):
+class FetchMethod(FunctionProxy):
     """A method that passes the request in which it ends on to the task that has looked it up.
 
     Before Python 3.12, `asyncio.wait_for` runs a coroutine in another task. The look-up is the only
@@ -88,9 +88,9 @@ class Fetch(FunctionProxy):
 class _Batch(list[Any]):
     """Messages that enter their request while a loop is at them."""
 
-    def __init__(self, arrivals: Arrivals, messages: Sequence[Any]) -> None:
+    def __init__(self, incoming: IncomingPolicy, messages: Sequence[Any]) -> None:
         super().__init__(messages)
-        self.sessions = {id(message): _request_of(arrivals, message) for message in messages}
+        self.sessions = {id(message): _request_of(incoming, message) for message in messages}
         self.whole: Session | None = None
         """The request outside of a loop."""
 
@@ -109,18 +109,18 @@ class _Batch(list[Any]):
         return list, (self.copy(),)
 
 
-def _request_of(arrivals: Arrivals, message: Any) -> Session | None:
+def _request_of(incoming: IncomingPolicy, message: Any) -> Session | None:
     if message is None or (hasattr(message, "error") and message.error()):
         return None
     with use_session(None):  # Each message has a session of its own.
-        return arrivals.of_message(message)
+        return incoming.of_message(message)
 
 
 def _request_of_all(batches: Sequence[_Batch]) -> Session | None:
     found = [one for batch in batches for one in batch.sessions.values() if one]
     if not found:
         return None
-    kind = Orphan if any(one.unprotected for one in found) else Session
+    kind = ContextlessSession if any(one.unprotected for one in found) else Session
     session = kind.private(new_request_id())
     session.follow(found)
     for batch in batches:
@@ -164,14 +164,14 @@ def _append(_: object, original: Hook, *arguments: Any, **options: Any) -> Any:
     return _call_with_header(original, context_to_send(blocks_loop=False), 1, arguments, options)
 
 
-def _poll(arrivals: Arrivals, original: Hook, *arguments: Any, **options: Any) -> Any:
+def _poll(incoming: IncomingPolicy, original: Hook, *arguments: Any, **options: Any) -> Any:
     message = original(*arguments, **options)
-    prepare_switch()(_request_of(arrivals, message))
+    prepare_switch()(_request_of(incoming, message))
     return message
 
 
-def _consume(arrivals: Arrivals, original: Hook, *arguments: Any, **options: Any) -> Any:
-    batch = _Batch(arrivals, original(*arguments, **options))
+def _consume(incoming: IncomingPolicy, original: Hook, *arguments: Any, **options: Any) -> Any:
+    batch = _Batch(incoming, original(*arguments, **options))
     prepare_switch()(_request_of_all([batch]))
     return batch
 
@@ -181,19 +181,21 @@ def _close(_: object, original: Hook, *arguments: Any, **options: Any) -> Any:
     return original(*arguments, **options)
 
 
-async def _get_one(arrivals: Arrivals, original: Hook, *arguments: Any) -> Any:
+async def _get_one(incoming: IncomingPolicy, original: Hook, *arguments: Any) -> Any:
     message = await original(*arguments)
-    prepare_switch()(_request_of(arrivals, message))
+    prepare_switch()(_request_of(incoming, message))
     return message
 
 
 def _get_next(_: object, original: Hook, consumer: object) -> Any:
-    return original(consumer)  # It calls `getone`, and only has to be a `Fetch`.
+    return original(consumer)  # It calls `getone`, and only has to be a `FetchMethod`.
 
 
-async def _get_many(arrivals: Arrivals, original: Hook, *arguments: Any, **options: Any) -> Any:
+async def _get_many(
+    incoming: IncomingPolicy, original: Hook, *arguments: Any, **options: Any
+) -> Any:
     partitions = await original(*arguments, **options)
-    partitions |= {key: _Batch(arrivals, messages) for key, messages in partitions.items()}
+    partitions |= {key: _Batch(incoming, messages) for key, messages in partitions.items()}
     prepare_switch()(_request_of_all(list(partitions.values())))
     return partitions
 

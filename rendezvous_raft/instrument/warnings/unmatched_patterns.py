@@ -21,7 +21,7 @@ UNMATCHED = (
 _log = Logger("rendezvous_raft.instrument.unmatched")  # the released name
 
 
-class Unmatched:
+class UnmatchedPatterns:
     """Logs one warning for each idle pattern, after a minute of use or when the process exits.
 
     Args:
@@ -67,7 +67,7 @@ class Unmatched:
                 _log.warning(UNMATCHED, pattern, self._setting, service, self._calls)
 
 
-_all: WeakSet[Unmatched] = WeakSet()
+_all: WeakSet[UnmatchedPatterns] = WeakSet()
 
 
 @atexit.register

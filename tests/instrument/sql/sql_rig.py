@@ -512,7 +512,7 @@ class Connection:
             self._done(self.raw.close())
 
 
-def keep_idle_twins(monkeypatch):
+def keep_idle_connections(monkeypatch):
     """Lets idle connections to the primary stay open, and run no periodic check."""
     for name in ("IDLE_S", "TURN_S", "CHECK_S", "QUICK_CHECK_S"):
         monkeypatch.setattr(pool_policy, name, float("inf"))

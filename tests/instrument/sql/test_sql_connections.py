@@ -33,7 +33,7 @@ from support.waiting import until_sync
 from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.instrument import fresh
 from rendezvous_raft.instrument.sql.connection import factories
-from rendezvous_raft.instrument.sql.fallback import read as primary
+from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.pool import application_logins
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.lab.stores.sql import _without_root
@@ -75,7 +75,7 @@ class Account:
 @pytest.fixture
 def account(rig, monkeypatch):
     Application(rig, monkeypatch)  # forgets the engines of earlier tests
-    forget_warnings(primary), forget_warnings(application_logins)
+    forget_warnings(fallback_read), forget_warnings(application_logins)
     return Account(rig)
 
 
@@ -84,7 +84,7 @@ def patient(monkeypatch):
     """Keeps idle connections open, and lets no time limit depend on the machine's load."""
     for name in ("IDLE_S", "LOGIN_WAIT_S"):
         monkeypatch.setattr(pool_policy, name, 240.0)
-    monkeypatch.setattr(primary, "ATTEMPT_S_MIN", 60.0)
+    monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 60.0)
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
     monkeypatch.setattr(pool_policy, "RETRIES_AT_S", [n / 10 for n in range(1, 200)])
 
@@ -130,11 +130,11 @@ OTHER_PROCESS = """
 import sys, sqlalchemy
 from rendezvous_raft.instrument import fresh
 from rendezvous_raft.instrument.sql import *
-from rendezvous_raft.instrument.sql.fallback import read as primary
+from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.tracking import checkpoints
 
-pool_policy.IDLE_S = primary.ATTEMPT_S_MIN = checkpoints.ANSWER_S = 240.0
+pool_policy.IDLE_S = fallback_read.ATTEMPT_S_MIN = checkpoints.ANSWER_S = 240.0
 rule = SqlRule(service="shop", regions=["us"], when_late="primary", pairs=[sys.argv[3:]])
 kind = MysqlInstrumentor if "mysql" in sys.argv[1] else PostgresInstrumentor
 kind([rule], standalone=True).instrument()
@@ -410,7 +410,7 @@ def test_a_login_that_ends_late_serves_the_next_request(
     app = rig.enter_context(Application(rig, monkeypatch))
     writer, reader = app.add(account.primary), app.add(account.replica)
     with monkeypatch.context() as hurry:
-        hurry.setattr(primary, "ATTEMPT_S_MIN", 0.1)
+        hurry.setattr(fallback_read, "ATTEMPT_S_MIN", 0.1)
         hurry.setattr(checkpoints, "ANSWER_S", 3.0)  # The login to the replica must not be late.
         assert visit() == {"guessed": 1}
     may_connect.set()

@@ -16,7 +16,17 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from sql_applications import DJANGO, ORIGIN, Application, copy_of, request
-from sql_rig import BUMP, INSERT, READ, ROWS, SQLALCHEMY, Proxy, Servers, keep_idle_twins, using
+from sql_rig import (
+    BUMP,
+    INSERT,
+    READ,
+    ROWS,
+    SQLALCHEMY,
+    Proxy,
+    Servers,
+    keep_idle_connections,
+    using,
+)
 from support.generated_rules import fix_backoffs
 from support.process_state import forget_warnings, replace_constant
 from support.waiting import until_sync
@@ -25,13 +35,11 @@ from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sql.adapters import django as django_adapter
 from rendezvous_raft.instrument.sql.connection import replication_proof
-from rendezvous_raft.instrument.sql.fallback import cursor as moved_cursor
+from rendezvous_raft.instrument.sql.fallback import cursor as fallback_cursor
 from rendezvous_raft.instrument.sql.fallback import progress
-from rendezvous_raft.instrument.sql.fallback import read as primary
+from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
-from rendezvous_raft.instrument.sql.pool import primary_connection as twin_module
-from rendezvous_raft.instrument.sql.pool import primary_pool
-from rendezvous_raft.instrument.sql.pool import session_settings as twin_settings
+from rendezvous_raft.instrument.sql.pool import primary_connection, primary_pool, session_settings
 from rendezvous_raft.tracking import reads as tracking_reads
 from rendezvous_raft.tracking.sync_async import run_now
 
@@ -110,8 +118,8 @@ def application(rig, monkeypatch):
             rig.sql("GRANT REPLICATION CLIENT ON *.* TO app, reports@'127.0.0.1'")
     rig.sql(ORIGIN, INSERT)
     rig.servers.replicate()
-    monkeypatch.setattr(primary, "ATTEMPT_S_MIN", 30.0)
-    forget_warnings(primary)
+    monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 30.0)
+    forget_warnings(fallback_read)
     rule = {"when_late": "primary", "on_timeout": "proceed", "timeout": 0.3}
     rig.instrument(standalone=True, is_in_driver=True, **rule)
     return lambda: rig.enter_context(Application(rig, monkeypatch))
@@ -166,24 +174,30 @@ def test_a_moved_read_equals_the_same_read_of_a_replica_that_has_caught_up(rig, 
 def timeless(monkeypatch):
     """Lets nothing expire, so that counts do not depend on the speed of the machine."""
     monkeypatch.setattr(replication_proof, "SHARED_S", 240.0)
-    monkeypatch.setattr(tracking_reads, "LATE_S", 240.0)
-    monkeypatch.setattr(primary, "TRANSACTION_S_MAX", 240.0)
+    monkeypatch.setattr(tracking_reads, "LAGGING_S", 240.0)
+    monkeypatch.setattr(fallback_read, "TRANSACTION_S_MAX", 240.0)
     monkeypatch.setattr(pool_policy, "GAP_S", 240.0)
-    keep_idle_twins(monkeypatch)
-    monkeypatch.setattr(primary_pool.twins, "_begin_upkeep", lambda _: None)
-    replace_constant(monkeypatch, twin_settings, "idle_in_transaction_session_timeout", {})
+    keep_idle_connections(monkeypatch)
+    monkeypatch.setattr(primary_pool.shared_pool, "_begin_upkeep", lambda _: None)
+    replace_constant(monkeypatch, session_settings, "idle_in_transaction_session_timeout", {})
 
 
 def as_if_pooled(monkeypatch):
     """A stand-in for a pooler before the primary: a twin's handshake has another id."""
-    real = twin_module.Twin.note_backend
-    monkeypatch.setattr(twin_module.Twin, "note_backend", lambda twin, _: real(twin, "0"))
+    real = primary_connection.PrimaryConnection.note_backend
+    monkeypatch.setattr(
+        primary_connection.PrimaryConnection,
+        "note_backend",
+        lambda connection, _: real(connection, "0"),
+    )
 
 
 def note_questions(monkeypatch):
     """Returns a list that grows with each question about a slow query."""
-    questions, real = [], progress._Questions.start
-    monkeypatch.setattr(progress._Questions, "start", lambda one: (questions.append(1), real(one)))
+    questions, real = [], progress._ProgressChecks.start
+    monkeypatch.setattr(
+        progress._ProgressChecks, "start", lambda one: (questions.append(1), real(one))
+    )
     return questions
 
 
@@ -229,7 +243,7 @@ def test_a_request_that_needs_a_new_connection_to_mysql_adds_five_statements(
     monkeypatch.setattr(replication_proof, "SHARED_S", 0.0)
     reader("SET time_zone = '+09:00', max_join_size = 1000000, sql_big_selects = 1")
     for _ in range(2):  # The first request finds out which settings differ.
-        primary_pool.twins.close_idle()
+        primary_pool.shared_pool.close_idle()
         with request() as counts:
             writer(BUMP), sent.clear()
             assert reader(READ, is_bare=True)[0] != ROWS
@@ -247,9 +261,9 @@ def test_a_twin_of_mysql_is_read_only_and_sees_each_new_commit(
     writer, reader = map(application().add, rig.servers.urls.values())
     if is_pooled:
         as_if_pooled(monkeypatch)
-    used, real = set(), primary_pool.Twins.give_back
+    used, real = set(), primary_pool.PrimaryPool.give_back
     monkeypatch.setattr(
-        primary_pool.Twins, "give_back", lambda pool, one: used.add(one) or real(pool, one)
+        primary_pool.PrimaryPool, "give_back", lambda pool, one: used.add(one) or real(pool, one)
     )
     with request() as counts:
         writer(BUMP)
@@ -257,15 +271,15 @@ def test_a_twin_of_mysql_is_read_only_and_sees_each_new_commit(
         rig.servers.unseen(BUMP)
         assert reader(READ)[0] == [(1, 2)]
     assert counts == {"moved": 2}
-    (twin,) = used
+    (connection,) = used
     with pytest.raises(pymysql.Error, match="READ ONLY"):
-        run_now(twin.link.run(BUMP))
+        run_now(connection.link.run(BUMP))
 
 
 @using(["mysql+pymysql"])
 def test_an_idle_twin_of_mysql_keeps_no_lock_behind_a_proxy(rig, application, monkeypatch):
     as_if_pooled(monkeypatch)
-    keep_idle_twins(monkeypatch)
+    keep_idle_connections(monkeypatch)
     writer, reader = map(application().add, rig.servers.urls.values())
     with request() as counts:
         writer(BUMP), reader(READ)
@@ -302,8 +316,8 @@ def test_queries_that_need_a_transaction_share_one(
 
 @using([DJANGO])
 def test_a_stream_keeps_no_lock_and_no_old_time(rig, application, monkeypatch):
-    keep_idle_twins(monkeypatch)
-    replace_constant(monkeypatch, twin_settings, "idle_in_transaction_session_timeout", {})
+    keep_idle_connections(monkeypatch)
+    replace_constant(monkeypatch, session_settings, "idle_in_transaction_session_timeout", {})
     rig.sql("CREATE VIEW timed AS SELECT now() AS at FROM items")
     rig.callback(rig.sql, "DROP VIEW timed")
     rig.servers.replicate()
@@ -400,7 +414,7 @@ def test_what_an_unknown_function_sets_reaches_no_other_request(
         """A stand-in for what the process has read before `enter` was created."""
         return {"app.tenant"}, frozenset()
 
-    monkeypatch.setattr(twin_settings, "_read_schema", before_a_migration)
+    monkeypatch.setattr(session_settings, "_read_schema", before_a_migration)
     app, (writes, reads) = application(), rig.servers.urls.values()
     writer, reader = app.add(writes), app.add(reads, user="reports")
     with rig.servers.paused():
@@ -430,7 +444,7 @@ def test_what_a_view_sets_reaches_no_other_request(rig, application, timeless):
 @using([DJANGO, "postgresql+psycopg2"])
 def test_an_idle_twin_frees_the_connection_of_a_pooler(rig, application, monkeypatch):
     as_if_pooled(monkeypatch)
-    keep_idle_twins(monkeypatch)
+    keep_idle_connections(monkeypatch)
     writer, reader = map(application().add, rig.servers.urls.values())
     with request():
         writer(BUMP)
@@ -458,7 +472,7 @@ def test_a_moved_query_lasts_while_the_primary_works_on_it(rig, application, tim
     slow, questions = "SLEEP" if rig.servers.is_mysql else "pg_sleep", note_questions(monkeypatch)
     with request() as counts:
         writer(BUMP), reader(READ)
-        monkeypatch.setattr(primary, "ATTEMPT_S_MIN", 0.3)
+        monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 0.3)
         monkeypatch.setattr(progress, "ANSWER_STEPS", 100)
         assert reader(f"SELECT n, {slow}(1.5) FROM items")[0][0][0] == 1
     assert counts == {"moved": 2}
@@ -473,7 +487,7 @@ def test_the_slow_queries_of_a_request_share_their_questions(
     questions = note_questions(monkeypatch)
     with request() as counts:
         writer(BUMP), reader(READ)
-        monkeypatch.setattr(primary, "ATTEMPT_S_MIN", 0.2)
+        monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 0.2)
         monkeypatch.setattr(progress, "ANSWER_STEPS", 100)
         for _ in range(6):
             assert reader("SELECT n, pg_sleep(0.5) FROM items")[0][0][0] == 1
@@ -486,8 +500,8 @@ def test_the_slow_queries_of_a_request_share_their_questions(
 def test_concurrent_reads_all_move(rig, application, timeless, monkeypatch, share):
     app, (writes, reads) = application(), rig.servers.urls.values()
     monkeypatch.setattr(pool_policy, "FEW_CONNECTIONS", 2)
-    monkeypatch.setattr(pool_policy, "ROOMY_SHARE_MAX", share)
-    monkeypatch.setattr(primary, "QUEUE_S", 240.0)
+    monkeypatch.setattr(pool_policy, "AMPLE_SHARE_MAX", share)
+    monkeypatch.setattr(fallback_read, "QUEUE_S", 240.0)
     writer, readers = app.add(writes), [app.add(reads) for _ in range(6)]
     waiting = "SELECT 1 FROM pg_locks WHERE NOT granted"
     with request() as counts, ThreadPoolExecutor(6) as pool:
@@ -506,7 +520,7 @@ def test_a_silent_primary_costs_a_request_one_attempt(rig, application, monkeypa
     proxy, app = rig.enter_context(Proxy(rig.servers.urls["eu"], sent := [])), application()
     plain = {"ssl_disabled": True} if "pymysql" in rig.driver else {}
     writer, reader = (app.add(url, options=plain) for url in (proxy.url, rig.servers.urls["us"]))
-    monkeypatch.setattr(primary, "ATTEMPT_S_MIN", 0.3)
+    monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 0.3)
     questions = note_questions(monkeypatch)
     with request() as counts:
         writer(BUMP)
@@ -522,7 +536,7 @@ def test_a_silent_primary_costs_a_request_one_attempt(rig, application, monkeypa
 def test_a_lock_of_the_application_on_the_primary_is_no_deadlock(rig, application, monkeypatch):
     app = application()
     writer, reader = map(app.add, rig.servers.urls.values())
-    monkeypatch.setattr(primary, "ATTEMPT_S_MIN", 0.3)
+    monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 0.3)
     with request():
         writer(BUMP), writer("BEGIN"), writer("LOCK TABLE items")
         assert reader(READ)[0] == ROWS
@@ -602,12 +616,12 @@ def test_a_read_tries_no_other_server_while_it_knows_the_primary(rig, applicatio
     other, app = rig.enter_context(Proxy(rig.servers.urls["us"])), application()
     _, writer, reader = map(app.add, [other.url, *rig.servers.urls.values()])
     monkeypatch.setattr(replication_proof, "PROOF_S", 240.0)
-    monkeypatch.setattr(primary, "QUEUE_S", 0.0)
+    monkeypatch.setattr(fallback_read, "QUEUE_S", 0.0)
     with request() as counts:
         writer(BUMP), reader(READ)
-        take, port = primary_pool.twins.take, urlsplit(other.url).port
+        take, port = primary_pool.shared_pool.take, urlsplit(other.url).port
         monkeypatch.setattr(  # a stand-in for other requests that use all twins of the primary
-            primary_pool.twins,
+            primary_pool.shared_pool,
             "take",
             lambda one, *more, **options: take(one, *more, **options) if one.port == port else None,
         )
@@ -621,7 +635,7 @@ def test_the_timeout_of_one_request_keeps_no_other_from_the_primary(rig, applica
     writes, reads = rig.servers.urls.values()
     writer, slow, quick = map(application().add, [writes, reads, reads])
     fix_backoffs(monkeypatch, 240)
-    real = twin_module.Twin.open
+    real = primary_connection.PrimaryConnection.open
 
     def write_and_read(reader):
         with request() as counts:
@@ -630,12 +644,12 @@ def test_the_timeout_of_one_request_keeps_no_other_from_the_primary(rig, applica
 
     async def time_out(*_):
         """A stand-in for a slow connection, which another request overtakes."""
-        monkeypatch.setattr(twin_module.Twin, "open", real)
+        monkeypatch.setattr(primary_connection.PrimaryConnection, "open", real)
         Context().run(write_and_read, quick)
         raise TimeoutError
 
-    primary_pool.twins.close_idle()
-    monkeypatch.setattr(twin_module.Twin, "open", time_out)
+    primary_pool.shared_pool.close_idle()
+    monkeypatch.setattr(primary_connection.PrimaryConnection, "open", time_out)
     assert write_and_read(slow) == {"moved": 1, "guessed": 1}
     assert write_and_read(quick) == {"moved": 1}
 
@@ -647,19 +661,19 @@ from rendezvous_raft.instrument.sql.adapters.psycopg2 import Psycopg2Link
 
 pool_policy.TURN_S = 60.0
 link = Psycopg2Link(psycopg2.connect(sys.argv[1]))
-twin = primary_pool.twins.take(link.address(), None, is_async=False)
-twin.link, twin.room.is_hidden = link, True
-primary_pool.twins.give_back(twin)
+primary = primary_pool.shared_pool.take(link.address(), None, is_async=False)
+primary.link, primary.budget.is_hidden = link, True
+primary_pool.shared_pool.give_back(primary)
 if not os.fork():
     time.sleep(0.3)
     os._exit(0)
 os.wait()
 link.connection.cursor().execute("SET client_connection_check_interval = 100")
 try:
-    with twin.within(0.1):
+    with primary.within(0.1):
         link.connection.cursor().execute("SELECT pg_sleep(20)")
 except psycopg2.Error:
-    print(twin.has_expired)
+    print(primary.has_expired)
 """
 
 
@@ -719,7 +733,7 @@ def test_a_read_leaves_the_last_connections_of_mysql_to_the_application(
 
 @using([DJANGO])
 def test_only_a_short_stream_moves(rig, application, monkeypatch):
-    monkeypatch.setattr(moved_cursor, "STREAMED_ROWS_MAX", 3)
+    monkeypatch.setattr(fallback_cursor, "STREAMED_ROWS_MAX", 3)
     writer, reader = map(application().add, rig.servers.urls.values())
     with request() as counts:
         writer(BUMP)

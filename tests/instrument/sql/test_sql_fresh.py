@@ -25,7 +25,7 @@ from sql_rig import (
     Servers,
     address_of,
     is_held,
-    keep_idle_twins,
+    keep_idle_connections,
     long,
     using,
 )
@@ -38,27 +38,27 @@ from rendezvous_raft.context import use_session
 from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.instrument import StaleSnapshot, fresh, receiving
 from rendezvous_raft.instrument.outside_requests import OutsideInstrumentor
-from rendezvous_raft.instrument.request.incoming import Arrivals, new_request
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy, new_request
 from rendezvous_raft.instrument.sql import checkpoint_writer, instrumentors
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.instrument.sql.connection import replication_proof
-from rendezvous_raft.instrument.sql.fallback import read as primary
+from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
-from rendezvous_raft.instrument.sql.pool import primary_connection as twin_module
+from rendezvous_raft.instrument.sql.pool import primary_connection
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.backoff import Backoff
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-WITH_TWINS = [one for one in DRIVERS if not one.endswith(("pg8000", "asyncmy"))]
+WITH_PRIMARY_POOL = [one for one in DRIVERS if not one.endswith(("pg8000", "asyncmy"))]
 
 
 @pytest.fixture(autouse=True)
 def costs(monkeypatch, caplog):
     """Also gives a busy machine time, and hides the databases that other tests have configured."""
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
-    monkeypatch.setattr(primary, "ATTEMPT_S_MIN", 60.0)
+    monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 60.0)
     monkeypatch.setattr(instrumentors.adapter("django.db.backends.utils"), "connections", ())
     instrumentors.adapter("sqlalchemy")._engines.clear()
     return Costs(monkeypatch, caplog)
@@ -78,7 +78,7 @@ def reading_user(rig):
     return str(sqlalchemy.make_url(rig.servers.urls["us"]).set(username=name))
 
 
-@using(WITH_TWINS, always="mysqlclient")
+@using(WITH_PRIMARY_POOL, always="mysqlclient")
 def test_a_user_who_may_only_read_sees_the_writes_of_strangers(rig, costs):
     url = reading_user(rig)
     rig.instrument(standalone=True, fresh=True)
@@ -141,7 +141,7 @@ def test_fresh_reads_without_a_context_are_not_counted(rig, costs):
     _unused, reader = rig.connect(), rig.connect("us")
     with rig.servers.replicating():
         rig.servers.unseen(INSERT)
-        with use_session(Arrivals(start_requests=True).of_message({})):
+        with use_session(IncomingPolicy(start_requests=True).of_message({})):
             assert reader.execute(READ) == ROWS
         rig.servers.unseen(BUMP)
         with fresh():
@@ -339,11 +339,15 @@ def test_a_process_asks_a_quiet_primary_only_for_its_position(rig):
 def test_the_primary_plans_checkpoints_once_unless_it_has_a_pooler(rig, monkeypatch, is_pooled):
     proxy = rig.enter_context(Proxy(rig.servers.urls["eu"], sent := []))
     monkeypatch.setattr(checkpoint_writer, "NAME_MS", 2**42)
-    keep_idle_twins(monkeypatch)
+    keep_idle_connections(monkeypatch)
     monkeypatch.setattr(pool_policy, "LIFE_S", 300.0)
     if is_pooled:  # a stand-in: the handshake has another id
-        real = twin_module.Twin.note_backend
-        monkeypatch.setattr(twin_module.Twin, "note_backend", lambda twin, _: real(twin, "0"))
+        real = primary_connection.PrimaryConnection.note_backend
+        monkeypatch.setattr(
+            primary_connection.PrimaryConnection,
+            "note_backend",
+            lambda connection, _: real(connection, "0"),
+        )
     rig.instrument(standalone=True, servers=rig.servers.pair[1:], primary=address_of(proxy.url))
     reader = rig.connect("us")
     for number in range(3):

@@ -11,7 +11,7 @@ from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sql.connection.link import Address, Status
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sql.pool import primary_pool
-from rendezvous_raft.instrument.sql.pool.connection_budget import NoRoom
+from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted
 from rendezvous_raft.tracking import backoff
 
 PRIMARY = Address("db", 5432, "shop", "")
@@ -21,45 +21,49 @@ PRIMARY = Address("db", 5432, "shop", "")
 def pool(monkeypatch):
     for name in ("IDLE_S", "CHECK_S", "QUICK_CHECK_S", "LIFE_S"):
         monkeypatch.setattr(pool_policy, name, float("inf"))
-    yield (pool := primary_pool.Twins())
+    yield (pool := primary_pool.PrimaryPool())
     pool.close_idle()
 
 
 def test_only_a_tight_server_gets_its_idle_connection_back_at_once(pool):
-    roomy, tight = (pool.take(PRIMARY._replace(port=n), None, is_async=False) for n in (1, 2))
-    for twin, usage in ((roomy, "16/24"), (tight, "17/24")):
-        twin.link = SimpleNamespace(status=lambda: Status.IDLE)  # stands in for a driver
-        twin.room.note_usage(usage, 0.0)
-        pool.give_back(twin)
+    ample, tight = (pool.take(PRIMARY._replace(port=n), None, is_async=False) for n in (1, 2))
+    for connection, usage in ((ample, "16/24"), (tight, "17/24")):
+        connection.link = SimpleNamespace(status=lambda: Status.IDLE)  # stands in for a driver
+        connection.budget.note_usage(usage, 0.0)
+        pool.give_back(connection)
 
     until_sync(lambda: not tight.is_idle)
 
-    assert pool.take(roomy.address, None, is_async=False) is roomy
+    assert pool.take(ample.address, None, is_async=False) is ample
     assert pool.take(tight.address, None, is_async=False) is not tight
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_a_twin_waits_for_its_request_only_while_that_runs(pool, has_ended):
     request = new_request()
-    twin = pool.take(PRIMARY, None, is_async=False)
-    twin.link = SimpleNamespace(status=lambda: Status.IDLE)  # stands in for a driver
-    twin.state, twin.user, twin.request = "first", lambda: "one reader", lambda: request
-    pool.give_back(twin)
+    connection = pool.take(PRIMARY, None, is_async=False)
+    connection.link = SimpleNamespace(status=lambda: Status.IDLE)  # stands in for a driver
+    connection.state, connection.user, connection.request = (
+        "first",
+        lambda: "one reader",
+        lambda: request,
+    )
+    pool.give_back(connection)
     if has_ended:
         request.end()
 
     taken = pool.take(PRIMARY, None, is_async=False, state="second", user="another reader")
 
-    assert (taken is twin) is has_ended
+    assert (taken is connection) is has_ended
 
 
 def test_a_refused_second_connection_does_not_delay_the_next_first_one(pool, monkeypatch):
     def take():
         return pool.take(PRIMARY, None, is_async=False)
 
-    def refuse(twin):
-        pool.discard(twin)
-        pool.do_without(twin, is_full=True)
+    def refuse(connection):
+        pool.discard(connection)
+        pool.do_without(connection, is_full=True)
 
     monkeypatch.setattr(backoff, "clock", SimpleNamespace(monotonic=lambda: 0.0))
     pool.admit(first := take())
@@ -67,5 +71,5 @@ def test_a_refused_second_connection_does_not_delay_the_next_first_one(pool, mon
     assert take() is None
     pool.discard(first)
     refuse(take())
-    with pytest.raises(NoRoom):
+    with pytest.raises(BudgetExhausted):
         take()

@@ -13,17 +13,17 @@ from rendezvous_raft import RendezvousContext, current_context
 from rendezvous_raft.context import serving
 from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.instrument import receiving
-from rendezvous_raft.instrument.request.incoming import Arrivals
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.propagation import context_headers, update_context
 from rendezvous_raft.propagation.calls import IncomingCall
 from rendezvous_raft.propagation.cookie import BrowserCookie
 from rendezvous_raft.propagation.edge import http_headers
-from rendezvous_raft.tracking.writes import ledger
+from rendezvous_raft.tracking.writes import recent_writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 COOKIE = BrowserCookie(secret="of this test", timeout_s=0.2, max_age_s=600)  # noqa: S106
-EDGE = Arrivals(start_requests=True, cookie=COOKIE)
+EDGE = IncomingPolicy(start_requests=True, cookie=COOKIE)
 BRIEF = generated() | {"timeout": 0.2}
 
 
@@ -105,7 +105,7 @@ def test_a_missing_table_costs_one_warning(rig, costs):
     rig.callback(rig.sql, "ALTER TABLE set_aside RENAME TO rendezvous_branches")
     rig.servers.replicate()
     _, message = post(rig.connect())
-    ledger.__init__()  # as in another process
+    recent_writes.__init__()  # as in another process
     on_replica = ROWS if "+" in rig.driver else []  # only SQLAlchemy can move
     for region, rows in [("eu", ROWS), ("us", on_replica)] * 2:
         with receiving(message):
@@ -120,7 +120,7 @@ def lose_write(rig):
     sent = post(rig.connect())
     rig.sql("DELETE FROM items", "DELETE FROM rendezvous_branches WHERE branch_id LIKE 'shop%'")
     rig.servers.replicate()
-    ledger.__init__()
+    recent_writes.__init__()
     return sent
 
 
@@ -179,7 +179,7 @@ def test_a_full_context_costs_nothing_on_the_primary(rig, costs):
             with called(headers) as part:
                 primary.execute(BUMP)
             update_context(part.response_headers())
-        ledger.__init__()
+        recent_writes.__init__()
         for _ in range(2):
             with called(context_headers()) as callee:
                 assert CUT_OFF in callee.session.unnamed

@@ -41,9 +41,9 @@ from rendezvous_raft.instrument.sql import checkpoint_writer, marker_check
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.instrument.sql.adapters.pymysql import PymysqlLink
 from rendezvous_raft.instrument.sql.connection import replication_proof
-from rendezvous_raft.instrument.sql.fallback import read as primary
+from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.language import catalog
-from rendezvous_raft.instrument.sql.pool.primary_pool import twins
+from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
 from rendezvous_raft.tracking import checkpoints, missing_evidence
 from rendezvous_raft.tracking.sources import NoCheckpoint
 
@@ -59,11 +59,11 @@ MOVED, STAYED = {"moved": 1}, {"guessed": 1}
 @pytest.fixture
 def start(rig, monkeypatch):
     """Returns a function that instruments with a rule like that of `init`, and gives the `add`."""
-    monkeypatch.setattr(primary, "ATTEMPT_S_MIN", 60.0)
+    monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 60.0)
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
     monkeypatch.setattr(replication_proof, "SHARED_S", 0.0)
     monkeypatch.setattr(replication_proof, "PROOF_S", 0.0)
-    forget_warnings(primary)
+    forget_warnings(fallback_read)
     rig.sql(ORIGIN, INSERT)
     rig.servers.replicate()
 
@@ -255,13 +255,13 @@ def test_a_named_replica_that_is_a_primary_causes_one_warning(rig, start, caplog
 def test_a_promoted_replica_rarely_waits_for_a_former_primary_that_is_silent(
     rig, start, monkeypatch, caplog, is_silent, attempts
 ):
-    async def unreachable(_upstream, target, _step):
+    async def unreachable(_checkpoint_writer, target, _step):
         """A stand-in for the connection to a server that is down, or does not answer."""
         (asked if threading.get_ident() == own else apart).append(target.address.port)
         raise NoCheckpoint("unreachable", is_silent=is_silent)
 
     fix_backoffs(monkeypatch, 0)
-    monkeypatch.setattr(checkpoint_writer.SqlUpstream, "_on", unreachable)
+    monkeypatch.setattr(checkpoint_writer.SqlCheckpointWriter, "_on", unreachable)
     own, apart = threading.get_ident(), []
     forget_warnings(checkpoint_writer)
     pair, asked, rounds = rig.servers.pair[::-1], [], []
@@ -335,7 +335,7 @@ class Tokens:
         clause = "IDENTIFIED BY" if self._rig.servers.is_mysql else "PASSWORD"
         self._rig.sql(*(f"ALTER USER {one} {clause} '{self.current}'" for one in ("one", "two")))
         self._rig.servers.replicate()
-        twins.close_idle()
+        shared_pool.close_idle()
 
     @staticmethod
     def _needs_password(login):
@@ -470,7 +470,7 @@ def test_a_creator_that_shares_one_connection_keeps_it(rig, start, was_used):
     shared.execute(BUMP)
     with request() as counts, fresh():
         assert reader(READ)[0] == ROWS
-    twins.close_idle()
+    shared_pool.close_idle()
     assert (counts, rig.sql(READ), shared.execute(READ).fetchall()) == (MOVED, ROWS, [(1, 1)])
 
 

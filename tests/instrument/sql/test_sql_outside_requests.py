@@ -34,11 +34,11 @@ from rendezvous_raft.tracking import (
     startup_reads,
     unprotected,
 )
-from rendezvous_raft.tracking.sources import LOOK_MAX, Witness
+from rendezvous_raft.tracking.sources import MARKERS_PER_CHECK_MAX, SeenMarkers
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
-EDGE = incoming.Arrivals(start_requests=True)
+EDGE = incoming.IncomingPolicy(start_requests=True)
 MOVING = ["postgresql+psycopg"]
 
 
@@ -272,14 +272,14 @@ def test_a_migration_may_remove_the_table_of_markers(rig, costs, script, autocom
 
 def test_a_process_that_lives_for_weeks_keeps_little(script, monkeypatch):
     script()
-    session, witness = current_session(), Witness()
-    for number in range(5 * LOOK_MAX):
+    session, seen = current_session(), SeenMarkers()
+    for number in range(5 * MARKERS_PER_CHECK_MAX):
         marker = f"shop-{number}"
         end = RendezvousContext(f"r{number}", lineage=Lineage(((marker, "here"),)))
         jobs.learn_end(number, end.encode())
-        witness.settle(session, "shop", [marker], 0)
-    assert len(session.markers) == len(session.unacknowledged) == LOOK_MAX
-    assert max(len(witness.found), len(jobs._learned[session])) < 3 * LOOK_MAX
+        seen.settle(session, "shop", [marker], 0)
+    assert len(session.markers) == len(session.unacknowledged) == MARKERS_PER_CHECK_MAX
+    assert max(len(seen.found), len(jobs._learned[session])) < 3 * MARKERS_PER_CHECK_MAX
     assert (session.earlier, session.unprotected) == (None, "no_request")
     assert marker in jobs.fields_to_send()[jobs.CONTEXT]
     for _ in range(2):

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rendezvous_raft.instrument.sql.pool import policy
-from rendezvous_raft.instrument.sql.pool.connection_budget import Room
-from rendezvous_raft.instrument.sql.pool.policy import Choice, Slot
+from rendezvous_raft.instrument.sql.pool.connection_budget import ConnectionBudget
+from rendezvous_raft.instrument.sql.pool.policy import PoolChoice, Slot
 from rendezvous_raft.instrument.sql.pool.primary_pool import SWEEP_S
 
 NOW_S = 100.0
@@ -22,13 +22,13 @@ connections = st.lists(
 
 
 def server(used, limit=100, **facts):
-    (room := Room(**facts)).note_usage(f"{used}/{limit} 3/-1", NOW_S)
-    return room
+    (budget := ConnectionBudget(**facts)).note_usage(f"{used}/{limit} 3/-1", NOW_S)
+    return budget
 
 
-def slot(room, kind=0, is_for_checkpoints=False, idle_since_s=None):
+def slot(budget, kind=0, is_for_checkpoints=False, idle_since_s=None):
     return Slot(
-        room=room,
+        budget=budget,
         kind=kind,
         is_for_checkpoints=is_for_checkpoints,
         idle_since_s=idle_since_s,
@@ -53,9 +53,9 @@ def choose(new, slots, *, is_paused=False):
     ],
 )
 def test_a_process_gets_the_connections_that_the_manual_lists(used, fallbacks, checkpoints, pooled):
-    def count(room, is_for_checkpoints):
-        new, slots = slot(room, 0, is_for_checkpoints), []
-        while choose(new, slots)[0] is Choice.OPEN and policy.fits(new, slots):
+    def count(budget, is_for_checkpoints):
+        new, slots = slot(budget, 0, is_for_checkpoints), []
+        while choose(new, slots)[0] is PoolChoice.OPEN and policy.fits(new, slots):
             slots.append(replace(new))
         return len(slots)
 
@@ -65,7 +65,7 @@ def test_a_process_gets_the_connections_that_the_manual_lists(used, fallbacks, c
 
 def test_a_burst_begins_at_most_eight_logins_before_it_knows_the_usage():
     new, slots = Slot(created_s=NOW_S), []
-    while choose(new, slots)[0] is Choice.OPEN:
+    while choose(new, slots)[0] is PoolChoice.OPEN:
         slots.append(replace(new))
     assert len(slots) == 8
 
@@ -73,10 +73,10 @@ def test_a_burst_begins_at_most_eight_logins_before_it_knows_the_usage():
 @given(percents, percents, connections)
 def test_a_fuller_server_never_leaves_a_process_more_connections(first, second, drawn):
     def kept(used):
-        room = server(used)
-        slots = [slot(room, *one) for one in drawn]
-        rest = [one for one in slots if one not in policy.surplus(room, slots)]
-        assert not policy.surplus(room, rest)
+        budget = server(used)
+        slots = [slot(budget, *one) for one in drawn]
+        rest = [one for one in slots if one not in policy.surplus(budget, slots)]
+        assert not policy.surplus(budget, rest)
         return len(rest)
 
     assert len(drawn) == kept(0) >= kept(min(first, second)) >= kept(max(first, second))
@@ -85,31 +85,31 @@ def test_a_fuller_server_never_leaves_a_process_more_connections(first, second, 
 
 @given(st.integers(0, 20), connections, st.booleans(), st.booleans())
 def test_a_read_replaces_only_an_idle_connection_and_keeps_the_budget(used, drawn, purpose, paused):
-    room = server(used, 20)
-    new, slots = slot(room, 0, purpose), [slot(room, *one) for one in drawn]
+    budget = server(used, 20)
+    new, slots = slot(budget, 0, purpose), [slot(budget, *one) for one in drawn]
     choice, replaced = choose(new, slots, is_paused=paused)
-    assert choice is not (Choice.OPEN if paused else Choice.GIVE_UP)
+    assert choice is not (PoolChoice.OPEN if paused else PoolChoice.GIVE_UP)
     if replaced:
         assert (choice, replaced.is_idle, replaced.is_for_checkpoints) == (
-            Choice.OPEN,
+            PoolChoice.OPEN,
             True,
             purpose,
         )
-    elif choice is Choice.OPEN:
+    elif choice is PoolChoice.OPEN:
         assert policy.fits(new, slots) or all(one.is_for_checkpoints != purpose for one in slots)
 
 
 @given(percents, connections, st.booleans())
 def test_an_old_usage_never_ends_fallback(used, drawn, is_pooled):
-    room = replace(server(used, is_pooled=is_pooled), checked_s=NOW_S - 3)
-    assert choose(slot(room), [slot(room, *one) for one in drawn])[0] is Choice.OPEN
+    budget = replace(server(used, is_pooled=is_pooled), checked_s=NOW_S - 3)
+    assert choose(slot(budget), [slot(budget, *one) for one in drawn])[0] is PoolChoice.OPEN
 
 
 @given(percents, st.booleans(), st.booleans(), st.floats(0, 0.2))
 def test_an_idle_connection_closes_when_the_manual_says(used, is_pooled, is_hidden, login_s):
-    room = replace(server(used), is_pooled=is_pooled, is_hidden=is_hidden, login_s=login_s)
+    budget = replace(server(used), is_pooled=is_pooled, is_hidden=is_hidden, login_s=login_s)
     idle_s = 1 if is_pooled or is_hidden else 0.1 if used > 70 else 4
-    one = slot(room, idle_since_s=NOW_S)
+    one = slot(budget, idle_since_s=NOW_S)
     assert not policy.must_close(one, NOW_S + idle_s - 0.01)
     assert policy.must_close(one, NOW_S + idle_s)
 
@@ -117,19 +117,19 @@ def test_an_idle_connection_closes_when_the_manual_says(used, is_pooled, is_hidd
 @given(st.floats(0.5, 10), st.booleans())
 def test_a_distant_connection_outlasts_its_login_unless_the_server_is_tight(login_s, is_pooled):
     for used in (10, 75):
-        room = server(used, is_pooled=is_pooled, login_s=login_s)
-        closes = policy.must_close(slot(room, idle_since_s=NOW_S + login_s), NOW_S + 4 * login_s)
+        budget = server(used, is_pooled=is_pooled, login_s=login_s)
+        closes = policy.must_close(slot(budget, idle_since_s=NOW_S + login_s), NOW_S + 4 * login_s)
         assert closes == (used == 75 and not is_pooled)
 
 
 @given(st.integers(1, 1_000), st.integers(0, 31), st.booleans())
 def test_another_process_frees_its_idle_connection_before_the_last_retry(used, burst, purpose):
-    one = slot(room := server(used, used + burst), 0, purpose, NOW_S)
+    one = slot(budget := server(used, used + burst), 0, purpose, NOW_S)
     facts = {"has_released": False, "others_may_hold": True, "blocks_loop": False}
     noticed_s = NOW_S + policy.retry_pause_s(1, 0.0, **facts) - 2 * SWEEP_S
-    assert policy.is_check_due(room, noticed_s)
-    room.note_usage(f"{used + burst}/{used + burst}", noticed_s)
-    assert policy.surplus(room, [one]) == [one]
+    assert policy.is_check_due(budget, noticed_s)
+    budget.note_usage(f"{used + burst}/{used + burst}", noticed_s)
+    assert policy.surplus(budget, [one]) == [one]
 
 
 @given(st.floats(0, 1), st.booleans(), st.booleans(), st.booleans())

@@ -9,9 +9,9 @@ from rendezvous_raft.instrument.sql import SqlRule
 from rendezvous_raft.instrument.sql.connection.replication_proof import (
     PROOF_S,
     SHARED_S,
+    NotItsPrimary,
     Position,
-    Proof,
-    Unrelated,
+    StandbyProof,
     is_filtered,
 )
 
@@ -32,19 +32,19 @@ def at(lsn, **others):
     ],
 )
 def test_a_standby_has_to_pass_a_position_of_the_primary(before, primary, after, holds):
-    assert Proof().holds(before, primary, after, 0) is holds
+    assert StandbyProof().holds(before, primary, after, 0) is holds
 
 
 @pytest.mark.parametrize(
     "standby", [at(50, data="8/shop"), at(50, timeline=2), at(50, checkpoint_s=1_001), at(51)]
 )
 def test_a_standby_with_more_than_the_primary_is_unrelated(standby):
-    with pytest.raises(Unrelated):
-        Proof().holds(standby, at(50), standby, 0)
+    with pytest.raises(NotItsPrimary):
+        StandbyProof().holds(standby, at(50), standby, 0)
 
 
 def test_a_distant_standby_reaches_an_earlier_position():
-    proof = Proof()
+    proof = StandbyProof()
     assert not proof.holds(at(40), at(50), at(40), 0)
     assert proof.holds(at(50), at(90), at(50), 1)
 
@@ -60,13 +60,13 @@ def test_a_distant_standby_reaches_an_earlier_position():
     ],
 )
 def test_a_proof_lasts_briefly_or_while_the_standby_receives_nothing(standby, now_s, holds):
-    proof = Proof()
+    proof = StandbyProof()
     assert proof.holds(at(40), at(50), at(60), 0)
     assert proof.holds(standby, at(90), standby, now_s) is holds
 
 
 def test_the_primary_is_asked_often_only_when_a_proof_is_running_out():
-    proof, pauses = Proof(), []
+    proof, pauses = StandbyProof(), []
     assert proof.holds(at(40), at(50), at(60), 0)
     for now_s in (1, PROOF_S - 1):
         assert proof.holds(at(61 + now_s), at(90), at(61 + now_s), now_s)
@@ -84,7 +84,7 @@ def test_the_primary_is_asked_often_only_when_a_proof_is_running_out():
     ],
 )
 def test_a_standby_at_a_known_position_renews_the_proof(standby, holds):
-    proof = Proof()
+    proof = StandbyProof()
     assert proof.holds(at(40), at(50), at(60), 0)
     assert proof.holds(at(70), at(90), at(70), 1)
     proof.renew(standby, 2)
@@ -101,7 +101,7 @@ def test_a_standby_at_a_known_position_renews_the_proof(standby, holds):
     ],
 )
 def test_a_late_standby_differs_from_that_of_another_primary(standby, has_standbys, expected):
-    proof, primary = Proof(), at(50, time_s=100, has_standbys=has_standbys)
+    proof, primary = StandbyProof(), at(50, time_s=100, has_standbys=has_standbys)
     assert not proof.holds(standby, primary, standby, 0)
     assert proof.has_other_source(standby, primary) is expected
 

@@ -21,7 +21,7 @@ from rendezvous_raft.instrument import checkpoint_async
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sql.adapters import sqlalchemy_orm
 from rendezvous_raft.shims.sql import AsyncSqlShim, SqlShim
-from rendezvous_raft.tracking.writes import ledger
+from rendezvous_raft.tracking.writes import recent_writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 in_both_modes = pytest.mark.parametrize("standalone", [False, long(True)])
@@ -33,7 +33,7 @@ def request(rig, *, standalone):
 
 def elsewhere(text):
     """Receives a context as another process does, which knows nothing of its writes."""
-    ledger.__init__()
+    recent_writes.__init__()
     return use_context(RendezvousContext.decode(text))
 
 

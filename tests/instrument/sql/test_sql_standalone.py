@@ -35,7 +35,7 @@ from rendezvous_raft.monitor.probes.mysql import MysqlServer
 from rendezvous_raft.monitor.probes.postgres import PostgresServer
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import MYSQL_SCHEMA, POSTGRES_SCHEMA
-from rendezvous_raft.tracking.writes import ledger
+from rendezvous_raft.tracking.writes import recent_writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
@@ -46,7 +46,7 @@ def request():
 
 def elsewhere(text):
     """Receives a context as another process does, which knows nothing of its writes."""
-    ledger.__init__()
+    recent_writes.__init__()
     return use_context(RendezvousContext.decode(text))
 
 

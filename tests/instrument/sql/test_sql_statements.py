@@ -37,9 +37,9 @@ MYSQL = {
 }
 
 
-@pytest.mark.parametrize(("text", "steps"), (POSTGRES | MYSQL).items())
-def test_the_steps_of_a_text(text, steps):
-    assert [step.name for step in describe(text, is_mysql=text in MYSQL).steps] == steps.split()
+@pytest.mark.parametrize(("text", "kinds"), (POSTGRES | MYSQL).items())
+def test_the_steps_of_a_text(text, kinds):
+    assert [kind.name for kind in describe(text, is_mysql=text in MYSQL).kinds] == kinds.split()
 
 
 def test_only_a_write_that_copies_from_a_table_reads():
@@ -72,4 +72,4 @@ def test_a_function_after_a_percent_sign_is_no_parameter():
     st.booleans(),
 )
 def test_any_text_has_a_step(parts, is_mysql):
-    assert describe("".join(parts), is_mysql=is_mysql).steps
+    assert describe("".join(parts), is_mysql=is_mysql).kinds

@@ -21,7 +21,7 @@ from rendezvous_raft.protocol.markers import BESIDE, WITHDRAWN
 from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.tls.authority import CertificateSpec
 from rendezvous_raft.tls.identity import ClientRole
-from rendezvous_raft.tracking.required_writes import Asked, Cluster, Needs
+from rendezvous_raft.tracking.required_writes import ClusterAccess, NodeAnswers, RequiredWrites
 
 
 def register(client, branch_id="b", **options):
@@ -76,8 +76,10 @@ async def test_instrumented_reads_believe_only_the_notice_of_the_writer(secured,
     await register(writer, locator=BESIDE + b"origin")
     await register(await secured.sdk(caller), "notice", monitored=False, locator=WITHDRAWN + b"b")
     with use_context(RendezvousContext("r")):
-        cluster = Cluster(writer, is_async=True)
-        needs = Needs(current_session(), Rule(service="posts", regions=BOTH), cluster, Asked())
+        cluster = ClusterAccess(writer, is_async=True)
+        needs = RequiredWrites(
+            current_session(), Rule(service="posts", regions=BOTH), cluster, NodeAnswers()
+        )
         await needs.ask(20, is_blocked=False)
         assert list(needs.wanted(in_snapshot=False)) == ([] if caller == "client" else ["b"])
 

@@ -158,7 +158,7 @@ def test_a_hold_covers_the_write_of_the_page_before_it(story, monkeypatch):
                 assert await hold_async(60 if is_visible else 2) is is_visible
             world.shards[0].replicate()
 
-    monkeypatch.setattr(cluster_client, "_closes", {})
+    monkeypatch.setattr(cluster_client, "_waiters", {})
     story(browse)
 
 
@@ -178,7 +178,7 @@ def test_register_all_registers_the_writes_of_a_page(story, monkeypatch):
         assert [await write(world, work)] == await registered(world)
 
     monkeypatch.setenv("RENDEZVOUS_REGISTER_ALL", "true")
-    monkeypatch.setattr(cluster_client, "_closes", {})
+    monkeypatch.setattr(cluster_client, "_waiters", {})
     story(serve)
 
 

@@ -124,17 +124,17 @@ async def test_a_read_moves_although_a_failover_has_lost_an_earlier_write(site):
 
 
 async def test_a_read_that_may_proceed_does_not_repeat_a_look_that_fails(site):
-    looks = []
+    checks = []
 
-    def look(*_):
-        looks.append(1)
+    def find_markers(*_):
+        checks.append(1)
         raise LookupError("the table is missing")
 
     await site.write(site.page, site.first)
-    site.first.replica.look = look
+    site.first.replica.find_markers = find_markers
     rule = replace(WAITS, timeout=5, on_timeout="proceed")
     assert (await site.world.query(site.page, site.first.replica, rule))[1] == "counted"
-    assert len(looks) == 1
+    assert len(checks) == 1
 
 
 @pytest.mark.parametrize("rule", [WAITS, MOVES], ids=["waits", "moves"])

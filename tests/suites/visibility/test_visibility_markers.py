@@ -395,11 +395,12 @@ FAULTS = {
     "an id has the time of its writer": (
         STALE, writes.ServerClock, "now_ms", "if self._offset_ms is None", "if True"),
     "a reader ignores the horizon": (
-        BLOCKED, data_identity.Origin, "explain", "(missing, latest_horizon)", "(missing, '')"),
+        BLOCKED, data_identity.DataIdentity, "explain",
+        "(missing, latest_horizon)", "(missing, '')"),
     "a late replica is taken for another shard": (
-        STALE, data_identity.Origin, "_compare", "if kind != self.kind", "if True"),
+        STALE, data_identity.DataIdentity, "_compare", "if kind != self.kind", "if True"),
     "the ids from a released SDK are ignored": (
-        STALE, required_writes.Needs, "wanted", "elif self._has_unnamed", "elif False"),
+        STALE, required_writes.RequiredWrites, "wanted", "elif self._has_unnamed", "elif False"),
     "a read that gives up is not counted": (
         STALE, reads._Read, "_give_up", "self.problems.append(", "list("),
     "a response is ignored": (
@@ -411,7 +412,7 @@ FAULTS = {
     "a request keeps its checkpoint after it has lost a context": (
         STALE, reads, "choose", " and known.serves(since_s)", ""),
     "a checkpoint serves only the earliest of its causes": (
-        STALE, reads, "demand_of", "max(", "min("),
+        STALE, reads, "strictest_of", "max(", "min("),
 }  # fmt: skip
 RARE = {"a write replaces markers that its server lacks", "a reader ignores the horizon"}
 """These take the longest to show."""

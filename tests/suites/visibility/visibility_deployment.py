@@ -34,13 +34,13 @@ from rendezvous_raft.tracking import (
     required_writes,
     writes,
 )
-from rendezvous_raft.tracking.data_identity import Origin
-from rendezvous_raft.tracking.sources import NoCheckpoint, Source, Witness
+from rendezvous_raft.tracking.data_identity import DataIdentity
+from rendezvous_raft.tracking.sources import NoCheckpoint, SeenMarkers, Source
 
 SERVICES = ("shop", "media")
 RULES = {name: Rule(service=name, regions=["us"]) for name in SERVICES}
 COOKIE = cookie.BrowserCookie(secret="s" * 16, timeout_s=0.05, max_age_s=100 * DAY)
-EDGE = incoming.Arrivals(start_requests=True, cookie=COOKIE)
+EDGE = incoming.IncomingPolicy(start_requests=True, cookie=COOKIE)
 CHECKPOINT_S = 0.004
 _numbers = itertools.count()
 
@@ -76,9 +76,9 @@ class Server:
 
     def origin(self):
         ids = horizon.origin_ids(self.rows)
-        return Origin(kind="p", servers=[self.shard.name], database="app", ids=ids)
+        return DataIdentity(kind="p", servers=[self.shard.name], database="app", ids=ids)
 
-    def look(self, rule, branch_ids):
+    def find_markers(self, rule, branch_ids):
         return self.rows.intersection(branch_ids)
 
     async def explain(self, rule, missing):
@@ -123,7 +123,7 @@ class Process:
     client: object
     """None: standalone."""
     skew_s: float = 0
-    ledger: writes.Ledger = field(default_factory=writes.Ledger)
+    ledger: writes.RecentWrites = field(default_factory=writes.RecentWrites)
     idle: dict = field(default_factory=dict)
     """Its connection to each server."""
 
@@ -131,7 +131,7 @@ class Process:
         self.reader = reads.Reader(self.client and object(), self.client)
 
     def connection(self, server):
-        return self.idle.setdefault(server, Witness(server.identity, lasts=True))
+        return self.idle.setdefault(server, SeenMarkers(server.identity, lasts=True))
 
 
 @dataclass(eq=False)
@@ -147,7 +147,7 @@ class Work:
 
 
 @dataclass
-class Upstream:
+class CheckpointWriter:
     """The way to the primary of a server. The answer to a checkpoint takes some time."""
 
     world: Deployment
@@ -199,8 +199,8 @@ class Deployment(World):
         patch.setattr(incoming, "_ids", self.us._ids)
         patch.setattr(registrar, "_submit", lambda branch, **_: self.queued.append(branch))
         patch.setattr(reports, "offer_summaries", lambda *_: None)  # they need a thread
-        for name in vars(writes.ledger):
-            patch.setattr(writes.ledger, name, None)
+        for name in vars(writes.recent_writes):
+            patch.setattr(writes.recent_writes, name, None)
 
     async def start(self, kinds, skews_s=()):
         """Returns a process for each of `standalone` and `cluster`."""
@@ -257,7 +257,7 @@ class Deployment(World):
 
     def within(self, work):
         self.process = work.process
-        vars(writes.ledger).update(vars(work.process.ledger))
+        vars(writes.recent_writes).update(vars(work.process.ledger))
         return use_session(work.session)
 
     # Contexts
@@ -298,16 +298,16 @@ class Deployment(World):
 
     async def begin(self, work, shard, service="shop"):
         server, rule = shard.primary, RULES[service]
-        witness, origin = work.process.connection(server), server.origin().text
+        seen, origin = work.process.connection(server), server.origin().text
         del work.process.idle[server]
         with self.within(work):
-            await writes.look_back(work.session, rule, origin, witness, server.look)
+            await writes.find_earlier_markers(work.session, rule, origin, seen, server.find_markers)
             write = writes.Write(
                 work.process.client,
                 work.session,
                 "db:5432/app",
                 origin,
-                witness=witness,
+                witness=seen,
                 ulid=writes.ServerClock(self.clock.wall_ms()).ulid,
                 locator=BESIDE + shard.place.encode(),
             )
@@ -355,9 +355,11 @@ class Deployment(World):
         process, chosen = work.process, [server]
 
         def source(of, **more):
-            origin, witness = of.shard.place, process.connection(of)
-            more["upstream"] = partial(Upstream, self, of)
-            return Source("db:5432/app", of.look, lambda: origin, None, witness, of.explain, **more)
+            origin, seen = of.shard.place, process.connection(of)
+            more["upstream"] = partial(CheckpointWriter, self, of)
+            return Source(
+                "db:5432/app", of.find_markers, lambda: origin, None, seen, of.explain, **more
+            )
 
         async def move(rule, left_s):
             # A stand-in for the proof of replication, which `test_sql_fallback.py` tests.

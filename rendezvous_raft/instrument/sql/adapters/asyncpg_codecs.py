@@ -31,14 +31,14 @@ def types_of(connection: Any) -> frozenset[tuple[str, str]]:
     return frozenset(_calls.get(connection, ()))
 
 
-async def copy(connection: Any, twin: Any) -> bool:
+async def copy(connection: Any, primary: Any) -> bool:
     """Gives a twin the codecs of a connection with the same `types_of`. False: it had them."""
     if connection not in _calls:
         raise RuntimeError("the connection is older than the instrumentation")
     has_changed = False
     for key, (method, options) in _calls[connection].items():
-        if key not in _calls[twin] or _effect(*_calls[twin][key]) != _effect(method, options):
-            await getattr(twin, method)(key[1], **options)
+        if key not in _calls[primary] or _effect(*_calls[primary][key]) != _effect(method, options):
+            await getattr(primary, method)(key[1], **options)
             has_changed = True
     return has_changed
 

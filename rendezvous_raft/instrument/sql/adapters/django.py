@@ -24,8 +24,8 @@ from rendezvous_raft.instrument.sql.connection.factories import (
     time_limits,
 )
 from rendezvous_raft.instrument.sql.connection.link import Address, Link, redirected
-from rendezvous_raft.instrument.sql.fallback import read as primary
-from rendezvous_raft.instrument.sql.fallback.cursor import MovedCursor, Result, fetch
+from rendezvous_raft.instrument.sql.fallback.cursor import FallbackCursor, QueryResult, fetch
+from rendezvous_raft.instrument.sql.fallback.read import FallbackRead, may_fall_back
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
 from rendezvous_raft.tracking.sync_async import run_now
 
@@ -40,7 +40,7 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
 
 
 def factories() -> Iterator[MapperFactory]:
-    """See `Primaries.configured`."""
+    """See `KnownPrimaries.configured`."""
     for alias in sorted(connections, key=lambda alias: alias != DEFAULT_DB_ALIAS):
         if (factory := _factory_of(alias)) is not None:
             yield factory
@@ -101,7 +101,7 @@ def _note_factory(owner: SqlInstrumentor, database: Any) -> None:
 def _execute(
     owner: SqlInstrumentor, original: Hook, cursor: Any, sql: Any, params: Any, *rest: Any
 ) -> Any:
-    if type(cursor.cursor) is MovedCursor:
+    if type(cursor.cursor) is FallbackCursor:
         cursor.cursor = cursor.cursor.own
     database = cursor.db
     tracked = owner.known(database.connection)
@@ -113,25 +113,25 @@ def _execute(
     elif tracked is not None:
         tracked.has_factory = True
     if (
-        primary.may_move(owner, database.connection)
+        may_fall_back(owner, database.connection)
         and isinstance(sql, str)
         and not (database.needs_rollback or isinstance(cursor.cursor, CursorWrapper))
         and not getattr(cursor.cursor, "closed", False)
         and (link := link_to(database.connection, owner.libraries))
     ):
-        move = primary.Move(owner, link, sql)
+        fallback = FallbackRead(owner, link, sql)
         arguments = (sql,) if params is None else (sql, params)
         streams = bool(getattr(cursor.cursor, "name", None))
         with database.wrap_database_errors:
-            result = run_now(move.run(partial(_send, cursor, arguments), streams=streams))
+            result = run_now(fallback.run(partial(_send, cursor, arguments), streams=streams))
         if result is not None:
-            cursor.cursor = MovedCursor(cursor.cursor, result)
+            cursor.cursor = FallbackCursor(cursor.cursor, result)
             return cursor.cursor if result.returned is ... else result.returned
     return original(cursor, sql, params, *rest)
 
 
-def _send(cursor: Any, arguments: tuple[Any, ...], twin: Link) -> Result:
+def _send(cursor: Any, arguments: tuple[Any, ...], primary: Link) -> QueryResult:
     database = copy.copy(cursor.db)
-    database.connection = twin.connection
-    moved = database.create_cursor(getattr(cursor.cursor, "name", None))
-    return fetch(twin, moved, cursor.cursor, lambda one: one.execute(*arguments))
+    database.connection = primary.connection
+    primary_cursor = database.create_cursor(getattr(cursor.cursor, "name", None))
+    return fetch(primary, primary_cursor, cursor.cursor, lambda one: one.execute(*arguments))

@@ -24,7 +24,7 @@ from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.dialects import MYSQL
-from rendezvous_raft.instrument.sql.language.mysql_diagnostics import Diagnostics, Result
+from rendezvous_raft.instrument.sql.language.mysql_diagnostics import Diagnostics, LastResult
 
 diagnostics_of: WeakKeyDictionary[Any, Diagnostics] = WeakKeyDictionary()
 
@@ -35,7 +35,7 @@ class MysqlLink(Link):
     dialect = MYSQL
 
     @abstractmethod
-    def last_result(self) -> Result:
+    def last_result(self) -> LastResult:
         """Returns what the driver knows of the last statement."""
 
     @abstractmethod
@@ -59,11 +59,11 @@ class MysqlLink(Link):
         """See `Link.options`."""
         return super().options(), self.connection.encoding
 
-    async def adopt_diagnostics(self, twin: Link) -> None:
+    async def adopt_diagnostics(self, primary: Link) -> None:
         """See `Link.adopt_diagnostics`."""
-        assert isinstance(twin, MysqlLink)  # noqa: S101 - it has the same driver
-        await twin.diagnostics().save(twin.send)
-        diagnostics_of[self.connection] = diagnostics_of.pop(twin.connection)
+        assert isinstance(primary, MysqlLink)  # noqa: S101 - it has the same driver
+        await primary.diagnostics().save(primary.send)
+        diagnostics_of[self.connection] = diagnostics_of.pop(primary.connection)
 
     def note_write(self) -> None:
         """See `Link.note_write`."""
@@ -90,7 +90,7 @@ class MysqlLink(Link):
             is_mariadb = "MariaDB" in self.connection.get_server_info()
             known = diagnostics_of[self.connection] = Diagnostics(is_mariadb=is_mariadb)
         if known.unseen is not None and self.connection.open:
-            known.note(self.last_result() if known.unseen else Result(0, has_conditions=False))
+            known.note(self.last_result() if known.unseen else LastResult(0, has_conditions=False))
         return known
 
 

@@ -33,8 +33,8 @@ from rendezvous_raft.instrument.sql.connection.link import (
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
-from rendezvous_raft.instrument.sql.language.mysql_diagnostics import Result
-from rendezvous_raft.instrument.sql.language.statements import Step
+from rendezvous_raft.instrument.sql.language.mysql_diagnostics import LastResult
+from rendezvous_raft.instrument.sql.language.statements import StatementKind
 from rendezvous_raft.instrument.sql.pool.application_logins import log_in, named_in
 from rendezvous_raft.tracking.sync_async import run_now
 
@@ -71,15 +71,15 @@ class MysqldbLink(MysqlLink):
         """See `Link.was_used`."""
         return self.connection not in _settings and not self.has_autocommit()
 
-    def last_result(self) -> Result:
+    def last_result(self) -> LastResult:
         """See `MysqlLink.last_result`."""
         one = self.connection
         if one.errno():
-            return Result()
+            return LastResult()
         count, has_conditions = one.affected_rows(), bool(one.warning_count())
         if not one.field_count():
-            return Result(count, has_conditions)
-        return Result(-1, has_conditions, count if 0 <= count < 2**63 else None)
+            return LastResult(count, has_conditions)
+        return LastResult(-1, has_conditions, count if 0 <= count < 2**63 else None)
 
     async def run(self, text: str) -> Rows:
         """See `Link.run`."""
@@ -114,10 +114,10 @@ class MysqldbLink(MysqlLink):
         given = _settings[self.connection].keywords if self.connection in _settings else {}
         return self.options(), *map(given.get, ("client_flag", "multi_statements", "init_command"))
 
-    async def equip(self, twin: Link) -> None:
-        """See `Link.equip`."""
+    async def copy_conversions(self, primary: Link) -> None:
+        """See `Link.copy_conversions`."""
         for name in ("encoders", "converter", "cursorclass"):
-            setattr(twin.connection, name, getattr(self.connection, name))
+            setattr(primary.connection, name, getattr(self.connection, name))
 
 
 def link_to(connection: Any) -> Link | None:
@@ -177,7 +177,7 @@ def _query(owner: SqlInstrumentor, original: Hook, connection: Any, query: Any) 
 def _has_more(connection: Any, text: str) -> bool:
     if hasattr(connection, "more_results"):  # not in all versions
         return bool(connection.more_results())
-    return statements.skim(text, is_mysql=True).only_step in {None, Step.UNKNOWN}
+    return statements.skim(text, is_mysql=True).only_kind in {None, StatementKind.UNKNOWN}
 
 
 def _next_result(owner: SqlInstrumentor, original: Hook, connection: Any) -> Any:

@@ -134,13 +134,13 @@ class PsycopgLink(Link):
         """See `Link.options`."""
         return super().options(), self.connection.info.parameter_status("client_encoding")
 
-    async def equip(self, twin: Link) -> None:
-        """See `Link.equip`."""
+    async def copy_conversions(self, primary: Link) -> None:
+        """See `Link.copy_conversions`."""
         for name in ("cursor_factory", "server_cursor_factory", "row_factory", "_notice_handlers"):
-            setattr(twin.connection, name, getattr(self.connection, name))
-        twin.connection._adapters = self.connection.adapters
+            setattr(primary.connection, name, getattr(self.connection, name))
+        primary.connection._adapters = self.connection.adapters
         threshold = self.connection.prepare_threshold
-        twin.connection.prepare_threshold = threshold if twin.may_prepare else None
+        primary.connection.prepare_threshold = threshold if primary.may_prepare else None
 
     def _exchange(self, text: str) -> Generator[Any, Any, Rows]:
         pgconn, encoding = self.connection.pgconn, "utf-8"

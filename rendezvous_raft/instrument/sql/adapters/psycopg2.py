@@ -119,9 +119,9 @@ class Psycopg2Link(Link):
         """See `Link.options`."""
         return super().options(), self.connection.encoding
 
-    async def equip(self, twin: Link) -> None:
-        """See `Link.equip`."""
-        own, other = self.connection, twin.connection
+    async def copy_conversions(self, primary: Link) -> None:
+        """See `Link.copy_conversions`."""
+        own, other = self.connection, primary.connection
         if not other.autocommit:
             other.autocommit = True
         other.cursor_factory, other.notices = own.cursor_factory, own.notices

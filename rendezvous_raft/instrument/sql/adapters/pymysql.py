@@ -31,7 +31,7 @@ from rendezvous_raft.instrument.sql.connection.link import (
 )
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language.catalog import Rows
-from rendezvous_raft.instrument.sql.language.mysql_diagnostics import Result
+from rendezvous_raft.instrument.sql.language.mysql_diagnostics import LastResult
 from rendezvous_raft.instrument.sql.pool.application_logins import log_in
 from rendezvous_raft.tracking.sync_async import run_now
 
@@ -58,13 +58,13 @@ class PymysqlLink(MysqlLink):
         has_read = self.connection._result is not None and not self.has_autocommit()
         return has_read or self._has_flag()
 
-    def last_result(self) -> Result:
+    def last_result(self) -> LastResult:
         """See `MysqlLink.last_result`."""
         if (result := self.connection._result) is None:
-            return Result()
+            return LastResult()
         rows = None if result.rows is None else result.affected_rows
         row_count = -1 if result.description else result.affected_rows
-        return Result(row_count, bool(result.warning_count), rows)
+        return LastResult(row_count, bool(result.warning_count), rows)
 
     async def send(self, text: str) -> Rows:
         """See `MysqlLink.send`."""
@@ -110,10 +110,10 @@ class PymysqlLink(MysqlLink):
         flags = self.connection.client_flag & (CLIENT.IGNORE_SPACE | CLIENT.MULTI_STATEMENTS)
         return self.options(), flags, self.connection.init_command
 
-    async def equip(self, twin: Link) -> None:
-        """See `Link.equip`."""
+    async def copy_conversions(self, primary: Link) -> None:
+        """See `Link.copy_conversions`."""
         for name in ("encoders", "decoders", "cursorclass", "use_unicode", "_read_timeout"):
-            setattr(twin.connection, name, getattr(self.connection, name))
+            setattr(primary.connection, name, getattr(self.connection, name))
 
     def fileno(self) -> int:
         """See `Link.fileno`."""

@@ -1,6 +1,6 @@
 """Sends a query of SQLAlchemy to the primary while its replica is late. See `fallback/read.py`.
 
-A late query gets a `MovedCursor`. All else happens on the application's own `Connection`, with the
+A late query gets a `FallbackCursor`. All else happens on the application's own `Connection`, with the
 events, options and log of its engine. A result that streams stays on its replica, and waits.
 """
 # ruff: noqa: SLF001 - the library has no public way to do this
@@ -25,8 +25,8 @@ from rendezvous_raft.instrument.sql.adapters.mysql import redirected_mysql
 from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.connection.factories import DRIVERS, MapperFactory, time_limits
 from rendezvous_raft.instrument.sql.connection.link import Address, Link, redirected
-from rendezvous_raft.instrument.sql.fallback import read as primary
-from rendezvous_raft.instrument.sql.fallback.cursor import MovedCursor, Result, fetch
+from rendezvous_raft.instrument.sql.fallback.cursor import FallbackCursor, QueryResult, fetch
+from rendezvous_raft.instrument.sql.fallback.read import FallbackRead, may_fall_back
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
 from rendezvous_raft.instrument.sql.pool.application_logins import log_in
 from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS, unwrapped
@@ -51,7 +51,7 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
 
 
 def factories() -> Iterator[MapperFactory]:
-    """See `Primaries.configured`."""
+    """See `KnownPrimaries.configured`."""
     for engine in filter(None, [one() for one in _engines.keyrefs()]):
         if engine.dialect.name in SQLALCHEMY_DIALECTS:
             yield _factory_of(engine)
@@ -165,13 +165,13 @@ def _sleep_in_greenlet(seconds: float) -> None:
 
 def _create_cursor(owner: SqlInstrumentor, original: Hook, context: Any) -> Any:
     cursor, connection = original(context), context.root_connection
-    if not (primary.may_move(owner) and _can_move(context)):
+    if not (may_fall_back(owner) and _can_fall_back(context)):
         return cursor
     link, text = owner.link_to(connection), getattr(context, "unicode_statement", "")
-    if link is None or not primary.may_move(owner, link.connection):
+    if link is None or not may_fall_back(owner, link.connection):
         return cursor
     run: Hook = util.await_only if link.is_async else run_now
-    if not run(primary.Move(owner, link, text).is_due()):
+    if not run(FallbackRead(owner, link, text).is_due()):
         return cursor
 
     async def call(function: Hook, *arguments: Any) -> Any:
@@ -186,18 +186,18 @@ def _create_cursor(owner: SqlInstrumentor, original: Hook, context: Any) -> Any:
         def send(one: Any) -> Any:
             return one.execute(statement, *arguments, **options)
 
-        move = primary.Move(owner, link, str(statement))
-        if result := await move.run(partial(call, _send, connection, cursor, send)):
+        fallback = FallbackRead(owner, link, str(statement))
+        if result := await fallback.run(partial(call, _send, connection, cursor, send)):
             return result
         if link.connection is not connection:  # the hooks are in the driver
             return await call(send, cursor)
         async with Call(owner, link, str(statement)):
             return await call(send, cursor)
 
-    return MovedCursor(cursor, execute=lambda *more, **options: run(execute(*more, **options)))
+    return FallbackCursor(cursor, execute=lambda *more, **options: run(execute(*more, **options)))
 
 
-def _can_move(context: Any) -> bool:
+def _can_fall_back(context: Any) -> bool:
     connection = context.root_connection
     if context.dialect.name not in SQLALCHEMY_DIALECTS or context._is_server_side:
         return False
@@ -208,13 +208,13 @@ def _can_move(context: Any) -> bool:
     return not context.executemany and (not is_fixed or connection._is_autocommit_isolation())
 
 
-def _send(connection: Any, like: Any, execute: Hook, twin: Link) -> Result:
-    dbapi = twin.connection
-    if twin.is_async:  # SQLAlchemy gives these drivers an adapter with the DB-API
+def _send(connection: Any, like: Any, execute: Hook, primary: Link) -> QueryResult:
+    dbapi = primary.connection
+    if primary.is_async:  # SQLAlchemy gives these drivers an adapter with the DB-API
         own = connection.connection.dbapi_connection
         offered = {
             "dbapi": connection.dialect.dbapi,
-            "connection": twin.connection,
+            "connection": primary.connection,
             "prepared_statement_cache_size": 0,
             "prepared_statement_name_func": getattr(own, "_prepared_statement_name_func", None),
         }
@@ -223,8 +223,8 @@ def _send(connection: Any, like: Any, execute: Hook, twin: Link) -> Result:
         if connection.dialect.driver == "asyncpg":
             dbapi.isolation_level = "autocommit"  # only we begin transactions on a twin
             cache = getattr(own, "_prepared_statement_cache", None)
-            if twin.may_prepare and cache is not None:  # or the primary plans each query anew
-                if twin.prepared is None or twin.prepared[0] is not connection.dialect:
-                    twin.prepared = connection.dialect, util.LRUCache(cache.capacity)
-                dbapi._prepared_statement_cache = twin.prepared[1]
-    return fetch(twin, dbapi.cursor(), like, execute)
+            if primary.may_prepare and cache is not None:  # or the primary plans each query anew
+                if primary.prepared is None or primary.prepared[0] is not connection.dialect:
+                    primary.prepared = connection.dialect, util.LRUCache(cache.capacity)
+                dbapi._prepared_statement_cache = primary.prepared[1]
+    return fetch(primary, dbapi.cursor(), like, execute)

@@ -8,20 +8,22 @@ from __future__ import annotations
 
 from fnmatch import fnmatchcase
 
-from rendezvous_raft.instrument.sql.connection.internal_statements import Aside
-from rendezvous_raft.instrument.sql.connection.tracked import Owner, Tracked
+from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
+from rendezvous_raft.instrument.sql.connection.tracked import OwningInstrumentor, TrackedConnection
 
 
-async def resolve(owner: Owner, tracked: Tracked, aside: Aside) -> None:
+async def resolve(
+    owner: OwningInstrumentor, tracked: TrackedConnection, internal: InternalStatements
+) -> None:
     """Tells the instrumentor the real name of a connection's database, if that may matter."""
     server = tracked.address.server
     place = server.rpartition("/")[0]
-    if not (aside.dialect.is_mysql or server in owner.real_names or owner.rules_of(server)):
+    if not (internal.dialect.is_mysql or server in owner.real_names or owner.rules_of(server)):
         patterns = (one.rpartition("/")[0] for rule in owner.rules for one in rule.servers)
         if any(fnmatchcase(place, pattern) for pattern in patterns):
-            if tracked.state.is_open or not aside.is_free():
+            if tracked.state.is_open or not internal.is_free():
                 return  # The transaction may have nothing to do with us. A later call asks.
-            if rows := await aside.ask("SELECT current_database()::text"):
+            if rows := await internal.ask("SELECT current_database()::text"):
                 owner.note_real_name(server, f"{place}/{rows[0][0]}")
                 tracked.rules = None
     tracked.may_be_alias = False

@@ -44,7 +44,7 @@ made_by: WeakKeyDictionary[Any, MapperFactory] = WeakKeyDictionary()
 """The factory of each connection of a driver."""
 
 
-class Misfit(Exception):
+class UnsuitableFactory(Exception):
     """This factory does not make the connection that is needed. Another one may."""
 
 
@@ -143,13 +143,13 @@ class MapperFactory(Factory):
 
     @asynccontextmanager
     async def open(self, address: Address | None) -> AsyncGenerator[Link]:
-        """See `Factory.open`. Raises `Misfit`, or whatever the application's code raises."""
+        """See `Factory.open`. Raises `UnsuitableFactory`, or whatever the application's code raises."""
         own, *others = self.addresses()
         is_own = address is None or (
             not others and address[:2] == own[:2] and own.database in {"", address.database}
         )
         if self.is_opaque and not is_own:
-            raise Misfit("the engine's creator cannot connect to another server")
+            raise UnsuitableFactory("the engine's creator cannot connect to another server")
         if self.is_opaque and self.reached is None:  # Only a second call shows whether it shares.
             self.note(first := await self._connect_anew(None))
             link = await self._connect_anew(None)
@@ -164,7 +164,7 @@ class MapperFactory(Factory):
                 (address.database and reached.database not in {"", address.database})
                 or (not others and address[:2] != own[:2] == reached[:2])
             ):
-                raise Misfit("the application's code has connected to another database")
+                raise UnsuitableFactory("the application's code has connected to another database")
             await link.use_autocommit()
             yield link
         finally:
@@ -181,7 +181,7 @@ class MapperFactory(Factory):
             self._calls.pop()
         if link is None or link.connection in made_by:
             self.is_usable = False
-            raise Misfit("the application's factory shares its connections")
+            raise UnsuitableFactory("the application's factory shares its connections")
         return link
 
 
@@ -200,14 +200,16 @@ def reopener(link: Link) -> Reopen:
     return partial(_reopen, factory, link.of_driver().address(), link.reopener())
 
 
-def check_fit(twin: Link, reader: Link) -> None:
-    """Raises `Misfit` if a new connection differs from a reader in what no statement can undo."""
+def check_suitable(primary: Link, reader: Link) -> None:
+    """Raises `UnsuitableFactory` if a new connection differs from a reader in what no statement can undo."""
 
     def variables(link: Link) -> set[str]:
         return set(_custom_variables(link.address().role.partition(" ")[2].lower()))
 
-    if twin.startup() != reader.of_driver().startup() or variables(twin) - variables(reader):
-        raise Misfit("the application connects to it with another driver or other options")
+    if primary.startup() != reader.of_driver().startup() or variables(primary) - variables(reader):
+        raise UnsuitableFactory(
+            "the application connects to it with another driver or other options"
+        )
 
 
 def is_refusal(error: BaseException) -> bool:

@@ -17,8 +17,8 @@ from rendezvous_raft.instrument.ordered import Write
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection.factories import reopener
 from rendezvous_raft.instrument.sql.connection.link import Link, Reopen, Status
-from rendezvous_raft.instrument.sql.connection.transaction import State
-from rendezvous_raft.instrument.sql.language.catalog import Catalog, Facts, Rows
+from rendezvous_raft.instrument.sql.connection.transaction import TransactionState
+from rendezvous_raft.instrument.sql.language.catalog import Catalog, DatabaseFacts, Rows
 from rendezvous_raft.instrument.sql.language.dialects import (
     NOT_NULL,
     READ_ONLY,
@@ -28,10 +28,10 @@ from rendezvous_raft.instrument.sql.language.dialects import (
 )
 from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.decision import Gap
+from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.missing_evidence import REMEDIES
 from rendezvous_raft.tracking.sources import MissingTable
-from rendezvous_raft.tracking.writes import Unwritten
+from rendezvous_raft.tracking.writes import UnwrittenMarkers
 
 ALREADY_FAILED = "25P02"
 MAY_ROLL_BACK = {1020, 1180, 1205, 1206, 1213, 1614, 3101}
@@ -41,11 +41,11 @@ REFUSALS = {"42501", "42883", "0A000", "55000", 1064, 1227, 1235}
 _USABLE = {Status.IDLE, Status.OPEN, Status.READY}
 
 
-class Aside:
+class InternalStatements:
     """Our statements during one call of the application."""
 
     def __init__(
-        self, link: Link, state: State, catalog: Catalog, *, is_ours: bool = False
+        self, link: Link, state: TransactionState, catalog: Catalog, *, is_ours: bool = False
     ) -> None:
         self._is_ours = is_ours
         """Whether the connection is a twin. There, a look that has worked needs no savepoint."""
@@ -55,22 +55,22 @@ class Aside:
         self._link, self._state = link, state
 
     @classmethod
-    def apart(cls, link: Link) -> Aside:
+    def apart(cls, link: Link) -> InternalStatements:
         """Returns one for a new connection of our own, which knows nothing of its server yet."""
-        state = State(is_mysql=link.dialect.is_mysql, was_used=False)
+        state = TransactionState(is_mysql=link.dialect.is_mysql, was_used=False)
         return cls(link, state, Catalog(link.dialect, ""))
 
     def is_free(self) -> bool:
         """Returns whether the connection can take a statement of ours."""
         return self._link.status() in _USABLE and not self._state.is_locked and self.fatal is None
 
-    async def facts(self) -> Facts:
+    async def facts(self) -> DatabaseFacts:
         """See `Catalog.facts`."""
         is_needed = self.catalog.known_facts is None and self.dialect.is_mysql
         if is_needed and await self.would_fix_snapshot():  # as information_schema does in MySQL
             with ignore(Exception), suppress():  # tidy: allow swallowing: this one asks instead
                 async with reopener(self._link)() as other:
-                    await self.catalog.facts(Aside.apart(other).ask)
+                    await self.catalog.facts(InternalStatements.apart(other).ask)
         return await self.catalog.facts(self._ask_for_facts)
 
     async def origin(self) -> str:
@@ -140,20 +140,22 @@ class Aside:
                 self.catalog.refused.add(query)
             return None
 
-    async def look(self, rule: Rule, branch_ids: Sequence[str]) -> Rows:
-        """Returns the markers that the connection sees. See `Dialect.look`."""
+    async def find_markers(self, rule: Rule, branch_ids: Sequence[str]) -> Rows:
+        """Returns the markers that the connection sees. See `Dialect.marker_query`."""
         await self._protect_snapshot()
         facts = await self.facts()
         rows: list[Sequence[str]] = []
         for batch in batches(branch_ids):
-            query = self.dialect.look(facts.schema(rule), batch, is_ordered=facts.is_ordered)
-            is_safe = self._is_ours and self.catalog.has_looked
+            query = self.dialect.marker_query(
+                facts.schema(rule), batch, is_ordered=facts.is_ordered
+            )
+            is_safe = self._is_ours and self.catalog.has_checked
             try:
                 rows += await (self._link.run(query) if is_safe else self._run(query, "ROLLBACK"))
             except Exception:
-                self.catalog.has_looked = False
+                self.catalog.has_checked = False
                 raise
-            self.catalog.has_looked = True
+            self.catalog.has_checked = True
         return rows
 
     async def query(self, text: str) -> Rows:
@@ -169,7 +171,7 @@ class Aside:
         """Returns whether a query of ours would fix what the transaction sees."""
         return self._is_fresh() and await self.is_fixed()
 
-    async def insert(self, writes: Sequence[Write | Unwritten]) -> None:
+    async def insert(self, writes: Sequence[Write | UnwrittenMarkers]) -> None:
         """Writes markers in the open transaction. Commits them if it is empty, or none."""
         facts = await self.facts()
         self.catalog.checkpoints.clear()  # None of them follows this write.
@@ -194,17 +196,17 @@ class Aside:
         else:
             write.committed()
 
-    async def seal(self) -> None:
+    async def set_commit_probe(self) -> None:
         """Sets a savepoint before a procedure of MySQL. It is gone if the procedure commits."""
         state = self._state
         if self._link.dialect.is_mysql and not state.may_have_committed:
             state.is_open, state.is_pristine = True, False
-            state.has_seal = await self.ask(SAVEPOINT) is not None
+            state.has_commit_probe = await self.ask(SAVEPOINT) is not None
 
-    async def is_sealed(self) -> bool:
-        """Returns whether the transaction is still the one that `seal` has seen."""
-        had_seal, self._state.has_seal = self._state.has_seal, False
-        if not had_seal:
+    async def is_same_transaction(self) -> bool:
+        """Returns whether the transaction is still the one that `set_commit_probe` has seen."""
+        had_probe, self._state.has_commit_probe = self._state.has_commit_probe, False
+        if not had_probe:
             return False
         try:
             await self._link.run(f"RELEASE {SAVEPOINT}")
@@ -215,7 +217,7 @@ class Aside:
 
     async def retry_later(self, writes: Sequence[Write], error: BaseException) -> None:
         """Has markers that failed written on other connections, in the background."""
-        known = self.catalog.known_facts or Facts()
+        known = self.catalog.known_facts or DatabaseFacts()
         self.catalog.forget_facts()  # the table may be elsewhere, or the server another one
         try:
             if isinstance(error, Exception):
@@ -223,11 +225,11 @@ class Aside:
         finally:
             identity = (self.catalog.known_facts or known).identity
             if error_code(error) in MISSING_TABLES:
-                error = MissingTable(f"{error}. {REMEDIES[Gap.NO_TABLE]}")
+                error = MissingTable(f"{error}. {REMEDIES[EvidenceGap.NO_TABLE]}")
             for write in writes:  # A failover cannot lose a write that was rolled back.
                 server = None if write.is_awaited else identity
                 retry = partial(
-                    insert_elsewhere, reopener(self._link), server, Unwritten(write.markers)
+                    insert_elsewhere, reopener(self._link), server, UnwrittenMarkers(write.markers)
                 )
                 write.marker_failed(error, retry, checks_server=True)
 
@@ -244,14 +246,14 @@ class Aside:
             level = state.session_isolation = rows[0][-1]
         return (level or "").lower()
 
-    async def _trial(self, facts: Facts, schema: str) -> str:
+    async def _trial(self, facts: DatabaseFacts, schema: str) -> str:
         """Returns a statement that fails wherever a marker would, and writes nothing. Empty: none.
 
         In PostgreSQL, a row that is written within a savepoint takes a second transaction id. So
         only the trial gets one. It inserts a row that exists already. That checks the privileges,
         constraints and row security, and keeps the table locked against changes.
         """
-        state, note = self._state, self.catalog.lasting_notes.get(schema)
+        state, note = self._state, self.catalog.permanent_notes.get(schema)
         if self.dialect.is_mysql or not (note and state.is_open) or facts.has_triggers:
             return ""
         # At SERIALIZABLE, a new row can conflict with the looks of other transactions.
@@ -324,10 +326,12 @@ class Aside:
         return rows
 
 
-async def insert_elsewhere(reopen: Reopen, identity: str | None, write: Write | Unwritten) -> None:
-    """Commits markers on a new connection, to the server with this `Facts.identity`. None: any."""
+async def insert_elsewhere(
+    reopen: Reopen, identity: str | None, write: Write | UnwrittenMarkers
+) -> None:
+    """Commits markers on a new connection, to the server with this `DatabaseFacts.identity`. None: any."""
     async with reopen() as link:
-        aside = Aside.apart(link)
-        if identity == "" or identity not in {None, (await aside.facts()).identity}:
+        internal = InternalStatements.apart(link)
+        if identity == "" or identity not in {None, (await internal.facts()).identity}:
             raise RuntimeError("another server has this address now, and may have lost the data")
-        await aside.insert([write])
+        await internal.insert([write])

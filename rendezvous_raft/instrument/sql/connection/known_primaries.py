@@ -19,10 +19,10 @@ from rendezvous_raft.instrument.sql.connection.factories import (
     made_by,
 )
 from rendezvous_raft.instrument.sql.connection.link import Address, Link
-from rendezvous_raft.instrument.sql.connection.replication_proof import Proof
+from rendezvous_raft.instrument.sql.connection.replication_proof import StandbyProof
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
-from rendezvous_raft.tracking.sources import Witness
+from rendezvous_raft.tracking.sources import SeenMarkers
 
 SERVERS_MAX = 1_000
 """Servers that a process remembers."""
@@ -43,7 +43,7 @@ class NamedPrimary:
 
 
 @dataclass(slots=True)
-class Primaries:
+class KnownPrimaries:
     """What an instrumentor knows about all of these servers."""
 
     configured: Callable[[], Iterable[Factory]]
@@ -51,7 +51,7 @@ class Primaries:
     chosen: dict[tuple[Address, str], tuple[Target, float]] = field(default_factory=dict)
     """By replica and service: where checkpoints go, and until when."""
     independent_until_s: dict[str, float] = field(default_factory=dict)
-    """Each `Witness.identity` of MySQL that follows no other server."""
+    """Each `SeenMarkers.identity` of MySQL that follows no other server."""
     named: dict[tuple[Address, str], NamedPrimary] = field(default_factory=dict)
     """By replica and service."""
     with_replicas: set[str] = field(default_factory=set)
@@ -97,7 +97,7 @@ class Primaries:
 
 
 @dataclass(slots=True)
-class Visit:
+class RouteAttempts:
     """What one request knows about one `Route`."""
 
     backoff: Backoff = field(default_factory=Backoff)
@@ -105,15 +105,15 @@ class Visit:
     proof_backoff: Backoff = field(default_factory=Backoff)
     worked_s: float = 0.0
     """How long its moved queries have run there."""
-    witnesses: dict[str, Witness] = field(default_factory=dict)
-    """By `Twin.identity`. What one twin has found holds for all twins to that server."""
+    seen_by_server: dict[str, SeenMarkers] = field(default_factory=dict)
+    """By `PrimaryConnection.identity`. What one twin has found holds for all twins to that server."""
 
 
 @dataclass(slots=True)
 class Route:
     """What a process knows about the way from one replica to one other server."""
 
-    proof: Proof = field(default_factory=Proof)
+    proof: StandbyProof = field(default_factory=StandbyProof)
     backoff: Backoff = field(default_factory=Backoff)
     """Active after the server has not qualified, or has not answered."""
     factory: Factory | None = None
@@ -125,18 +125,18 @@ class Route:
     answered_s: float = -math.inf
     """When it has last answered a moved read, or admitted a twin."""
     rival: tuple[str, float] = ("", -math.inf)
-    """The result of `SqlUpstream.rival_of`, and until when it holds."""
+    """The result of `SqlCheckpointWriter.rival_of`, and until when it holds."""
     proven: dict[Hashable, tuple[str, float]] = field(default_factory=dict)
-    """By the `identity` of a replica: the `Twin.identity` of its primary, and until when."""
-    visits: WeakKeyDictionary[Session, Visit] = field(default_factory=WeakKeyDictionary)
+    """By the `identity` of a replica: the `PrimaryConnection.identity` of its primary, and until when."""
+    by_request: WeakKeyDictionary[Session, RouteAttempts] = field(default_factory=WeakKeyDictionary)
 
-    def visit(self, request: Session) -> Visit:
+    def attempts_of(self, request: Session) -> RouteAttempts:
         """Returns what a request knows about it."""
-        return self.visits.get(request) or self.visits.setdefault(request, Visit())
+        return self.by_request.get(request) or self.by_request.setdefault(request, RouteAttempts())
 
     def is_open(self, request: Session) -> bool:
         """Returns whether a request may try it."""
-        return not (self.backoff.is_active or self.visit(request).backoff.is_active)
+        return not (self.backoff.is_active or self.attempts_of(request).backoff.is_active)
 
     def primary_of(self, replica: Hashable) -> str | None:
         """Returns the server that a replica follows by a recent proof."""
@@ -145,10 +145,10 @@ class Route:
 
     def note_proof(self, request: Session, replica: Hashable, primary: str | None) -> None:
         """Notes the result of a proof. None: it has failed, and a later one may succeed."""
-        visit, now_s = self.visit(request), clock.monotonic()
+        attempts, now_s = self.attempts_of(request), clock.monotonic()
         proven = {key: one for key, one in self.proven.items() if now_s < one[1]}
         if primary is None:
-            visit.proof_backoff.note_failure()
+            attempts.proof_backoff.note_failure()
         else:
-            visit.proof_backoff.note_success()
+            attempts.proof_backoff.note_success()
             self.proven = proven | {replica: (primary, now_s + self.proof.shared_s)}

@@ -13,9 +13,9 @@ from urllib.parse import parse_qsl
 
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.dialects import SAVEPOINT, Dialect
-from rendezvous_raft.instrument.sql.language.statements import Statement, Step
+from rendezvous_raft.instrument.sql.language.statements import Statement, StatementKind
 from rendezvous_raft.shims.sql_drivers import error_code
-from rendezvous_raft.tracking.sources import Witness
+from rendezvous_raft.tracking.sources import SeenMarkers
 from rendezvous_raft.tracking.sync_async import resolved
 
 CONNECT_S_MAX = 5
@@ -78,12 +78,12 @@ Clone = Callable[[Address | None], AbstractAsyncContextManager["Link"]]
 
 
 @dataclass(eq=False, slots=True, weakref_slot=True)
-class Peer:
+class PeerState:
     """What a connection has said about its other end. It lasts as long as the socket."""
 
-    witness: Witness = field(default_factory=lambda: Witness(is_direct=False, lasts=True))
+    seen: SeenMarkers = field(default_factory=lambda: SeenMarkers(is_direct=False, lasts=True))
     found_in: object = None
-    """Behind a pooler: the `State.snapshot` of the transaction in which the witness has looked."""
+    """Behind a pooler: the `TransactionState.snapshot` of the transaction in which the witness has looked."""
     variables: frozenset[str] = frozenset()
     """The `Statement.variables` that the application has set."""
     reopen: Reopen | None = None
@@ -94,11 +94,11 @@ class Peer:
 
     def note_call(self, statement: Statement | None) -> None:
         """Notes a call that has ended. Any query of a table may run a function."""
-        step = statement.only_step if statement else None
-        if statement is None or step in {Step.COMMIT, Step.ROLLBACK}:
+        kind = statement.only_kind if statement else None
+        if statement is None or kind in {StatementKind.COMMIT, StatementKind.ROLLBACK}:
             self.settings_version += self._may_revert  # as after SET LOCAL
             self._may_revert &= statement is None
-        elif step is not Step.BEGIN and (statement.reads or not statement.is_plain_query):
+        elif kind is not StatementKind.BEGIN and (statement.reads or not statement.is_plain_query):
             self.settings_version += 1
             self._may_revert = True
 
@@ -166,26 +166,26 @@ class Link(ABC):
         await resolved(self.connection.close())
 
     def startup(self) -> Hashable:
-        """Returns the driver, and those choices of its `connect` that `equip` cannot repeat."""
+        """Returns the driver, and those choices of its `connect` that `copy_conversions` cannot repeat."""
         return self.options()
 
     def options(self) -> Hashable:
         """Returns what two connections to one `Address` must have in common to share a twin."""
         return type(self), self.is_async
 
-    async def equip(self, twin: Link) -> None:  # noqa: B027 - not every driver has such state
+    async def copy_conversions(self, primary: Link) -> None:  # noqa: B027 - not every driver has such state
         """Makes a twin convert parameters and rows as this connection does."""
 
-    async def adopt_diagnostics(self, twin: Link) -> None:  # noqa: B027 - the same
+    async def adopt_diagnostics(self, primary: Link) -> None:  # noqa: B027 - the same
         """Takes the warnings of a twin's last query, as if this connection had run it."""
 
     def fileno(self) -> int:
         """Returns the descriptor of the socket."""
         return int(self.connection.fileno())
 
-    def peer(self) -> Peer:
-        """Returns the `Peer` of a connection that is new to the hooks."""
-        return Peer()
+    def peer(self) -> PeerState:
+        """Returns the `PeerState` of a connection that is new to the hooks."""
+        return PeerState()
 
     def isolation(self) -> str:
         """Returns the level with which the driver begins transactions. Empty: the default."""

@@ -10,12 +10,12 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql.connection.internal_statements import Aside
+from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.language.dialects import batches, is_plain
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import Logger
-from rendezvous_raft.tracking.data_identity import Origin
-from rendezvous_raft.tracking.sources import Absence
+from rendezvous_raft.tracking.data_identity import DataIdentity
+from rendezvous_raft.tracking.sources import AbsenceReason
 from rendezvous_raft.tracking.writes import CLOCK_ERROR_MS_MAX
 
 NOT_TIDY = (
@@ -26,98 +26,102 @@ NOT_TIDY = (
 _log = Logger("rendezvous_raft.instrument.sql.notes")  # the released name
 
 
-async def origin_of_write(aside: Aside, rule: Rule) -> str:
+async def origin_of_write(internal: InternalStatements, rule: Rule) -> str:
     """Returns the origin that a context gives a write. The server is asked once a minute."""
-    catalog, facts = aside.catalog, await aside.facts()
+    catalog, facts = internal.catalog, await internal.facts()
     if (schema := facts.schema(rule)) not in catalog.origins:
-        if aside.dialect.is_mysql and await aside.would_fix_snapshot():
-            return (await _origin(aside, schema, ())).text
-        notes = [row[0] for row in await aside.ask(aside.dialect.notes(schema)) or ()]
-        if aside.fatal is not None:  # The next connection asks again.
-            return (await _origin(aside, schema, ())).text
+        if internal.dialect.is_mysql and await internal.would_fix_snapshot():
+            return (await _origin(internal, schema, ())).text
+        notes = [row[0] for row in await internal.ask(internal.dialect.notes(schema)) or ()]
+        if internal.fatal is not None:  # The next connection asks again.
+            return (await _origin(internal, schema, ())).text
         facts.clock.stay_after(horizon.latest(notes))
-        await _remember(aside, schema, notes)
+        await _remember(internal, schema, notes)
     return catalog.origins[schema]
 
 
-async def explain(aside: Aside, rule: Rule, missing: Mapping[str, str]) -> dict[str, Absence]:
+async def explain(
+    internal: InternalStatements, rule: Rule, missing: Mapping[str, str]
+) -> dict[str, AbsenceReason]:
     """See `Source.explain`. Reads the notes in the snapshot of the look, or in a later one."""
-    schema = (await aside.facts()).schema(rule)
-    notes = [row[0] for row in await aside.query(aside.dialect.notes(schema))]
-    return (await _origin(aside, schema, notes)).explain(missing, horizon.latest(notes))
+    schema = (await internal.facts()).schema(rule)
+    notes = [row[0] for row in await internal.query(internal.dialect.notes(schema))]
+    return (await _origin(internal, schema, notes)).explain(missing, horizon.latest(notes))
 
 
-async def detached(aside: Aside, missing: Mapping[str, str]) -> frozenset[str]:
-    """See `Witness.detached`. A physical replica has the name of its primary."""
-    here = await _origin(aside, "", ())
+async def detached(internal: InternalStatements, missing: Mapping[str, str]) -> frozenset[str]:
+    """See `SeenMarkers.detached`. A physical replica has the name of its primary."""
+    here = await _origin(internal, "", ())
     others = frozenset(one for one in missing if here.is_detached_from(missing[one]))
-    return others if others and await subscribes_to_nothing(aside) else frozenset()
+    return others if others and await subscribes_to_nothing(internal) else frozenset()
 
 
-async def subscribes_to_nothing(aside: Aside) -> bool:
+async def subscribes_to_nothing(internal: InternalStatements) -> bool:
     """Returns whether PostgreSQL says that it is no logical replica, not even with an extension."""
-    rows = await aside.ask("SELECT roname FROM pg_catalog.pg_replication_origin LIMIT 1")
+    rows = await internal.ask("SELECT roname FROM pg_catalog.pg_replication_origin LIMIT 1")
     return rows is not None and not rows
 
 
-async def tidy(aside: Aside, rule: Rule) -> None:
+async def tidy(internal: InternalStatements, rule: Rule) -> None:
     """Does the next step for the table of a rule. The connection has no transaction."""
-    catalog, facts = aside.catalog, aside.catalog.known_facts
+    catalog, facts = internal.catalog, internal.catalog.known_facts
     if facts is None or (schema := facts.schema(rule)) in catalog.tidy:
         return
     catalog.tidy.add(schema)
     try:
-        notes = [row[0] for row in await aside.query(aside.dialect.notes(schema))]
+        notes = [row[0] for row in await internal.query(internal.dialect.notes(schema))]
         if not horizon.origin_ids(notes):
-            await aside.change(aside.dialect.add_note(schema, horizon.ORIGIN + facts.clock.ulid()))
-            notes = [row[0] for row in await aside.query(aside.dialect.notes(schema))]
-            await _remember(aside, schema, notes)
-        if facts.allows_horizon(schema) and await _delete_some(aside, schema, notes):
+            await internal.change(
+                internal.dialect.add_note(schema, horizon.ORIGIN + facts.clock.ulid())
+            )
+            notes = [row[0] for row in await internal.query(internal.dialect.notes(schema))]
+            await _remember(internal, schema, notes)
+        if facts.allows_horizon(schema) and await _delete_some(internal, schema, notes):
             catalog.tidy.discard(schema)
     except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
-        if aside.fatal is None:
-            _warn_once(aside.dialect.table(schema), str(error))
+        if internal.fatal is None:
+            _warn_once(internal.dialect.table(schema), str(error))
         else:  # A lost connection says nothing about privileges.
             catalog.tidy.discard(schema)
 
 
-async def _delete_some(aside: Aside, schema: str, notes: Sequence[str]) -> bool:
+async def _delete_some(internal: InternalStatements, schema: str, notes: Sequence[str]) -> bool:
     """Raises the horizon if that is due, and deletes markers. Returns whether more may be left."""
-    dialect, now_ms = aside.dialect, (await aside.facts()).clock.now_ms()
+    dialect, now_ms = internal.dialect, (await internal.facts()).clock.now_ms()
     latest = horizon.latest(notes)
     if horizon.is_due(latest, now_ms):
         # First, so that a user who may not delete adds no notes.
-        await aside.change(dialect.delete(schema, [horizon.NOTE, *horizon.superseded(notes)]))
+        await internal.change(dialect.delete(schema, [horizon.NOTE, *horizon.superseded(notes)]))
         limit_ms = now_ms - horizon.AGE_MS
-        for (began_s,) in await aside.ask_if_allowed(dialect.oldest_transaction) or ():
+        for (began_s,) in await internal.ask_if_allowed(dialect.oldest_transaction) or ():
             if began_s:  # The horizon must not cover a marker that is yet to be committed.
                 limit_ms = min(limit_ms, int(float(began_s) * 1_000) - 2 * CLOCK_ERROR_MS_MAX)
         if (raised := horizon.as_digits(limit_ms)) > latest:
-            await aside.change(dialect.add_note(schema, horizon.HORIZON + raised))
+            await internal.change(dialect.add_note(schema, horizon.HORIZON + raised))
             latest = raised
-    rows = await aside.query(
+    rows = await internal.query(
         dialect.old_markers(schema, latest, (now_ms - horizon.AGE_MS) // 1_000)
     )
     old = [branch_id for (branch_id,) in rows if is_plain(branch_id)]
     for batch in batches(old):
-        await aside.change(dialect.delete(schema, batch))
+        await internal.change(dialect.delete(schema, batch))
     return bool(old) and len(rows) == horizon.DELETED_AT_ONCE_MAX
 
 
-async def _remember(aside: Aside, schema: str, notes: Sequence[str]) -> None:
-    aside.catalog.origins[schema] = (await _origin(aside, schema, notes)).text
+async def _remember(internal: InternalStatements, schema: str, notes: Sequence[str]) -> None:
+    internal.catalog.origins[schema] = (await _origin(internal, schema, notes)).text
     for note in notes:
         if note.startswith(horizon.ORIGIN) and is_plain(note):
-            aside.catalog.lasting_notes[schema] = note
+            internal.catalog.permanent_notes[schema] = note
 
 
-async def _origin(aside: Aside, schema: str, notes: Sequence[str]) -> Origin:
-    facts, is_mysql = await aside.facts(), aside.dialect.is_mysql
+async def _origin(internal: InternalStatements, schema: str, notes: Sequence[str]) -> DataIdentity:
+    facts, is_mysql = await internal.facts(), internal.dialect.is_mysql
     server, _, database = facts.origin.partition("/")
-    return Origin(
+    return DataIdentity(
         kind="m" if is_mysql else "p",
         servers=[server],
-        database=(schema if is_mysql else database) or aside.catalog.database,
+        database=(schema if is_mysql else database) or internal.catalog.database,
         ids=horizon.origin_ids(notes),
         # Without facts, a different name of the database may be the alias of a pooler.
         is_copy=facts.is_subscriber or not (is_mysql or server),

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import re
 
-from rendezvous_raft.instrument.sql.connection.internal_statements import Aside
-from rendezvous_raft.instrument.sql.connection.transaction import State
+from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
+from rendezvous_raft.instrument.sql.connection.transaction import TransactionState
 from rendezvous_raft.instrument.sql.language.catalog import Rows
-from rendezvous_raft.instrument.sql.language.statements import Statement, Step
+from rendezvous_raft.instrument.sql.language.statements import Statement, StatementKind
 
 _POSTGRES = """
 SELECT (txid_current_if_assigned() IS NOT NULL)::int::text,
@@ -50,7 +50,7 @@ _MYSQL_WRITES = re.compile(
 )
 
 
-class Doubt:
+class PossibleWrite:
     """A statement that counts as a write, from a role that cannot write markers.
 
     Args:
@@ -59,40 +59,40 @@ class Doubt:
         is_lazy: Whether the statement continues to run after its call.
     """
 
-    def __init__(self, statement: Statement, state: State, *, is_lazy: bool) -> None:
+    def __init__(self, statement: Statement, state: TransactionState, *, is_lazy: bool) -> None:
         self._statement, self._state, self._transaction = statement, state, state.snapshot
         self._is_lazy = is_lazy or "declare" in statement.words
         self._runs_code = True
         self._counters: Rows | None = None
 
-    async def prepare(self, aside: Aside, *, is_pooled: bool) -> None:
+    async def prepare(self, internal: InternalStatements, *, is_pooled: bool) -> None:
         """Gathers what `is_refuted` needs from before the statement."""
-        statement, is_mysql = self._statement, aside.dialect.is_mysql
-        is_plain = statement.only_step in {Step.QUERY, Step.CHANGE}
+        statement, is_mysql = self._statement, internal.dialect.is_mysql
+        is_plain = statement.only_kind in {StatementKind.QUERY, StatementKind.CHANGE}
         is_plain |= statement.is_temporary
-        self._runs_code = not is_plain or await aside.catalog.runs_code(statement, aside.ask)
+        self._runs_code = not is_plain or await internal.catalog.runs_code(statement, internal.ask)
         # Behind a pooler, the counters are those of one session only within a transaction.
         if is_mysql and self._runs_code and (self._state.is_open or not is_pooled):
-            self._counters = await aside.ask(_MYSQL_COUNTERS)
+            self._counters = await internal.ask(_MYSQL_COUNTERS)
 
-    async def is_refuted(self, aside: Aside) -> bool:
+    async def is_refuted(self, internal: InternalStatements) -> bool:
         """Returns whether the server shows that the statement has written no lasting data."""
-        if not aside.dialect.is_mysql:
-            return await self._is_refuted_by_postgres(aside)
+        if not internal.dialect.is_mysql:
+            return await self._is_refuted_by_postgres(internal)
         if self._runs_code:
-            return bool(self._counters) and self._counters == await aside.ask(_MYSQL_COUNTERS)
-        grants = [_GRANT.match(row[0]) for row in await aside.ask("SHOW GRANTS") or ()]
+            return bool(self._counters) and self._counters == await internal.ask(_MYSQL_COUNTERS)
+        grants = [_GRANT.match(row[0]) for row in await internal.ask("SHOW GRANTS") or ()]
         return bool(grants) and not any(one and _MYSQL_WRITES.search(one[1]) for one in grants)
 
-    async def _is_refuted_by_postgres(self, aside: Aside) -> bool:
-        if not (rows := await aside.ask(_POSTGRES)):
+    async def _is_refuted_by_postgres(self, internal: InternalStatements) -> bool:
+        if not (rows := await internal.ask(_POSTGRES)):
             return False
         has_written, is_writable, has_tables, has_other_ways = (one == "1" for one in rows[0])
         state, statement = self._state, self._statement
         is_same = state.is_open and state.snapshot is self._transaction
         if is_same and not (has_written or self._is_lazy or state.may_have_committed):
             return True
-        if not is_writable and statement.only_step in {Step.QUERY, Step.CHANGE}:
+        if not is_writable and statement.only_kind in {StatementKind.QUERY, StatementKind.CHANGE}:
             return True
         needs_no_table = any(name.startswith(_WITHOUT_TABLES) for name in statement.calls)
         return not (has_tables or needs_no_table or (self._runs_code and has_other_ways))

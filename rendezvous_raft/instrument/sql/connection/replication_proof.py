@@ -38,7 +38,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql.connection.internal_statements import Aside
+from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.link import Address
 from rendezvous_raft.instrument.sql.language.catalog import Ask, SqlRule
 from rendezvous_raft.instrument.sql.language.dialects import batches, is_plain, literals
@@ -60,11 +60,11 @@ _OTHER_HISTORY = "the replica has another history. Give a copy its own rule"
 _NO_PRIMARY = "it is no primary"
 
 
-class Unrelated(Exception):
+class NotItsPrimary(Exception):
     """The replica does not follow this server, or cannot show that it does."""
 
 
-class Verdict(Enum):
+class ProofResult(Enum):
     """The result of a proof that has found no sign of another history."""
 
     FOLLOWS = auto()
@@ -95,7 +95,7 @@ class Position(NamedTuple):
 
 
 @dataclass(slots=True)
-class Proof:
+class StandbyProof:
     """What a process has seen of one standby and one primary of PostgreSQL."""
 
     _processes: tuple[str, str] = ("", "")
@@ -132,17 +132,17 @@ class Proof:
             False: later positions may still prove it.
 
         Raises:
-            Unrelated: The standby has something that the primary never had.
+            NotItsPrimary: The standby has something that the primary never had.
         """
         if before.data != primary.data:
-            raise Unrelated("it holds another database")
+            raise NotItsPrimary("it holds another database")
         if (
             before.timeline > primary.timeline
             or before.checkpoint_s > primary.checkpoint_s
             or before.lsn > primary.lsn
         ):
             self._accepted = None
-            raise Unrelated(_OTHER_HISTORY)
+            raise NotItsPrimary(_OTHER_HISTORY)
         if self._processes != (processes := (after.process, primary.process)):
             self._processes, self._accepted = processes, None
             self._recent.clear()
@@ -169,45 +169,45 @@ class Replica(ABC):
     identity: Hashable
     """Changes when the server may follow another primary."""
     remedy = NAME_THE_PAIR
-    """What helps against `Verdict.UNKNOWN`."""
+    """What helps against `ProofResult.UNKNOWN`."""
 
-    def __init__(self, aside: Aside, schema: str) -> None:
-        self._aside, self._table = aside, aside.dialect.table(schema)
+    def __init__(self, internal: InternalStatements, schema: str) -> None:
+        self._internal, self._table = internal, internal.dialect.table(schema)
         self._newest = ""
 
-    def is_promising(self, _: Proof, /) -> bool:
+    def is_promising(self, _: StandbyProof, /) -> bool:
         """Returns whether a proof that has failed would probably succeed now."""
         return False
 
-    def renew(self, _: Proof, /) -> None:  # noqa: B027 - only PostgreSQL has positions
+    def renew(self, _: StandbyProof, /) -> None:  # noqa: B027 - only PostgreSQL has positions
         """Adds what the replica has just shown to a proof that holds."""
 
     @abstractmethod
     async def follows(
-        self, ask_primary: Ask, proof: Proof, *, is_named: bool, written: Sequence[str] = ()
-    ) -> Verdict:
+        self, ask_primary: Ask, proof: StandbyProof, *, is_named: bool, written: Sequence[str] = ()
+    ) -> ProofResult:
         """Compares the replica with another server.
 
         Args:
-            ask_primary: `Aside.ask_if_allowed` of that server.
+            ask_primary: `InternalStatements.ask_if_allowed` of that server.
             proof: What the process has seen of both.
             is_named: Whether the rules name them as a pair.
             written: Markers that this process has written on that server.
 
         Raises:
-            Unrelated: A read must not move there.
+            NotItsPrimary: A read must not move there.
         """
 
-    def look_for_newest(self) -> str:
+    def newest_marker_query(self) -> str:
         """Returns a query for the newest marker that `follows` has found on the replica."""
         return f"SELECT '' FROM {self._table} WHERE branch_id = {literals([self._newest])}"
 
     async def _read_markers(self, written: Sequence[str]) -> _Markers | None:
         """Begins the second layer. None: the replica does not show its markers."""
-        dialect, table = self._aside.dialect, self._table
+        dialect, table = self._internal.dialect, self._table
         database = "''" if dialect.is_mysql else _DATABASE.format(table.replace("'", "''"))
         own = literals(next(batches(filter(is_plain, reversed(written))), [""]))
-        rows = await self._aside.ask(_MARKERS.format(table=table, database=database, own=own))
+        rows = await self._internal.ask(_MARKERS.format(table=table, database=database, own=own))
         if not (rows and all(map(is_plain, rows[0][1:]))):
             return None
         name, origin, self._newest, arrived = rows[0]
@@ -219,12 +219,12 @@ class Replica(ABC):
         return _Markers(columns, (name, str(len(wanted))), bool(arrived))
 
     async def _ask_as_primary(self, ask_primary: Ask, columns: str) -> Sequence[str]:
-        """Returns the values of these columns. Raises `Unrelated` unless a primary answers."""
-        rows = await ask_primary(f"{self._aside.dialect.is_read_only}, {columns}")
+        """Returns the values of these columns. Raises `NotItsPrimary` unless a primary answers."""
+        rows = await ask_primary(f"{self._internal.dialect.is_read_only}, {columns}")
         if not rows:
-            raise Unrelated("it does not show its markers")
+            raise NotItsPrimary("it does not show its markers")
         if rows[0][0] != "0":
-            raise Unrelated(_NO_PRIMARY)
+            raise NotItsPrimary(_NO_PRIMARY)
         return rows[0][1:]
 
 
@@ -236,19 +236,19 @@ class _Markers(NamedTuple):
     has_arrived: bool
     """Whether the replica has a marker that this process has written on that server."""
 
-    def verdict(self, values: Sequence[str], *, is_named: bool) -> Verdict:
-        """Takes the primary's values of the `columns`. Raises `Unrelated`."""
+    def result(self, values: Sequence[str], *, is_named: bool) -> ProofResult:
+        """Takes the primary's values of the `columns`. Raises `NotItsPrimary`."""
         if tuple(values) != self.expected:
-            raise Unrelated(_OTHER_HISTORY)
+            raise NotItsPrimary(_OTHER_HISTORY)
         if is_named:
-            return Verdict.FOLLOWS
-        return Verdict.FOLLOWS_UNLESS_RIVAL if self.has_arrived else Verdict.UNKNOWN
+            return ProofResult.FOLLOWS
+        return ProofResult.FOLLOWS_UNLESS_RIVAL if self.has_arrived else ProofResult.UNKNOWN
 
 
-async def as_replica(aside: Aside, rule: Rule) -> Replica | None:
+async def as_replica(internal: InternalStatements, rule: Rule) -> Replica | None:
     """Returns what a server says about its replication. None: it is no replica."""
-    kind = _MysqlReplica if aside.dialect.is_mysql else _Standby
-    return await kind.on(aside, (await aside.facts()).schema(rule))
+    kind = _MysqlReplica if internal.dialect.is_mysql else _Standby
+    return await kind.on(internal, (await internal.facts()).schema(rule))
 
 
 def is_named(rule: Rule, *, primary: Address, replica: Address) -> bool:
@@ -299,51 +299,51 @@ class _Standby(Replica):
     _position: Position | None
 
     @classmethod
-    async def on(cls, aside: Aside, schema: str) -> Replica | None:
-        self = cls(aside, schema)
+    async def on(cls, internal: InternalStatements, schema: str) -> Replica | None:
+        self = cls(internal, schema)
         try:
-            one = self._position = await _position(aside.ask_if_allowed, _OF_STANDBY)
-        except Unrelated:
+            one = self._position = await _position(internal.ask_if_allowed, _OF_STANDBY)
+        except NotItsPrimary:
             return None
         if one is not None:
             self.identity = one.data, one.process, one.receiver, one.timeline
             self.remedy += ", or give the standby a replication slot"
-        elif rows := await aside.ask(_IS_STANDBY):
+        elif rows := await internal.ask(_IS_STANDBY):
             self.identity = rows[0][0]
         else:
             return None
         return self
 
-    def is_promising(self, proof: Proof, /) -> bool:
+    def is_promising(self, proof: StandbyProof, /) -> bool:
         return self._position is not None and proof.has_seen(self._position.lsn)
 
-    def renew(self, proof: Proof, /) -> None:
+    def renew(self, proof: StandbyProof, /) -> None:
         if self._position is not None:
             proof.renew(self._position, clock.monotonic())
 
     async def follows(
-        self, ask_primary: Ask, proof: Proof, *, is_named: bool, written: Sequence[str] = ()
-    ) -> Verdict:
+        self, ask_primary: Ask, proof: StandbyProof, *, is_named: bool, written: Sequence[str] = ()
+    ) -> ProofResult:
         if (before := self._position) and (primary := await _position(ask_primary, _OF_PRIMARY)):
             if proof.holds(before, primary, before, clock.monotonic()):
-                return Verdict.FOLLOWS
-            after = await _position(self._aside.ask_if_allowed, _OF_STANDBY)
+                return ProofResult.FOLLOWS
+            after = await _position(self._internal.ask_if_allowed, _OF_STANDBY)
             if after is not None and proof.holds(before, primary, after, clock.monotonic()):
-                return Verdict.FOLLOWS
+                return ProofResult.FOLLOWS
             if after is None or proof.has_other_source(after, primary):
                 self.remedy = "The replica seems to receive its log from another server"
-                return Verdict.UNKNOWN
-        elif (own := await self._aside.ask_if_allowed(_HISTORY)) and (
+                return ProofResult.UNKNOWN
+        elif (own := await self._internal.ask_if_allowed(_HISTORY)) and (
             theirs := await ask_primary(_HISTORY)
         ):
             (system, timeline), (their_system, their_timeline) = own[0], theirs[0]
             if system != their_system or int(timeline) > int(their_timeline):
-                raise Unrelated(_OTHER_HISTORY)
+                raise NotItsPrimary(_OTHER_HISTORY)
         proof.shared_s = SHARED_S
         if (markers := await self._read_markers(written)) is None:
-            return Verdict.UNKNOWN
+            return ProofResult.UNKNOWN
         values = await self._ask_as_primary(ask_primary, markers.columns)
-        return markers.verdict(values, is_named=is_named)
+        return markers.result(values, is_named=is_named)
 
 
 class _MysqlReplica(Replica):
@@ -355,20 +355,20 @@ class _MysqlReplica(Replica):
     _variables: dict[str, str]
 
     @classmethod
-    async def on(cls, aside: Aside, schema: str) -> Replica | None:
-        variables = await _variables(aside.ask, _VARIABLES)
-        sources = await aside.ask_if_allowed("SHOW REPLICA STATUS")
+    async def on(cls, internal: InternalStatements, schema: str) -> Replica | None:
+        variables = await _variables(internal.ask, _VARIABLES)
+        sources = await internal.ask_if_allowed("SHOW REPLICA STATUS")
         if sources is None:
-            sources = await aside.ask_if_allowed("SHOW SLAVE STATUS")
+            sources = await internal.ask_if_allowed("SHOW SLAVE STATUS")
         if sources is not None:
             is_running = any(set(row[_THREADS]) != {"No"} for row in sources)
         else:
-            is_running = (await _variables(aside.ask, _STATUS)).get("Slaves_running", "0") != "0"
+            is_running = (await _variables(internal.ask, _STATUS)).get("Slaves_running", "0") != "0"
         # A promoted replica may keep its settings, but is stopped and takes writes.
         is_detached = sources == [] or not (is_running or _is_on(variables, "read_only"))
         if is_detached and not _is_on(variables, "innodb_read_only"):  # as on Aurora's readers
             return None
-        self = cls(aside, schema)
+        self = cls(internal, schema)
         self._sources, self._is_running, self._variables = sources or (), is_running, variables
         self.identity = (
             *sorted(one for one in variables.items() if not one[0].startswith("gtid_")),
@@ -382,8 +382,8 @@ class _MysqlReplica(Replica):
         return self
 
     async def follows(
-        self, ask_primary: Ask, proof: Proof, *, is_named: bool, written: Sequence[str] = ()
-    ) -> Verdict:
+        self, ask_primary: Ask, proof: StandbyProof, *, is_named: bool, written: Sequence[str] = ()
+    ) -> ProofResult:
         markers = await self._read_markers(written)
         state = _OF_MYSQL if "server_uuid" in self._variables else _OF_MARIADB
         columns = f"{state}, {markers.columns}" if markers else state
@@ -391,25 +391,27 @@ class _MysqlReplica(Replica):
         is_source = self._has_source(server_id, uuid, _gtids(gtids))
         await self._check_filters()
         if not (is_source or _is_on(self._variables, "read_only", "innodb_read_only")):
-            raise Unrelated("the replica takes writes. Set its `read_only`")
+            raise NotItsPrimary("the replica takes writes. Set its `read_only`")
         # A copy may have kept the original's `server_id`, but the original lacks its new markers.
         proof.shared_s = SHARED_S
-        verdict = markers.verdict(values, is_named=is_named) if markers else Verdict.UNKNOWN
-        return Verdict.FOLLOWS if is_source else verdict
+        result = markers.result(values, is_named=is_named) if markers else ProofResult.UNKNOWN
+        return ProofResult.FOLLOWS if is_source else result
 
     def _has_source(self, server_id: str, uuid: str, written: dict[str, int]) -> bool:
         """The first layer. False: it decides nothing."""
         for row in self._sources:
             if row[_SOURCE_ID] != server_id or (uuid and uuid != row[_SOURCE_UUID]):
-                raise Unrelated("the replica has another source. Let it follow the primary itself")
+                raise NotItsPrimary(
+                    "the replica has another source. Let it follow the primary itself"
+                )
         applied = _applied(self._variables)
         has_other_feed = _is_on(self._variables, "innodb_read_only", "wsrep_on")  # Aurora, Galera
         if written and not (applied or self._sources or self._is_running or has_other_feed):
-            raise Unrelated(_OTHER_HISTORY)  # It has never replicated, as a restored dump.
+            raise NotItsPrimary(_OTHER_HISTORY)  # It has never replicated, as a restored dump.
         from_there = [one for one in applied if not uuid and one.endswith(f"-{server_id}")]
         for one in from_there if self._sources else applied:
             if one != uuid and applied[one] > written.get(one, 0):
-                raise Unrelated(_OTHER_HISTORY)
+                raise NotItsPrimary(_OTHER_HISTORY)
         return bool(self._sources) or (self._is_running and 0 < len(from_there) == len(applied))
 
     async def _check_filters(self) -> None:
@@ -417,11 +419,11 @@ class _MysqlReplica(Replica):
         for row in self._sources:
             filters += zip(_FILTER_NAMES, row[_FILTERS], strict=True)
         if filters := [one for one in filters if one[1]]:
-            rows = await self._aside.ask("SHOW DATABASES") or [[self._aside.catalog.database]]
+            rows = await self._internal.ask("SHOW DATABASES") or [[self._internal.catalog.database]]
             for database in {row[0] for row in rows} - _SYSTEM_DATABASES:
                 for name, value in filters:
                     if is_filtered(database, name=name, value=value):
-                        raise Unrelated(
+                        raise NotItsPrimary(
                             f"the replica's {name} concerns {database}. Remove that filter, or"
                             " the user's privileges on that database"
                         )
@@ -518,7 +520,7 @@ _SYSTEM_DATABASES = {"information_schema", "innodb_memcache", "mysql", "performa
 
 
 async def _position(ask: Ask, parts: dict[str, str]) -> Position | None:
-    """Returns None if the server does not say. Raises `Unrelated` if it has the other role."""
+    """Returns None if the server does not say. Raises `NotItsPrimary` if it has the other role."""
     for query in _POSITIONS:
         if rows := await ask(query.format_map(parts)):
             data, process, receiver, timeline, checkpoint_s, lsn, listed, time_s, sends = rows[0]
@@ -528,7 +530,7 @@ async def _position(ask: Ask, parts: dict[str, str]) -> Position | None:
                 data, process, receiver, *numbers, standbys, float(time_s), sends == "1"
             )
         if rows is not None:
-            raise Unrelated(_NO_PRIMARY)
+            raise NotItsPrimary(_NO_PRIMARY)
     return None
 
 

@@ -13,19 +13,19 @@ from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection import two_phase
 from rendezvous_raft.instrument.sql.connection.internal_statements import insert_elsewhere
-from rendezvous_raft.instrument.sql.connection.known_primaries import Primaries, Route
-from rendezvous_raft.instrument.sql.connection.link import Address, Link, Peer, Status
-from rendezvous_raft.instrument.sql.connection.privileges import Doubt
-from rendezvous_raft.instrument.sql.connection.transaction import Outcome, State
-from rendezvous_raft.instrument.sql.connection.two_phase import Prepared
+from rendezvous_raft.instrument.sql.connection.known_primaries import KnownPrimaries, Route
+from rendezvous_raft.instrument.sql.connection.link import Address, Link, PeerState, Status
+from rendezvous_raft.instrument.sql.connection.privileges import PossibleWrite
+from rendezvous_raft.instrument.sql.connection.transaction import TransactionState, WriteOutcome
+from rendezvous_raft.instrument.sql.connection.two_phase import PreparedTransaction
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Catalog
 from rendezvous_raft.instrument.sql.language.dialects import Dialect
 from rendezvous_raft.tracking.reads import Reader
-from rendezvous_raft.tracking.writes import Unwritten, Write
+from rendezvous_raft.tracking.writes import UnwrittenMarkers, Write
 
 
-class Owner(Protocol):
+class OwningInstrumentor(Protocol):
     """What a call needs of its instrumentor. `SqlInstrumentor` describes the members."""
 
     # ruff: noqa: D102 - they are described there
@@ -33,7 +33,7 @@ class Owner(Protocol):
     reader: Reader
     pooled: set[str]
     real_names: dict[str, str]
-    primaries: Primaries
+    primaries: KnownPrimaries
     routes: dict[tuple[Address, Address], Route]
 
     @property
@@ -45,26 +45,26 @@ class Owner(Protocol):
     def rules_of(self, server: str) -> list[Rule]: ...
     def note_real_name(self, server: str, real: str) -> None: ...
     def whole_rules(self, server: str) -> list[Rule] | None: ...
-    def tracked(self, link: Link) -> Tracked: ...
-    def known(self, connection: object) -> Tracked | None: ...
+    def tracked(self, link: Link) -> TrackedConnection: ...
+    def known(self, connection: object) -> TrackedConnection | None: ...
     def catalog(self, dialect: Dialect, address: Address) -> Catalog: ...
     def begin_write(self, rules: Iterable[Rule], server: str, **details: Any) -> Write: ...
 
 
-class Tracked:
+class TrackedConnection:
     """What lasts from one call of a connection to the next. It does not keep that alive."""
 
     def __init__(self, link: Link) -> None:
-        self.state = State(is_mysql=link.dialect.is_mysql, was_used=link.was_used())
+        self.state = TransactionState(is_mysql=link.dialect.is_mysql, was_used=link.was_used())
         self.address: Address = link.address()
         self.peer = link.peer()
         self.writes: dict[Session, Write] = {}
         """The open transaction, for each request that has written in it."""
         self.due: list[Write] = []
         """Writes that have ended without their markers."""
-        self.prepared: Prepared | None = None
+        self.prepared: PreparedTransaction | None = None
         """The last transaction that has passed its first phase."""
-        self.doubt: Doubt | None = None
+        self.possible_write: PossibleWrite | None = None
         """The only statement behind the writes, if its role cannot write their markers."""
         self.has_changed = False
         """Whether one of the writes is more than the call of a routine, which may only read."""
@@ -78,18 +78,18 @@ class Tracked:
         self.lock: Any = asyncio.Lock() if link.is_async else threading.Lock()
         """For drivers whose connections can be shared. A marker has to stay with its COMMIT."""
 
-    def is_settled(self, owner: Owner) -> bool:
+    def is_settled(self, owner: OwningInstrumentor) -> bool:
         """Returns whether no read on this connection has anything to wait for, or to count."""
         session = current_session()
         if session is None or session.unprotected:
             return False
-        witness, changes = self.peer.witness, session.changes
-        last = witness.settled_for
+        seen, changes = self.peer.seen, session.changes
+        last = seen.settled_for
         if last and last[1] == changes and last[0]() is session and not two_phase.pending:
             return True
         if owner.reader.is_idle(session):
             if not session.is_lasting:  # whose needs also change with time
-                witness.settled_for = ref(session), changes
+                seen.settled_for = ref(session), changes
             return True
         rules = self.rules
         if two_phase.pending and any(one in two_phase.pending for one in session.markers):
@@ -98,14 +98,14 @@ class Tracked:
             return rules is not None
         for rule in rules:
             if not (
-                witness.is_settled(session, rule.service)
-                or owner.reader.has_shown_all(witness, session, rule)
+                seen.is_settled(session, rule.service)
+                or owner.reader.has_shown_all(seen, session, rule)
             ):
                 return False
-        witness.settled_for = ref(session), changes
+        seen.settled_for = ref(session), changes
         return True
 
-    def can_skip(self, owner: Owner, text: str, *, is_mysql: bool) -> bool:
+    def can_skip(self, owner: OwningInstrumentor, text: str, *, is_mysql: bool) -> bool:
         """Returns whether a statement with autocommit needs no `Call`. Most queries need none."""
         state = self.state
         if self.rules is None or state.is_open or state.isolation or self.writes or self.due:
@@ -116,14 +116,14 @@ class Tracked:
             owner
         )
 
-    def conclude(self, outcome: Outcome, *, is_marked: bool = False) -> None:
+    def conclude(self, outcome: WriteOutcome, *, is_marked: bool = False) -> None:
         """Ends the writes of a transaction that has ended, or notes that their markers are due."""
-        if outcome is Outcome.PENDING or not self.writes:
+        if outcome is WriteOutcome.PENDING or not self.writes:
             return
         writes, self.writes = list(self.writes.values()), {}
-        if outcome is Outcome.ROLLED_BACK:
+        if outcome is WriteOutcome.ROLLED_BACK:
             self.roll_back(writes)
-        elif outcome is Outcome.COMMITTED and is_marked:
+        elif outcome is WriteOutcome.COMMITTED and is_marked:
             for write in writes:
                 write.committed()
         else:
@@ -137,13 +137,13 @@ class Tracked:
 
     def abandon(self) -> None:
         """Notes that the connection is gone, so that the server rolls its transaction back."""
-        if self.state.observe(Status.LOST) is Outcome.ROLLED_BACK:
-            self.conclude(Outcome.ROLLED_BACK)
+        if self.state.observe(Status.LOST) is WriteOutcome.ROLLED_BACK:
+            self.conclude(WriteOutcome.ROLLED_BACK)
         for write in (*self.writes.values(), *self.due):
             write.in_doubt()
             if write.is_awaited and (reopen := self.peer.reopen):
-                retry = partial(insert_elsewhere, reopen, None, Unwritten(write.markers))
+                retry = partial(insert_elsewhere, reopen, None, UnwrittenMarkers(write.markers))
                 write.marker_failed(None, retry)
-        self.writes, self.due, self.state.is_locked, self.peer = {}, [], False, Peer()
+        self.writes, self.due, self.state.is_locked, self.peer = {}, [], False, PeerState()
         if self.state.session_isolation:  # it may connect again
             self.state.session_isolation = None

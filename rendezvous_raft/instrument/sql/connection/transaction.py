@@ -8,7 +8,7 @@ from __future__ import annotations
 from enum import Enum, auto
 
 from rendezvous_raft.instrument.sql.connection.link import Status
-from rendezvous_raft.instrument.sql.language.statements import DATA_STEPS, Statement, Step
+from rendezvous_raft.instrument.sql.language.statements import DATA_KINDS, Statement, StatementKind
 from rendezvous_raft.shims.sql_drivers import ROLLED_BACK_BY_MYSQL, UNKNOWN_TO_POSTGRES, error_code
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.sources import Snapshot
@@ -26,11 +26,17 @@ _CHOICES = {
     "only": ("access", "READ ONLY"),
     "write": ("access", "READ WRITE"),
 }
-_WITHIN_TRANSACTION = {Step.QUERY, Step.CHANGE, Step.SETTING}
-_ENDS = {Step.COMMIT, Step.ROLLBACK, Step.PREPARE, Step.COMMIT_PREPARED, Step.ROLLBACK_PREPARED}
+_WITHIN_TRANSACTION = {StatementKind.QUERY, StatementKind.CHANGE, StatementKind.SETTING}
+_ENDS = {
+    StatementKind.COMMIT,
+    StatementKind.ROLLBACK,
+    StatementKind.PREPARE,
+    StatementKind.COMMIT_PREPARED,
+    StatementKind.ROLLBACK_PREPARED,
+}
 
 
-class Outcome(Enum):
+class WriteOutcome(Enum):
     """What a call has done to the writes of the transaction."""
 
     PENDING = auto()
@@ -40,7 +46,7 @@ class Outcome(Enum):
     """Some may be committed. A marker that follows is right in any case."""
 
 
-class State:
+class TransactionState:
     """The transaction of a connection."""
 
     def __init__(self, *, is_mysql: bool, was_used: bool) -> None:
@@ -65,38 +71,43 @@ class State:
         self.isolation = ""
         """The level that a statement has set for this transaction."""
         self.may_have_committed = False
-        self.has_seal = False
-        """See `Aside.seal`."""
+        self.has_commit_probe = False
+        """See `InternalStatements.set_commit_probe`."""
         self._has_failed = False
 
-    def observe(self, status: Status) -> Outcome:
+    def observe(self, status: Status) -> WriteOutcome:
         """Takes what the driver or the server says between calls."""
         if status in {Status.BUSY, Status.READY}:
-            return Outcome.PENDING
+            return WriteOutcome.PENDING
         was_open, self.is_unsure = self.is_open, False
         self.is_open = status in {Status.OPEN, Status.FAILED}
         self._has_failed = status is Status.FAILED
         if self.is_open or not was_open:
-            return Outcome.PENDING
-        return self._end(Outcome.ROLLED_BACK if status is Status.LOST else Outcome.UNCLEAR)
+            return WriteOutcome.PENDING
+        return self._end(
+            WriteOutcome.ROLLED_BACK if status is Status.LOST else WriteOutcome.UNCLEAR
+        )
 
     def commits(self, statement: Statement) -> bool:
         """Returns whether a statement does nothing to the data but commit it."""
-        first = statement.steps[0]
-        if not self.is_open or self._has_failed or not DATA_STEPS.isdisjoint(statement.steps):
+        first = statement.kinds[0]
+        if not self.is_open or self._has_failed or not DATA_KINDS.isdisjoint(statement.kinds):
             return False
-        return first in {Step.COMMIT, Step.PREPARE}
+        return first in {StatementKind.COMMIT, StatementKind.PREPARE}
 
     def prepares(self, statement: Statement) -> bool:
         """Returns whether a call leaves a prepared transaction behind."""
-        ends = [step for step in statement.steps if step in _ENDS]
-        return ends[-1:] == [Step.PREPARE]
+        ends = [kind for kind in statement.kinds if kind in _ENDS]
+        return ends[-1:] == [StatementKind.PREPARE]
 
     def takes_snapshot(self, statement: Statement) -> bool:
         """Returns whether a statement would fix the snapshot at REPEATABLE READ."""
-        if self._is_mysql and statement.only_step in {Step.CHANGE, Step.DEFINITION}:
+        if self._is_mysql and statement.only_kind in {
+            StatementKind.CHANGE,
+            StatementKind.DEFINITION,
+        }:
             return "select" in statement.words
-        return not (DATA_STEPS.isdisjoint(statement.steps) or self._is_inert(statement))
+        return not (DATA_KINDS.isdisjoint(statement.kinds) or self._is_inert(statement))
 
     def note_snapshot(self) -> None:
         """Notes that the transaction has read."""
@@ -112,40 +123,48 @@ class State:
         *,
         had_autocommit: bool,
         has_autocommit: bool,
-    ) -> Outcome:
+    ) -> WriteOutcome:
         """Takes a call that has returned or raised, and the status after it."""
-        was_open, steps = self.is_open, statement.steps
-        is_chain = steps[1:] == (Step.BEGIN,) and steps[0] in _ENDS
-        step = steps[0] if is_chain else statement.only_step
+        was_open, kinds = self.is_open, statement.kinds
+        is_chain = kinds[1:] == (StatementKind.BEGIN,) and kinds[0] in _ENDS
+        kind = kinds[0] if is_chain else statement.only_kind
         is_within = was_open or not had_autocommit
         is_refused = error is not None and _is_refusal(error)
         if status is Status.LOST:
-            is_undone = is_within and set(steps) <= {*_WITHIN_TRANSACTION, Step.ROLLBACK}
+            is_undone = is_within and set(kinds) <= {*_WITHIN_TRANSACTION, StatementKind.ROLLBACK}
             self.is_open = False
-            return self._end(Outcome.ROLLED_BACK if is_undone else Outcome.UNCLEAR)
+            return self._end(WriteOutcome.ROLLED_BACK if is_undone else WriteOutcome.UNCLEAR)
         if status in {Status.READY, Status.BUSY}:
-            ends = self._infer(statement, step, error, has_autocommit=has_autocommit)
+            ends = self._infer(statement, kind, error, has_autocommit=has_autocommit)
             ends |= has_autocommit and not had_autocommit
             # In a pipeline, a statement may fail later, and any synchronization commits.
             if status is Status.BUSY and not self._is_mysql:
                 self.may_have_committed |= ends or had_autocommit
                 self.is_open, ends = True, False
             self.is_open &= not ends
-            self.is_open |= error is None and steps[-1] is Step.BEGIN
+            self.is_open |= error is None and kinds[-1] is StatementKind.BEGIN
         else:
             self.is_open = status is not Status.IDLE
-            ends = not self.is_open or (error is None and not _ENDS.isdisjoint(steps))
-            self.may_have_committed |= step is None and Step.COMMIT in steps
-        outcome = Outcome.PENDING
+            ends = not self.is_open or (error is None and not _ENDS.isdisjoint(kinds))
+            self.may_have_committed |= kind is None and StatementKind.COMMIT in kinds
+        outcome = WriteOutcome.PENDING
         if ends:
-            if step is None or step is Step.UNKNOWN or (error is not None and not is_refused):
-                outcome = Outcome.UNCLEAR
-            elif is_refused or self._has_failed or step in {Step.ROLLBACK, Step.ROLLBACK_PREPARED}:
-                outcome = Outcome.ROLLED_BACK
+            if (
+                kind is None
+                or kind is StatementKind.UNKNOWN
+                or (error is not None and not is_refused)
+            ):
+                outcome = WriteOutcome.UNCLEAR
+            elif (
+                is_refused
+                or self._has_failed
+                or kind in {StatementKind.ROLLBACK, StatementKind.ROLLBACK_PREPARED}
+            ):
+                outcome = WriteOutcome.ROLLED_BACK
             else:
-                outcome = Outcome.COMMITTED
+                outcome = WriteOutcome.COMMITTED
             # SET TRANSACTION of MySQL precedes its BEGIN.
-            isolation = self.isolation if steps[-1] is Step.BEGIN else ""
+            isolation = self.isolation if kinds[-1] is StatementKind.BEGIN else ""
             outcome, self.isolation = self._end(outcome), isolation
         self._note_details(statement, error, is_new=ends or not was_open)
         if self._is_mysql and (self.for_next or "transaction" in statement.words):
@@ -159,48 +178,56 @@ class State:
     def _infer(
         self,
         statement: Statement,
-        step: Step | None,
+        kind: StatementKind | None,
         error: BaseException | None,
         *,
         has_autocommit: bool,
     ) -> bool:
         """Does the work of a driver that has no status. Returns whether the transaction ends."""
-        steps, code = set(statement.steps), error and error_code(error)
+        kinds, code = set(statement.kinds), error and error_code(error)
         ending, quiet = _ENDS, _WITHIN_TRANSACTION
         if self._is_mysql:
-            ending = _ENDS | {Step.BEGIN, Step.DEFINITION, Step.LOCK_TABLES}
-            ending |= {Step.UNLOCK_TABLES} if self.is_locked else set()
-            for one in statement.steps if error is None else ():
-                if one in {Step.BEGIN, Step.LOCK_TABLES, Step.UNLOCK_TABLES}:
-                    self.is_locked = one is Step.LOCK_TABLES
+            ending = _ENDS | {
+                StatementKind.BEGIN,
+                StatementKind.DEFINITION,
+                StatementKind.LOCK_TABLES,
+            }
+            ending |= {StatementKind.UNLOCK_TABLES} if self.is_locked else set()
+            for one in statement.kinds if error is None else ():
+                if one in {
+                    StatementKind.BEGIN,
+                    StatementKind.LOCK_TABLES,
+                    StatementKind.UNLOCK_TABLES,
+                }:
+                    self.is_locked = one is StatementKind.LOCK_TABLES
         else:
-            quiet = quiet | {Step.BEGIN, Step.DEFINITION}
-        if step in ending and error is None:
+            quiet = quiet | {StatementKind.BEGIN, StatementKind.DEFINITION}
+        if kind in ending and error is None:
             self.is_unsure = False
             return True
-        if code in ROLLED_BACK_BY_MYSQL and step in {*quiet, Step.COMMIT}:
+        if code in ROLLED_BACK_BY_MYSQL and kind in {*quiet, StatementKind.COMMIT}:
             return True
-        if not steps <= quiet or code in MYSQL_UNCLEAR_ERRORS:
+        if not kinds <= quiet or code in MYSQL_UNCLEAR_ERRORS:
             self.is_open = self.is_unsure = self.may_have_committed = True
         elif not (has_autocommit or self._is_inert(statement)):
             # A ROLLBACK of ours would undo a savepoint, or the settings for the next transaction.
-            is_lasting = "savepoint" in statement.words or _is_for_transaction(statement)
-            self.is_open |= steps != {Step.SETTING} or is_lasting or not self._is_mysql
+            stays_open = "savepoint" in statement.words or _is_for_transaction(statement)
+            self.is_open |= kinds != {StatementKind.SETTING} or stays_open or not self._is_mysql
         return not self.is_open
 
     def _note_details(
         self, statement: Statement, error: BaseException | None, *, is_new: bool
     ) -> None:
-        steps = statement.steps
+        kinds = statement.kinds
         # In PostgreSQL, the statements before a BEGIN in one call join its transaction.
-        is_first = self._is_mysql or len(steps) == 1 or steps[-2] in _ENDS
-        self.is_pristine = self.is_open and is_new and is_first and steps[-1] is Step.BEGIN
+        is_first = self._is_mysql or len(kinds) == 1 or kinds[-2] in _ENDS
+        self.is_pristine = self.is_open and is_new and is_first and kinds[-1] is StatementKind.BEGIN
         self.is_pristine &= "xa" not in statement.words
         if self.is_open and self.takes_snapshot(statement):
             self.note_snapshot()
         elif self.is_open and "snapshot" in statement.words:
             self.note_snapshot()
-            if Step.BEGIN not in statement.steps:  # that of another transaction
+            if StatementKind.BEGIN not in statement.kinds:  # that of another transaction
                 self.snapshot.taken_s = float("-inf")
         if statement.sets_isolation:
             is_weak = error is None and bool({"committed", "uncommitted"} & statement.words)
@@ -215,21 +242,25 @@ class State:
             self.session_isolation = None
 
     def _note_choices(self, statement: Statement, error: BaseException | None) -> None:
-        words, step = statement.words, statement.only_step
-        if step is Step.SETTING and {"set", "transaction"} <= words and "global" not in words:
-            for word, (kind, choice) in _CHOICES.items() if error is None else ():
+        words, kind = statement.words, statement.only_kind
+        if (
+            kind is StatementKind.SETTING
+            and {"set", "transaction"} <= words
+            and "global" not in words
+        ):
+            for word, (setting, choice) in _CHOICES.items() if error is None else ():
                 if word in words and "session" in words:
-                    self.for_next.pop(kind, None)
+                    self.for_next.pop(setting, None)
                 elif word in words:
-                    self.for_next[kind] = choice
-        elif step is Step.SETTING or (step is Step.QUERY and not statement.reads):
+                    self.for_next[setting] = choice
+        elif kind is StatementKind.SETTING or (kind is StatementKind.QUERY and not statement.reads):
             return  # it begins no transaction
         elif error is None or error_code(error) not in MYSQL_EARLY_ERRORS:
             self.for_next = {}
 
-    def _end(self, outcome: Outcome) -> Outcome:
-        if outcome is Outcome.ROLLED_BACK and self.may_have_committed:
-            outcome = Outcome.UNCLEAR
+    def _end(self, outcome: WriteOutcome) -> WriteOutcome:
+        if outcome is WriteOutcome.ROLLED_BACK and self.may_have_committed:
+            outcome = WriteOutcome.UNCLEAR
         self._reset()
         return outcome
 

@@ -23,13 +23,16 @@ from weakref import WeakValueDictionary
 
 from rendezvous_raft.context import Session
 from rendezvous_raft.instrument.sql.connection.factories import reopener
-from rendezvous_raft.instrument.sql.connection.internal_statements import Aside, insert_elsewhere
+from rendezvous_raft.instrument.sql.connection.internal_statements import (
+    InternalStatements,
+    insert_elsewhere,
+)
 from rendezvous_raft.instrument.sql.connection.link import Link
-from rendezvous_raft.instrument.sql.connection.transaction import Outcome
+from rendezvous_raft.instrument.sql.connection.transaction import WriteOutcome
 from rendezvous_raft.instrument.sql.language.dialects import is_plain, literals
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.marker_retries import retries
-from rendezvous_raft.tracking.writes import Unwritten, Write
+from rendezvous_raft.tracking.writes import UnwrittenMarkers, Write
 
 WATCH_AFTER_S = 0.2
 """With asyncio, a second phase that follows within this time needs no task."""
@@ -42,20 +45,20 @@ SELECT (latest + (transaction::text::bigint - latest % 4294967296 + 6442450944) 
 FROM pg_catalog.pg_prepared_xacts, txid_snapshot_xmax(txid_current_snapshot()) latest
 WHERE gid = {}"""
 _OUTCOMES = {
-    "in progress": Outcome.PENDING,
-    "committed": Outcome.COMMITTED,
-    "aborted": Outcome.ROLLED_BACK,
+    "in progress": WriteOutcome.PENDING,
+    "committed": WriteOutcome.COMMITTED,
+    "aborted": WriteOutcome.ROLLED_BACK,
 }
 
-pending: WeakValueDictionary[str, Prepared] = WeakValueDictionary()
+pending: WeakValueDictionary[str, PreparedTransaction] = WeakValueDictionary()
 """The prepared transactions of this process, by the ids of their markers."""
 
 
-async def transaction_id(aside: Aside, name: str | None = None) -> str:
+async def transaction_id(internal: InternalStatements, name: str | None = None) -> str:
     """Returns the id of the open transaction in PostgreSQL, or of a prepared one. Empty: none."""
-    if aside.dialect.is_mysql or not is_plain(name or ""):
+    if internal.dialect.is_mysql or not is_plain(name or ""):
         return ""
-    rows = await aside.ask(_OWN_ID if name is None else _ID_BY_NAME.format(literals([name])))
+    rows = await internal.ask(_OWN_ID if name is None else _ID_BY_NAME.format(literals([name])))
     return rows[0][0] if rows else ""
 
 
@@ -66,13 +69,13 @@ async def catch_up(session: Session | None, *, is_async: bool) -> None:
             await prepared.catch_up(is_async=is_async)
 
 
-class Prepared:
+class PreparedTransaction:
     """A transaction that has passed its first phase.
 
     Args:
         link: Its connection.
         writes: Its writes.
-        identity: The `Facts.identity` of its server.
+        identity: The `DatabaseFacts.identity` of its server.
         name: What the application calls it. Empty: not known.
         number: See `transaction_id`.
         is_marked: Whether it contains its markers. Otherwise, they follow its end.
@@ -149,35 +152,39 @@ class Prepared:
 
     async def _ask(self) -> None:
         async with self._reopen() as link:
-            aside = Aside.apart(link)
-            if not self._identity or (await aside.facts()).identity != self._identity:
+            internal = InternalStatements.apart(link)
+            if not self._identity or (await internal.facts()).identity != self._identity:
                 raise RuntimeError("the server has restarted, or another one has its address")
-            outcome = await self._outcome(link, aside)
-            if outcome is not Outcome.PENDING:
-                for write in self.end(is_committed=outcome is Outcome.COMMITTED):
-                    await self._mark(aside, write)
+            outcome = await self._outcome(link, internal)
+            if outcome is not WriteOutcome.PENDING:
+                for write in self.end(is_committed=outcome is WriteOutcome.COMMITTED):
+                    await self._mark(internal, write)
 
-    async def _mark(self, aside: Aside, write: Write) -> None:
+    async def _mark(self, internal: InternalStatements, write: Write) -> None:
         try:
-            await aside.insert([write])
+            await internal.insert([write])
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
             retry = partial(
-                insert_elsewhere, self._reopen, self._identity, Unwritten(write.markers)
+                insert_elsewhere, self._reopen, self._identity, UnwrittenMarkers(write.markers)
             )
             write.marker_failed(error, retry, checks_server=True)
         else:
             write.committed()
 
-    async def _outcome(self, link: Link, aside: Aside) -> Outcome:
+    async def _outcome(self, link: Link, internal: InternalStatements) -> WriteOutcome:
         if self._number:
-            rows = await aside.query(f"SELECT coalesce(txid_status({int(self._number)}), '')")
+            rows = await internal.query(f"SELECT coalesce(txid_status({int(self._number)}), '')")
             return _OUTCOMES[rows[0][0]]
         if not (self._is_marked and link.dialect.is_mysql):
             raise RuntimeError("the server cannot say whether its transaction has ended")
         # XA RECOVER needs a privilege. The marker itself tells: a dirty read sees it until the end.
         rule, branch_id = self.writes[0].markers[0]
-        look = link.dialect.look((await aside.facts()).schema(rule), [branch_id], is_ordered=True)
-        if await aside.query(look):
-            return Outcome.COMMITTED
+        marker_query = link.dialect.marker_query(
+            (await internal.facts()).schema(rule), [branch_id], is_ordered=True
+        )
+        if await internal.query(marker_query):
+            return WriteOutcome.COMMITTED
         await link.run("SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
-        return Outcome.PENDING if await aside.query(look) else Outcome.ROLLED_BACK
+        return (
+            WriteOutcome.PENDING if await internal.query(marker_query) else WriteOutcome.ROLLED_BACK
+        )

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from rendezvous_raft.instrument.sql.connection.link import Link, Status
-from rendezvous_raft.instrument.sql.pool.session_settings import Different
+from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer
 from rendezvous_raft.shims.sql_drivers import error_code, unwrapped
 
 STREAMED_ROWS_MAX = 10_000
@@ -33,7 +33,7 @@ _PARAMETER_ERRORS = {"DataError", "LookupError", "ProgrammingError", "TypeError"
 
 
 @dataclass(slots=True)
-class Result:
+class QueryResult:
     """What a query has left in a cursor."""
 
     rows: Any
@@ -47,11 +47,11 @@ class Result:
     is_closed: bool = False
 
 
-def fetch(twin: Link, cursor: Any, like: Any, execute: Callable[[Any], Any]) -> Result:
+def fetch(primary: Link, cursor: Any, like: Any, execute: Callable[[Any], Any]) -> QueryResult:
     """Runs a query with a new cursor of a twin, which gets the options of the application's."""
     kind = type(unwrapped(like)).__name__
     if type(unwrapped(cursor)).__name__ != kind:
-        raise Different(f"the connection makes cursors of the class {kind}")
+        raise ResultMayDiffer(f"the connection makes cursors of the class {kind}")
     for name in _OPTIONS:
         if (value := getattr(like, name, None)) is not None and not hasattr(value, "__self__"):
             setattr(cursor, name, value)
@@ -61,31 +61,31 @@ def fetch(twin: Link, cursor: Any, like: Any, execute: Callable[[Any], Any]) -> 
         except Exception as error:
             classes = {one.__name__ for one in type(error).__mro__}
             if error_code(error) is None and classes & _PARAMETER_ERRORS:
-                return Result((), {}, None, refusal=error)
+                return QueryResult((), {}, None, refusal=error)
             raise
-        if getattr(cursor, "name", None) or twin.status() is Status.BUSY:
+        if getattr(cursor, "name", None) or primary.status() is Status.BUSY:
             rows = cursor.fetchmany(STREAMED_ROWS_MAX + 1)
             if len(rows) > STREAMED_ROWS_MAX:
-                raise Different(f"a streamed result has more than {STREAMED_ROWS_MAX:,} rows")
+                raise ResultMayDiffer(f"a streamed result has more than {STREAMED_ROWS_MAX:,} rows")
         else:
             rows = cursor.fetchall()
         attributes = {name: getattr(cursor, name) for name in _RESULTS if hasattr(cursor, name)}
-    return Result(rows, attributes, ... if returned is cursor else returned)
+    return QueryResult(rows, attributes, ... if returned is cursor else returned)
 
 
-class MovedCursor:
+class FallbackCursor:
     """Serves the result of a moved read. Everything else goes to the application's own cursor.
 
     Args:
         own: That cursor.
         result: None: the result is in that cursor.
-        execute: Runs a statement in place of `own.execute`, and may return a `Result`.
+        execute: Runs a statement in place of `own.execute`, and may return a `QueryResult`.
     """
 
     __slots__ = ("__weakref__", "_execute", "_result", "own")
 
     def __init__(
-        self, own: Any, result: Result | None = None, execute: Callable[..., Any] | None = None
+        self, own: Any, result: QueryResult | None = None, execute: Callable[..., Any] | None = None
     ) -> None:
         self.own, self._result, self._execute = own, result, execute or own.execute
 
@@ -96,7 +96,9 @@ class MovedCursor:
             if name in result.attributes:
                 return result.attributes[name]
             if name in {"fetchone", "fetchmany", "fetchall", "scroll", "nextset", "rownumber"}:
-                return getattr(self.own if result.is_closed else _Fetches(result, self.own), name)
+                return getattr(
+                    self.own if result.is_closed else _FetchMethods(result, self.own), name
+                )
         return getattr(self.own, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -114,7 +116,7 @@ class MovedCursor:
     def execute(self, *arguments: Any, **options: Any) -> Any:
         """Runs a statement."""
         self._result = None
-        if not isinstance(result := self._execute(*arguments, **options), Result):
+        if not isinstance(result := self._execute(*arguments, **options), QueryResult):
             return result
         self._result = result
         return self if result.returned is ... else result.returned
@@ -127,10 +129,10 @@ class MovedCursor:
 
 
 @dataclass(frozen=True, slots=True)
-class _Fetches:
+class _FetchMethods:
     """The methods of the DB-API that read a result."""
 
-    result: Result
+    result: QueryResult
     own: Any
 
     @property

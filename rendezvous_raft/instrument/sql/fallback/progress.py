@@ -19,12 +19,12 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from rendezvous_raft.instrument.sql.connection.known_primaries import Visit
+from rendezvous_raft.instrument.sql.connection.known_primaries import RouteAttempts
 from rendezvous_raft.instrument.sql.pool.connection_budget import is_full
 from rendezvous_raft.instrument.sql.pool.policy import CHECK_S, may_fill
 from rendezvous_raft.instrument.sql.pool.primary_connection import (
-    Limit,
-    Twin,
+    PrimaryConnection,
+    TimeLimit,
     is_in_login,
     unpatched,
 )
@@ -52,25 +52,29 @@ WHERE IF({backend}, id = {backend}, id <> CONNECTION_ID() AND command = 'Query')
 
 
 @contextmanager
-def while_working(twin: Twin, visit: Visit, *, deadline_s: float, step_s: float) -> Generator[None]:
+def while_working(
+    primary: PrimaryConnection, attempts: RouteAttempts, *, deadline_s: float, step_s: float
+) -> Generator[None]:
     """Breaks the connection of a twin unless its server works on the query of the block.
 
     Args:
-        twin: The connection.
-        visit: What the request knows about that server.
+        primary: The connection.
+        attempts: What the request knows about that server.
         deadline_s: When the request's time for waiting ends. A query may wait for a lock till then.
         step_s: The time that a healthy server needs at most for a trivial statement.
     """
     now_s = clock.monotonic()
-    answer_s = step_s * (POOLED_ANSWER_STEPS if twin.is_pooled else ANSWER_STEPS)
-    first_s = max(deadline_s - now_s - answer_s, _pause_s(visit.worked_s))
-    first_s = max(min(first_s, _interval_s_max(twin)), step_s)
-    with twin.within(first_s + answer_s) as limit:
-        questions = _Questions(twin, limit, now_s - visit.worked_s, deadline_s, step_s, answer_s)
+    answer_s = step_s * (POOLED_ANSWER_STEPS if primary.is_pooled else ANSWER_STEPS)
+    first_s = max(deadline_s - now_s - answer_s, _pause_s(attempts.worked_s))
+    first_s = max(min(first_s, _interval_s_max(primary)), step_s)
+    with primary.within(first_s + answer_s) as limit:
+        questions = _ProgressChecks(
+            primary, limit, now_s - attempts.worked_s, deadline_s, step_s, answer_s
+        )
         limit.silence_s, limit.alarm = 0.0, (now_s + first_s, questions.start)
         try:
             yield
-            visit.worked_s += clock.monotonic() - now_s
+            attempts.worked_s += clock.monotonic() - now_s
         finally:
             limit.alarm = None
             if questions.in_flight is not None:
@@ -81,17 +85,17 @@ def _pause_s(worked_s: float) -> float:
     return min(GROWTH * worked_s, INTERVAL_S_MAX)
 
 
-def _interval_s_max(twin: Twin) -> float:
+def _interval_s_max(primary: PrimaryConnection) -> float:
     """Returns how soon a query has to notice that its server is full."""
-    return CHECK_S if may_fill(twin.room) else math.inf
+    return CHECK_S if may_fill(primary.budget) else math.inf
 
 
 @dataclass(slots=True)
-class _Questions:
+class _ProgressChecks:
     """The questions about one query."""
 
-    twin: Twin
-    limit: Limit
+    primary: PrimaryConnection
+    limit: TimeLimit
     began_s: float
     """When the query began, less the time of the request's earlier queries."""
     deadline_s: float
@@ -100,17 +104,17 @@ class _Questions:
     in_flight: Future[None] | None = None
 
     def start(self) -> None:
-        if self.twin.room.login_s > self.step_s:
+        if self.primary.budget.login_s > self.step_s:
             self.limit.alarm = clock.monotonic() + self.step_s, self._allow_for_distance
-        if self.twin.loop is not None:
-            self.in_flight = asyncio.run_coroutine_threadsafe(self._extend(), self.twin.loop)
+        if self.primary.loop is not None:
+            self.in_flight = asyncio.run_coroutine_threadsafe(self._extend(), self.primary.loop)
         else:
             unpatched("start_new_thread")(run_now, (self._extend(),))
 
     def _allow_for_distance(self) -> None:
         """Gives the question's login its usual time, if the server is answering the process."""
         if primary_liveness.last_answer_of({self.limit.peer}) > clock.monotonic() - self.step_s:
-            self.limit.deadline_s += self.twin.room.login_s + self.step_s
+            self.limit.deadline_s += self.primary.budget.login_s + self.step_s
 
     async def _extend(self) -> None:
         try:
@@ -119,25 +123,27 @@ class _Questions:
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
             is_working = False
             if is_full(error):
-                self.twin.interrupt()
+                self.primary.interrupt()
         now_s = clock.monotonic()
         if is_working:
-            next_s = now_s + min(_pause_s(now_s - self.began_s), _interval_s_max(self.twin))
-            if self.twin.is_blocked and now_s < self.deadline_s:
+            next_s = now_s + min(_pause_s(now_s - self.began_s), _interval_s_max(self.primary))
+            if self.primary.is_blocked and now_s < self.deadline_s:
                 next_s = min(next_s, self.deadline_s)
             self.limit.deadline_s, self.limit.alarm = next_s + self.answer_s, (next_s, self.start)
         else:
             self.limit.deadline_s = now_s
 
     async def _ask(self) -> bool:
-        twin = self.twin
-        other = Twin(twin.address, twin.loop)
+        primary = self.primary
+        other = PrimaryConnection(primary.address, primary.loop)
         is_in_login.set(True)
-        async with twin.reopen() as other.link:
+        async with primary.reopen() as other.link:
             self.limit.deadline_s = max(self.limit.deadline_s, clock.monotonic() + self.step_s)
             query = _MYSQL if other.link.dialect.is_mysql else _POSTGRES
             with other.within(self.answer_s):
-                rows = await other.link.run(query.format(backend=twin.backend, step_s=self.step_s))
+                rows = await other.link.run(
+                    query.format(backend=primary.backend, step_s=self.step_s)
+                )
                 await other.link.end("ROLLBACK")  # or a pooler drops its connection
-        twin.is_blocked = any(row[0] == "1" for row in rows)
-        return bool(rows) and not (twin.is_blocked and clock.monotonic() >= self.deadline_s)
+        primary.is_blocked = any(row[0] == "1" for row in rows)
+        return bool(rows) and not (primary.is_blocked and clock.monotonic() >= self.deadline_s)

@@ -32,43 +32,47 @@ from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection import database_aliases, replication_proof
 from rendezvous_raft.instrument.sql.connection.factories import (
     Factory,
-    Misfit,
     RepeatedCall,
     Target,
-    check_fit,
+    UnsuitableFactory,
+    check_suitable,
     factories_of,
     is_bad_login,
     is_refusal,
     made_by,
 )
-from rendezvous_raft.instrument.sql.connection.internal_statements import Aside
-from rendezvous_raft.instrument.sql.connection.known_primaries import Route, Visit
-from rendezvous_raft.instrument.sql.connection.link import Address, Link, Peer, Status
+from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
+from rendezvous_raft.instrument.sql.connection.known_primaries import Route, RouteAttempts
+from rendezvous_raft.instrument.sql.connection.link import Address, Link, PeerState, Status
 from rendezvous_raft.instrument.sql.connection.replication_proof import (
+    ProofResult,
     Replica,
-    Verdict,
     as_replica,
 )
-from rendezvous_raft.instrument.sql.connection.tracked import Owner
+from rendezvous_raft.instrument.sql.connection.tracked import OwningInstrumentor
 from rendezvous_raft.instrument.sql.fallback import progress
-from rendezvous_raft.instrument.sql.fallback.cursor import Result
+from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult
 from rendezvous_raft.instrument.sql.language import statements
-from rendezvous_raft.instrument.sql.language.statements import Step
-from rendezvous_raft.instrument.sql.marker_check import Lookout
-from rendezvous_raft.instrument.sql.pool.connection_budget import NO_ROOM, NoRoom, is_full
-from rendezvous_raft.instrument.sql.pool.primary_connection import Twin
-from rendezvous_raft.instrument.sql.pool.primary_pool import twins
+from rendezvous_raft.instrument.sql.language.statements import StatementKind
+from rendezvous_raft.instrument.sql.marker_check import SqlMarkerCheck
+from rendezvous_raft.instrument.sql.pool.connection_budget import (
+    BUDGET_EXHAUSTED,
+    BudgetExhausted,
+    is_full,
+)
+from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
+from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
 from rendezvous_raft.instrument.sql.pool.session_settings import (
     BEGIN,
-    Different,
     MysqlSettings,
     PostgresSettings,
+    ResultMayDiffer,
 )
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX
 from rendezvous_raft.tracking.blocks import is_suppressed, suppress
-from rendezvous_raft.tracking.sources import Witness
+from rendezvous_raft.tracking.sources import SeenMarkers
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
 
@@ -116,12 +120,12 @@ _MYSQL_SERVER_ERRORS = {
 
 _log = Logger("rendezvous_raft.instrument.sql.primary")  # the released name
 
-Send = Callable[[Link], Result | Awaitable[Result]]
+Send = Callable[[Link], QueryResult | Awaitable[QueryResult]]
 """Runs the application's query on a twin."""
 
 
 @dataclass(slots=True)
-class _Findings:
+class _ReplicaFindings:
     """What a connection to a replica has told one request. They keep neither of them alive."""
 
     request: ref[Session]
@@ -132,18 +136,18 @@ class _Findings:
     settings_key: Hashable = None
 
 
-_findings: WeakKeyDictionary[Peer, _Findings] = WeakKeyDictionary()
+_findings: WeakKeyDictionary[PeerState, _ReplicaFindings] = WeakKeyDictionary()
 
 
-def may_move(owner: Owner, connection: object = None) -> bool:
-    """Returns whether a read on a connection may have to wait. It is quicker than a `Move`."""
+def may_fall_back(owner: OwningInstrumentor, connection: object = None) -> bool:
+    """Returns whether a read on a connection may have to wait. It is quicker than a `FallbackRead`."""
     if (tracked := owner.known(connection)) is not None and tracked.is_settled(owner):
         return False
     session = current_session()
     return not (session is None or owner.reader.is_idle(session) or is_suppressed())
 
 
-class Move:
+class FallbackRead:
     """One query of the application, which may move.
 
     Args:
@@ -152,17 +156,17 @@ class Move:
         text: The statement.
     """
 
-    def __init__(self, owner: Owner, link: Link, text: str) -> None:
+    def __init__(self, owner: OwningInstrumentor, link: Link, text: str) -> None:
         self._owner, self._link = owner, link
         self._statement = statements.describe(text, is_mysql=link.dialect.is_mysql)
         self._tracked = owner.tracked(link)
-        self._aside = _aside(owner, link)
+        self._internal = _internal_statements(owner, link)
         self._settings: PostgresSettings | MysqlSettings | None = None
         self._check = ""
         """See `PostgresSettings.check_for`."""
         self._replica: Replica | None = None
         """What the replica has said during the current attempt, if it was asked."""
-        self._chosen: tuple[Twin, Route, Rule] | None = None
+        self._chosen: tuple[PrimaryConnection, Route, Rule] | None = None
         self._identity: Hashable = None
         self._obstacle: str | None = None
         """Why no server will do for this query. Empty: that is not worth a warning."""
@@ -174,15 +178,15 @@ class Move:
         """Waits as long as the rules say, and returns whether the read should move."""
 
         async def interrupt(*_: object) -> bool:
-            raise _Due
+            raise _FallbackDue
 
         try:
             await self._wait(interrupt)
-        except _Due:
+        except _FallbackDue:
             return True
         return False
 
-    async def run(self, send: Send, *, streams: bool = False) -> Result | None:
+    async def run(self, send: Send, *, streams: bool = False) -> QueryResult | None:
         """Waits as the rules say, and may read the primary. None: read the replica.
 
         Args:
@@ -198,92 +202,101 @@ class Move:
 
     async def _run_chosen(
         self, rules: Sequence[Rule], send: Send, *, streams: bool, may_repeat: bool
-    ) -> Result | None:
+    ) -> QueryResult | None:
         """Step 4."""
         if self._chosen is None:
             return None
-        (twin, route, rule), began_s, self._chosen = self._chosen, clock.monotonic(), None
-        aside = _aside(self._owner, twin.link, is_ours=True)
-        lookout, is_sent = Lookout(self._owner, twin.link, aside), False
+        (primary, route, rule), began_s, self._chosen = self._chosen, clock.monotonic(), None
+        internal = _internal_statements(self._owner, primary.link, is_ours=True)
+        marker_check, is_sent = SqlMarkerCheck(self._owner, primary.link, internal), False
         try:
-            with twin.within(self._step_s() + ATTEMPT_S_MIN):
-                await lookout.wait(rules, None, is_lazy=False)
+            with primary.within(self._step_s() + ATTEMPT_S_MIN):
+                await marker_check.wait(rules, None, is_lazy=False)
             watch = progress.while_working(
-                twin, route.visit(_request()), deadline_s=self._deadline_s, step_s=ATTEMPT_S_MIN
+                primary,
+                route.attempts_of(_request()),
+                deadline_s=self._deadline_s,
+                step_s=ATTEMPT_S_MIN,
             )
             with watch, suppress():
                 is_sent = True
-                result = await self._read(twin, send, streams=streams)
+                result = await self._read(primary, send, streams=streams)
         except Exception as error:
-            is_lost = twin.link.status() is Status.LOST
-            if not (is_lost or twin.has_expired) and (
+            is_lost = primary.link.status() is Status.LOST
+            if not (is_lost or primary.has_expired) and (
                 _is_of_query(error) if is_sent else isinstance(error, RendezvousError)
             ):
-                if self._check and twin.link.dialect.is_mysql:  # No rollback undoes a variable.
-                    twin.is_unwanted = True
-                await self._release(twin, route, rolls_back=True, is_wrapped=lookout.is_wrapped)
+                if self._check and primary.link.dialect.is_mysql:  # No rollback undoes a variable.
+                    primary.is_unwanted = True
+                await self._release(
+                    primary, route, rolls_back=True, is_wrapped=marker_check.is_wrapped
+                )
                 raise
             # The message of a query's error can quote the application's data.
-            is_safe = not is_sent or isinstance(error, Different | TimeoutError)
-            self._give_up(twin, route, error if is_safe else Different(_summary(error)))
-            is_outdated = not twin.is_new and (is_lost or error_code(error) == _OUTDATED_PLAN)
+            is_safe = not is_sent or isinstance(error, ResultMayDiffer | TimeoutError)
+            self._give_up(primary, route, error if is_safe else ResultMayDiffer(_summary(error)))
+            is_outdated = not primary.is_new and (is_lost or error_code(error) == _OUTDATED_PLAN)
         except BaseException:
-            twins.discard(twin)
+            shared_pool.discard(primary)
             raise
         else:
             route.answered_s = clock.monotonic()
             route.backoff.note_success()
-            await self._release(twin, route, is_wrapped=lookout.is_wrapped)
+            await self._release(primary, route, is_wrapped=marker_check.is_wrapped)
             if result.refusal is not None:
                 raise result.refusal
             return result
-        if twin.has_expired:
-            if not (twin.is_blocked or twin.has_yielded) and route.answered_s < began_s:
+        if primary.has_expired:
+            if not (primary.is_blocked or primary.has_yielded) and route.answered_s < began_s:
                 route.backoff.note_timeout()
         elif is_outdated and may_repeat and clock.monotonic() < began_s + ATTEMPT_S_MIN:
-            twins.close_idle(twin.address)  # That happened while they were idle.
-            if await self._try(rule, twin.address, route):
+            shared_pool.close_idle(primary.address)  # That happened while they were idle.
+            if await self._try(rule, primary.address, route):
                 return await self._run_chosen(rules, send, streams=streams, may_repeat=False)
         self._owner.reader.charge(began_s)
         _warn_once(self._tracked.address.server, route.cause)
         return None
 
-    async def _read(self, twin: Twin, send: Send, *, streams: bool) -> Result:
+    async def _read(self, primary: PrimaryConnection, send: Send, *, streams: bool) -> QueryResult:
         """Runs the query. One that changes a setting belongs on the application's connection."""
-        link, check = twin.link, self._check
+        link, check = primary.link, self._check
         if link.dialect.is_mysql:
-            twin.checked = check, []
+            primary.checked = check, []
         # A commit would hide a local setting, and make the server compute all rows of a cursor.
-        elif (check or streams) and twin.transaction is None:
+        elif (check or streams) and primary.transaction is None:
             await link.run(BEGIN)
-            self._note_transaction(twin)
-        if check and not (twin.checked and twin.checked[0] == check):
-            twin.checked = check, await link.run(check)
+            self._note_transaction(primary)
+        if check and not (primary.checked and primary.checked[0] == check):
+            primary.checked = check, await link.run(check)
         try:
             result = await resolved(send(link))
         finally:
             if link.status() is Status.READY:
                 await self._link.adopt_diagnostics(link)
-        if check and twin.checked != (check, await link.run(check)):
-            raise Different("a function of the query changes a setting or a variable")
+        if check and primary.checked != (check, await link.run(check)):
+            raise ResultMayDiffer("a function of the query changes a setting or a variable")
         return result
 
-    async def _wait(self, move: Callable[..., Awaitable[bool]]) -> Sequence[Rule]:
-        """Looks and waits on the replica until `move` succeeds. Returns the rules of the read."""
-        link, tracked, aside = self._link, self._tracked, self._aside
-        if self._statement.only_step is not Step.QUERY or tracked.writes or not aside.is_free():
+    async def _wait(self, fall_back: Callable[..., Awaitable[bool]]) -> Sequence[Rule]:
+        """Looks and waits on the replica until `fall_back` succeeds. Returns the rules of the read."""
+        link, tracked, internal = self._link, self._tracked, self._internal
+        if (
+            self._statement.only_kind is not StatementKind.QUERY
+            or tracked.writes
+            or not internal.is_free()
+        ):
             return ()
         if tracked.may_be_alias:
-            await database_aliases.resolve(self._owner, tracked, aside)
+            await database_aliases.resolve(self._owner, tracked, internal)
         rules = self._owner.select(tracked.address.server)
         is_within = tracked.state.is_open or not link.has_autocommit()
-        if rules and not (is_within and await aside.is_fixed()):
-            reach = await aside.catalog.reach(self._statement, rules, aside.ask)
-            if (rules := list(reach.read)) and not reach.written:
-                source = Lookout(self._owner, link, aside).source(None, move=move)
+        if rules and not (is_within and await internal.is_fixed()):
+            access = await internal.catalog.access_of(self._statement, rules, internal.ask)
+            if (rules := list(access.read)) and not access.written:
+                source = SqlMarkerCheck(self._owner, link, internal).source(None, move=fall_back)
                 await self._owner.reader.wait(rules, source, is_async=link.is_async, decides=False)
-        if aside.fatal is not None and self._chosen is None and not link.is_async:
-            raise aside.fatal  # the query would only report a closed connection
+        if internal.fatal is not None and self._chosen is None and not link.is_async:
+            raise internal.fatal  # the query would only report a closed connection
         return rules
 
     async def _choose(self, rule: Rule, left_s: float) -> bool:
@@ -296,7 +309,7 @@ class Move:
             elif await self._choose_among(routes, rule, left_s):
                 return True
         if self._obstacle and left_s <= 0:
-            facts = await self._aside.facts()
+            facts = await self._internal.facts()
             if facts.is_read_only or facts.is_subscriber:
                 _warn_once(self._tracked.address.server, self._obstacle)
         return False
@@ -365,7 +378,9 @@ class Move:
         if known is None or known.request() is not session or now_s >= known.until_s:
             replica = await self._ask_replica(rule)
             until_s = now_s + replication_proof.SHARED_S
-            known = _findings[peer] = _Findings(ref(session), until_s, replica and replica.identity)
+            known = _findings[peer] = _ReplicaFindings(
+                ref(session), until_s, replica and replica.identity
+            )
         self._identity = known.replica
         if known.replica is None:
             return False
@@ -375,8 +390,8 @@ class Move:
         if key != known.settings_key or not (link.shows_all_calls() or self._settings):
             try:
                 kind = MysqlSettings if link.dialect.is_mysql else PostgresSettings
-                known.settings = await kind.of(self._aside, variables)
-            except Different as error:
+                known.settings = await kind.of(self._internal, variables)
+            except ResultMayDiffer as error:
                 _warn_once(self._tracked.address.server, str(error))
                 known.settings = None
             known.settings_key = key
@@ -384,53 +399,53 @@ class Move:
         if known.settings is None:
             return False
         try:
-            self._check = await known.settings.check_for(self._aside, self._statement)
-        except Different as error:
+            self._check = await known.settings.check_for(self._internal, self._statement)
+        except ResultMayDiffer as error:
             _warn_once(self._tracked.address.server, str(error))
             return False
         return True
 
     async def _ask_replica(self, rule: Rule) -> Replica | None:
         if self._replica is None:
-            self._replica = await as_replica(self._aside, rule)
+            self._replica = await as_replica(self._internal, rule)
         return self._replica
 
     async def _try(self, rule: Rule, address: Address, route: Route) -> bool:
         """Steps 1 to 3. Returns whether it has chosen a twin."""
-        visit = route.visit(_request())
-        if visit.proof_backoff.is_active and route.primary_of(self._identity) is None:
+        attempts = route.attempts_of(_request())
+        if attempts.proof_backoff.is_active and route.primary_of(self._identity) is None:
             replica = await self._ask_replica(rule)
             if replica is None or not replica.is_promising(route.proof):
                 return False
         try:
-            twin = await self._take(address, visit)
-        except NoRoom:
-            self._note_no_room(address, route)
+            primary = await self._take(address, attempts)
+        except BudgetExhausted:
+            self._note_exhausted(address, route)
             return False
-        if twin is None:
+        if primary is None:
             route.cause = f"{address.server}: all our connections to it are busy"
             return False
         began_s = clock.monotonic()
         try:
             with suppress():
-                if twin.is_new:
-                    await self._connect(twin, route)
-                with twin.within(self._step_s()):
-                    await self._prepare(twin)
-                follows = await self._prove(rule, twin, route)
+                if primary.is_new:
+                    await self._connect(primary, route)
+                with primary.within(self._step_s()):
+                    await self._prepare(primary)
+                follows = await self._prove(rule, primary, route)
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
-            is_timeout = _is_timeout(twin, error)
-            is_lost = twin.factory is None or twin.link.status() is Status.LOST
-            was_lost = is_lost and not (twin.is_new or is_timeout)
+            is_timeout = _is_timeout(primary, error)
+            is_lost = primary.factory is None or primary.link.status() is Status.LOST
+            was_lost = is_lost and not (primary.is_new or is_timeout)
             # Without an answer from both servers, nothing says that this one does not qualify.
-            is_brief = (is_lost or self._aside.fatal) and not (is_timeout or is_bad_login(error))
-            self._give_up(twin, route, error)
+            is_brief = (is_lost or self._internal.fatal) and not (is_timeout or is_bad_login(error))
+            self._give_up(primary, route, error)
             # Neither an idle twin that was lost nor one too many says anything about the others.
-            is_refused = not (twin.is_admitted or is_timeout)
-            if was_lost or (is_refused and twins.do_without(twin, is_full=is_full(error))):
+            is_refused = not (primary.is_admitted or is_timeout)
+            if was_lost or (is_refused and shared_pool.do_without(primary, is_full=is_full(error))):
                 return await self._try(rule, address, route)
             if is_full(error):
-                self._note_no_room(address, route)
+                self._note_exhausted(address, route)
                 return False
             # A request with little time left says nothing about a server that answers others.
             if not (is_timeout and route.answered_s > began_s):
@@ -438,20 +453,22 @@ class Move:
                 route.backoff.note_failure(clock.monotonic() - began_s if is_brief else math.inf)
             return False
         except BaseException:
-            twins.discard(twin)
+            shared_pool.discard(primary)
             raise
         if follows:
-            self._chosen, route.chosen_s = (twin, route, rule), clock.monotonic()
-            tracked = self._owner.tracked(twin.link)
-            if twin.identity and not twin.is_pooled:
-                witness = visit.witnesses.setdefault(twin.identity, Witness(twin.identity))
-                tracked.peer.witness = witness
-            tracked.peer.witness.is_primary = True
+            self._chosen, route.chosen_s = (primary, route, rule), clock.monotonic()
+            tracked = self._owner.tracked(primary.link)
+            if primary.identity and not primary.is_pooled:
+                seen = attempts.seen_by_server.setdefault(
+                    primary.identity, SeenMarkers(primary.identity)
+                )
+                tracked.peer.seen = seen
+            tracked.peer.seen.is_primary = True
         else:
-            await self._release(twin, route, rolls_back=True)
+            await self._release(primary, route, rolls_back=True)
         return follows
 
-    async def _take(self, address: Address, visit: Visit) -> Twin | None:
+    async def _take(self, address: Address, attempts: RouteAttempts) -> PrimaryConnection | None:
         """Step 1. Waits for a twin if the server has no room for another one."""
         link, peer, began_s = self._link, self._tracked.peer, clock.monotonic()
         assert self._settings is not None  # noqa: S101 - see `_examine`
@@ -462,19 +479,21 @@ class Move:
             self._settings.kind,
         )
         state = self._state(in_transaction=address.server in self._owner.pooled)
-        take = partial(twins.take, address, kind, is_async=link.is_async, state=state, user=peer)
+        take = partial(
+            shared_pool.take, address, kind, is_async=link.is_async, state=state, user=peer
+        )
         account = self._tracked.address.user
-        while not (twin := take(account=account, waited_s=clock.monotonic() - began_s)):
+        while not (primary := take(account=account, waited_s=clock.monotonic() - began_s)):
             if (now_s := clock.monotonic()) >= min(began_s + QUEUE_S, self._deadline_s):
                 if now_s >= self._deadline_s:
-                    visit.backoff.note_timeout()
+                    attempts.backoff.note_timeout()
                 return None
             await resolved((clock.sleep_async if link.is_async else time.sleep)(QUEUE_PAUSE_S))
-        twin.user, twin.request = ref(peer), ref(_request())
-        return twin
+        primary.user, primary.request = ref(peer), ref(_request())
+        return primary
 
     def _state(self, *, in_transaction: bool) -> tuple[Hashable, ...]:
-        """Returns the `Twin.state` or the `Twin.transaction` that the read needs."""
+        """Returns the `PrimaryConnection.state` or the `PrimaryConnection.transaction` that the read needs."""
         settings, session = self._settings, _request()
         assert settings is not None  # noqa: S101 - see `_examine`
         if in_transaction:  # The time of the transaction must not precede a write that it shows.
@@ -483,20 +502,20 @@ class Move:
         # What code has set must not reach another request. It can be newer than the `setters`.
         return settings, ref(session)
 
-    async def _connect(self, twin: Twin, route: Route) -> None:
+    async def _connect(self, primary: PrimaryConnection, route: Route) -> None:
         """Opens a new twin with the first factory that makes a fitting connection."""
         errors: list[Exception] = []
         refused: set[str] = set()
 
-        def keep(late: Twin) -> None:
-            twins.keep_late(late)
+        def keep(late: PrimaryConnection) -> None:
+            shared_pool.keep_late_login(late)
             route.backoff.note_success()
 
-        for factory in self._factories_for(twin.address, twin.factory or route.factory):
+        for factory in self._factories_for(primary.address, primary.factory or route.factory):
             if factory.user in refused:
                 continue
             try:
-                await twin.open(Target(twin.address, factory), self._step_s(), keep)
+                await primary.open(Target(primary.address, factory), self._step_s(), keep)
             except TimeoutError:
                 raise
             except Exception as error:  # noqa: BLE001 - the application's code can raise anything
@@ -507,19 +526,19 @@ class Move:
                         break
                 continue
             try:
-                with twin.within(self._step_s()):
-                    await self._admit(twin, factory)
-            except Misfit as error:
+                with primary.within(self._step_s()):
+                    await self._admit(primary, factory)
+            except UnsuitableFactory as error:
                 errors.append(error)
-                twin.close()
+                primary.close()
             else:
                 route.answered_s, route.factory = clock.monotonic(), factory
-                twins.admit(twin)
+                shared_pool.admit(primary)
                 return
         if any(map(is_full, errors)):
-            raise NoRoom(NO_ROOM)
+            raise BudgetExhausted(BUDGET_EXHAUSTED)
         cause = next(filter(is_refusal, errors), errors[0] if errors else "no factory leads there")
-        raise Different(str(cause).partition("\n")[0] + f". {NO_LOGIN}")
+        raise ResultMayDiffer(str(cause).partition("\n")[0] + f". {NO_LOGIN}")
 
     def _factories_for(self, address: Address, last: Factory | None) -> list[Factory]:
         """Returns the ways to a server, the best one first.
@@ -540,131 +559,142 @@ class Move:
         others = [one for one in theirs if one.user != own.user]
         return sorted(dict.fromkeys([*alike, *ours, *others]), key=lambda one: one != last)
 
-    async def _admit(self, twin: Twin, factory: Factory) -> None:
-        """Examines a new twin. Raises `Misfit`, `Different`, or the error of the driver."""
-        owner, link = self._owner, twin.link
+    async def _admit(self, primary: PrimaryConnection, factory: Factory) -> None:
+        """Examines a new twin. Raises `UnsuitableFactory`, `ResultMayDiffer`, or the error of the driver."""
+        owner, link = self._owner, primary.link
         assert self._settings is not None  # noqa: S101 - see `_examine`
         if factory != RepeatedCall(self._link, self._tracked.address):
-            check_fit(link, self._link)
+            check_suitable(link, self._link)
             if owner.tracked(link).peer.variables - self._tracked.peer.variables:
-                raise Misfit("the application's factory sets variables that the reader lacks")
-        await self._link.equip(link)
-        twin.is_pooled = twin.address.server in owner.pooled
-        await self._settings.admit(twin)
-        link.may_prepare = not twin.is_pooled
-        if twin.is_pooled:
-            owner.pooled.update((twin.address.server, owner.tracked(link).address.server))
+                raise UnsuitableFactory(
+                    "the application's factory sets variables that the reader lacks"
+                )
+        await self._link.copy_conversions(link)
+        primary.is_pooled = primary.address.server in owner.pooled
+        await self._settings.admit(primary)
+        link.may_prepare = not primary.is_pooled
+        if primary.is_pooled:
+            owner.pooled.update((primary.address.server, owner.tracked(link).address.server))
 
-    async def _prepare(self, twin: Twin) -> None:
+    async def _prepare(self, primary: PrimaryConnection) -> None:
         """Step 2. Sends nothing if the twin has the settings already."""
-        settings, owner, link = self._settings, self._owner, twin.link
+        settings, owner, link = self._settings, self._owner, primary.link
         assert settings is not None  # noqa: S101 - see `_examine`
-        state, tracked = self._state(in_transaction=twin.is_pooled), owner.tracked(link)
+        state, tracked = self._state(in_transaction=primary.is_pooled), owner.tracked(link)
         asks_time = not _TRANSACTION_TIMES.isdisjoint(self._statement.words)
-        if asks_time or twin.transaction != self._state(in_transaction=True):
-            await twin.roll_back()
-        if twin.transaction is None:
+        if asks_time or primary.transaction != self._state(in_transaction=True):
+            await primary.roll_back()
+        if primary.transaction is None:
             tracked.state.observe(Status.IDLE)
-        if twin.state != state:
-            if isinstance(twin.state, tuple) and twin.state[0] != settings:
+        if primary.state != state:
+            if isinstance(primary.state, tuple) and primary.state[0] != settings:
                 link.may_prepare = False
-            await settings.apply(twin)
-            twin.state = state
-            if twin.is_pooled:
-                self._note_transaction(twin)
-        await self._link.equip(link)
+            await settings.apply(primary)
+            primary.state = state
+            if primary.is_pooled:
+                self._note_transaction(primary)
+        await self._link.copy_conversions(link)
         tracked.state.session_isolation = "read committed"
 
-    def _note_transaction(self, twin: Twin) -> None:
-        twin.note_transaction(self._state(in_transaction=True))
-        self._owner.tracked(twin.link).state.observe(Status.OPEN)  # drivers of MySQL do not say
+    def _note_transaction(self, primary: PrimaryConnection) -> None:
+        primary.note_transaction(self._state(in_transaction=True))
+        self._owner.tracked(primary.link).state.observe(Status.OPEN)  # drivers of MySQL do not say
 
-    async def _prove(self, rule: Rule, twin: Twin, route: Route) -> bool:
+    async def _prove(self, rule: Rule, primary: PrimaryConnection, route: Route) -> bool:
         """Step 3. Sends nothing if the process has a recent proof for both servers."""
-        if route.primary_of(self._identity) == twin.identity:
+        if route.primary_of(self._identity) == primary.identity:
             if self._replica is not None:
                 self._replica.renew(route.proof)
             return True
         if (replica := await self._ask_replica(rule)) is None:
             return False
-        with twin.within(self._step_s()):
-            verdict = await replica.follows(
-                _aside(self._owner, twin.link).ask_if_allowed,
+        with primary.within(self._step_s()):
+            result = await replica.follows(
+                _internal_statements(self._owner, primary.link).ask_if_allowed,
                 route.proof,
                 is_named=replication_proof.is_named(
-                    rule, primary=twin.address, replica=self._tracked.address
+                    rule, primary=primary.address, replica=self._tracked.address
                 ),
-                written=self._owner.primaries.markers(twin.identity, rule.service),
+                written=self._owner.primaries.markers(primary.identity, rule.service),
             )
-        doubt = NO_PROOF if verdict is Verdict.UNKNOWN else ""
-        if verdict is Verdict.FOLLOWS_UNLESS_RIVAL:
+        doubt = NO_PROOF if result is ProofResult.UNKNOWN else ""
+        if result is ProofResult.FOLLOWS_UNLESS_RIVAL:
             if clock.monotonic() >= route.rival[1]:
-                upstream = Lookout(self._owner, self._link, self._aside).upstream()
-                look = replica.look_for_newest()
-                rival = await upstream.rival_of(rule, twin, look, ATTEMPT_S_MIN)
+                writer = SqlMarkerCheck(self._owner, self._link, self._internal).checkpoint_writer()
+                marker_query = replica.newest_marker_query()
+                rival = await writer.rival_of(rule, primary, marker_query, ATTEMPT_S_MIN)
                 lasts_s = (
                     PAUSE_S_MAX if rival else replication_proof.PROOF_S
                 )  # A silent server is a rival.
                 route.rival = rival, clock.monotonic() + lasts_s
             doubt = route.rival[0] and f"the replica may also follow {route.rival[0]}"
         if doubt:
-            route.cause = f"{twin.address.server}: {doubt}. {replica.remedy}"
-        route.note_proof(_request(), replica.identity, None if doubt else twin.identity)
+            route.cause = f"{primary.address.server}: {doubt}. {replica.remedy}"
+        route.note_proof(_request(), replica.identity, None if doubt else primary.identity)
         return not doubt
 
     async def _release(
-        self, twin: Twin, route: Route, *, rolls_back: bool = False, is_wrapped: bool = False
+        self,
+        primary: PrimaryConnection,
+        route: Route,
+        *,
+        rolls_back: bool = False,
+        is_wrapped: bool = False,
     ) -> None:
         """Gives a twin back. The request's next read may join its transaction."""
-        rolls_back |= clock.monotonic() >= twin.began_s + TRANSACTION_S_MAX or twin.must_close()
+        rolls_back |= (
+            clock.monotonic() >= primary.began_s + TRANSACTION_S_MAX or primary.must_close()
+        )
         try:
-            if is_wrapped or (rolls_back and twin.transaction is not None):
-                with twin.within(ATTEMPT_S_MIN):
-                    await (twin.link.end("ROLLBACK") if is_wrapped else twin.roll_back())
+            if is_wrapped or (rolls_back and primary.transaction is not None):
+                with primary.within(ATTEMPT_S_MIN):
+                    await (primary.link.end("ROLLBACK") if is_wrapped else primary.roll_back())
         except BaseException as error:
-            self._give_up(twin, route, error)
+            self._give_up(primary, route, error)
             if not isinstance(error, Exception):
                 raise
         else:
-            twins.give_back(twin)
+            shared_pool.give_back(primary)
 
     def _step_s(self) -> float:
         """Returns the time for a step. A busy server is not silent, so each step has a minimum."""
         return max(self._deadline_s - clock.monotonic(), ATTEMPT_S_MIN)
 
-    def _note_no_room(self, address: Address, route: Route) -> None:
-        route.cause = f"{address.server}: {NO_ROOM}"
+    def _note_exhausted(self, address: Address, route: Route) -> None:
+        route.cause = f"{address.server}: {BUDGET_EXHAUSTED}"
         _warn_once(self._tracked.address.server, route.cause)
 
-    def _give_up(self, twin: Twin, route: Route, error: BaseException) -> None:
-        twins.discard(twin)
+    def _give_up(self, primary: PrimaryConnection, route: Route, error: BaseException) -> None:
+        shared_pool.discard(primary)
         cause = str(error).partition("\n")[0]
-        if _is_timeout(twin, error):
+        if _is_timeout(primary, error):
             cause = "it has not answered within the time that the request had left"
-            if twin.has_yielded:
-                cause = NO_ROOM
-            elif twin.address.server in self._owner.pooled:
+            if primary.has_yielded:
+                cause = BUDGET_EXHAUSTED
+            elif primary.address.server in self._owner.pooled:
                 cause += ". Its pooler may have no free connection"
-            route.visit(_request()).backoff.note_timeout()
-        route.cause = f"{twin.address.server}: {cause}"
+            route.attempts_of(_request()).backoff.note_timeout()
+        route.cause = f"{primary.address.server}: {cause}"
 
 
-class _Due(Exception):
+class _FallbackDue(Exception):
     """The read should move."""
 
 
 def _request() -> Session:
     session = current_session()
-    assert session is not None  # noqa: S101 - see `may_move`
+    assert session is not None  # noqa: S101 - see `may_fall_back`
     return session
 
 
-def _aside(owner: Owner, link: Link, *, is_ours: bool = False) -> Aside:
+def _internal_statements(
+    owner: OwningInstrumentor, link: Link, *, is_ours: bool = False
+) -> InternalStatements:
     """Returns what runs our statements on a connection that is not within a call."""
     tracked = owner.tracked(link)
     tracked.conclude(tracked.state.observe(link.status()))
     catalog = owner.catalog(link.dialect, tracked.address)
-    return Aside(link, tracked.state, catalog, is_ours=is_ours)
+    return InternalStatements(link, tracked.state, catalog, is_ours=is_ours)
 
 
 def _is_of_query(error: Exception) -> bool:
@@ -675,8 +705,8 @@ def _is_of_query(error: Exception) -> bool:
     return code is not None and bool(_QUERY_ERRORS(code))
 
 
-def _is_timeout(twin: Twin, error: BaseException) -> bool:
-    return twin.has_expired or isinstance(error, TimeoutError)
+def _is_timeout(primary: PrimaryConnection, error: BaseException) -> bool:
+    return primary.has_expired or isinstance(error, TimeoutError)
 
 
 def _summary(error: Exception) -> str:

@@ -20,7 +20,7 @@ from rendezvous_raft.instrument.sql.language.dialects import (
     is_plain,
     literals,
 )
-from rendezvous_raft.instrument.sql.language.statements import Statement, Step
+from rendezvous_raft.instrument.sql.language.statements import Statement, StatementKind
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.writes import ServerClock
 
@@ -59,7 +59,7 @@ class SqlRule(Rule):
 
 
 @dataclass(frozen=True, slots=True)
-class Facts:
+class DatabaseFacts:
     """What a database says about itself. The defaults stand for no answer."""
 
     origin: str = ""
@@ -108,7 +108,7 @@ class Facts:
 
 
 @dataclass(frozen=True, slots=True)
-class Reach:
+class DataAccess:
     """The rules whose data a statement may touch."""
 
     read: Sequence[Rule]
@@ -122,12 +122,12 @@ class Catalog:
 
     def __init__(self, dialect: Dialect, database: str) -> None:
         self.expires_s = clock.monotonic() + FRESH_S
-        self.known_facts: Facts | None = None
+        self.known_facts: DatabaseFacts | None = None
         self._dialect = dialect
         self.database = database
         self.origins: dict[str, str] = {}
         """What contexts say of writes, by the schema of the markers."""
-        self.lasting_notes: dict[str, str] = {}
+        self.permanent_notes: dict[str, str] = {}
         """A row that each table of markers has for good, by its schema."""
         self.checkpoints: dict[tuple[str, str], tuple[str, int]] = {}
         """By schema and service, the last checkpoint, and how many in a row have been new."""
@@ -135,7 +135,7 @@ class Catalog:
         """The questions that the server does not answer to this user. They do not expire."""
         self.is_split = False
         """Whether a proxy sends queries to a replica, and writes to a primary."""
-        self.has_looked = False
+        self.has_checked = False
         """Whether the last look for markers has run without an error."""
         self.tidy: set[str] = set()
         """The schemas whose table of markers needs no work until these answers expire."""
@@ -143,7 +143,7 @@ class Catalog:
         """For each word, the names of its tables and what it hides. See `Dialect.names`."""
         self._has_tables: dict[tuple[str, ...], bool] = {}
 
-    async def facts(self, ask: Ask) -> Facts:
+    async def facts(self, ask: Ask) -> DatabaseFacts:
         """Returns the facts, for which only the first call asks the server."""
         for query in self._dialect.facts if self.known_facts is None else ():
             if (rows := await ask(query)) and _is_readable(rows):
@@ -152,7 +152,7 @@ class Catalog:
                     break
                 values = {row[0]: row[1] for row in variables}
                 origin, identity, isolation, is_read_only, now_s, is_subscriber, *_ = rows[0]
-                self.known_facts = Facts(
+                self.known_facts = DatabaseFacts(
                     origin,
                     identity,
                     next((values[name] for name in ISOLATION if name in values), isolation),
@@ -168,25 +168,29 @@ class Catalog:
                     clock=ServerClock(int(float(now_s) * 1_000)),
                 )
                 break
-        return self.known_facts or Facts(is_ordered=not self._dialect.is_mysql)
+        return self.known_facts or DatabaseFacts(is_ordered=not self._dialect.is_mysql)
 
     def forget_facts(self) -> None:
         """Makes `facts` ask again."""
-        self.known_facts, self.origins, self.lasting_notes = None, {}, {}
+        self.known_facts, self.origins, self.permanent_notes = None, {}, {}
 
     def forget_names(self) -> None:
         """Notes that this process has changed the schema."""
         self._names, self._has_tables = {}, {}
 
-    async def reach(self, statement: Statement, rules: Sequence[Rule], ask: Ask) -> Reach:
+    async def access_of(self, statement: Statement, rules: Sequence[Rule], ask: Ask) -> DataAccess:
         """Returns those of the rules whose data the statement may read, and may write."""
-        is_opaque = Step.UNKNOWN in statement.steps or Step.DEFINITION in statement.steps
-        changes = is_opaque or Step.CHANGE in statement.steps
+        is_opaque = (
+            StatementKind.UNKNOWN in statement.kinds or StatementKind.DEFINITION in statement.kinds
+        )
+        changes = is_opaque or StatementKind.CHANGE in statement.kinds
         words = frozenset() if changes else statement.calls
         if (changes or statement.reads) and not all(rule.is_whole for rule in rules):
             words = statement.words
         elif not (words or is_opaque):  # Most statements need no name to find their rules.
-            return Reach(list(rules) if statement.reads else [], list(rules) if changes else [], [])
+            return DataAccess(
+                list(rules) if statement.reads else [], list(rules) if changes else [], []
+            )
         tables, hidden = list(words), "rc" if is_opaque else ""
         for word, (names, letters) in (await self._look_up(words, ask)).items():
             tables += names
@@ -201,7 +205,7 @@ class Catalog:
             ]
 
         may_read = statement.reads or not changes
-        return Reach(
+        return DataAccess(
             await select(by_name=statement.reads, is_hidden=may_read and "r" in hidden),
             await select(by_name=changes, is_hidden="w" in hidden or (changes and "c" in hidden)),
             tables,

@@ -58,7 +58,7 @@ class Dialect:
     on_duplicate: str
     """Writing a branch again has no effect (V10)."""
     facts: tuple[str, ...]
-    """The first of these that works returns the fields of `Facts`, with a row for each schema."""
+    """The first of these that works returns the fields of `DatabaseFacts`, with a row for each schema."""
     variables: str
     """Returns the settings whose names differ between servers, each with its name. Empty: none."""
     isolation: str
@@ -67,7 +67,7 @@ class Dialect:
     backend: str
     """An expression for the id of the connection, as the server knows it."""
     identify: str
-    """Returns `backend`, and the `Witness.identity` of a primary. It reads no catalog and calls no
+    """Returns `backend`, and the `SeenMarkers.identity` of a primary. It reads no catalog and calls no
     volatile function, so that a proxy sends it where it sends the application's reads."""
     is_complete: str
     """A condition under which a marker proves that the server has everything before it."""
@@ -103,7 +103,7 @@ class Dialect:
             row = f"VALUES ((SELECT NULL UNION SELECT NULLIF({_MYSQL_READ_ONLY}, '0')))"
         return f"INSERT INTO {self.table(schema)} (branch_id) {row}"
 
-    def look(self, schema: str, branch_ids: Iterable[str], *, is_ordered: bool) -> str:
+    def marker_query(self, schema: str, branch_ids: Iterable[str], *, is_ordered: bool) -> str:
         """Returns the query for markers, each with the `backend` that has found it."""
         wanted = f"branch_id IN ({literals(branch_ids)})"
         if not is_ordered:  # only then, because Pgpool sends queries of catalogs to the primary

@@ -20,7 +20,7 @@ from rendezvous_raft.instrument.sql.language.catalog import Rows
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class LastResult:
     """What a driver knows of its last statement. The defaults stand for an error."""
 
     row_count: int = -1
@@ -51,7 +51,7 @@ class Diagnostics:
         """The last SELECT and the number of its rows, while the server remembers it."""
         self._found_rows: int | None = None
 
-    def note(self, result: Result) -> None:
+    def note(self, result: LastResult) -> None:
         """Takes the result of the statement that `answer` has seen last."""
         text, self.unseen = self.unseen or "", None
         self._row_count = result.row_count

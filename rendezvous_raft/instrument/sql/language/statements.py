@@ -20,7 +20,7 @@ HIDDEN = "?"
 """Stands for state of a connection that has no name, or whose name we cannot see."""
 
 
-class Step(Enum):
+class StatementKind(Enum):
     """What one statement does."""
 
     QUERY = auto()
@@ -47,14 +47,16 @@ class Step(Enum):
     __hash__ = object.__hash__  # That of `Enum` runs Python code for each test in a set.
 
 
-DATA_STEPS = frozenset({Step.QUERY, Step.CHANGE, Step.DEFINITION, Step.UNKNOWN})
+DATA_KINDS = frozenset(
+    {StatementKind.QUERY, StatementKind.CHANGE, StatementKind.DEFINITION, StatementKind.UNKNOWN}
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Statement:
     """What a call sends to the server: one statement, or a script of several."""
 
-    steps: tuple[Step, ...]
+    kinds: tuple[StatementKind, ...]
     reads: bool = False
     """Whether it returns rows of tables, other than those that it changes."""
     words: frozenset[str] = frozenset()
@@ -75,32 +77,32 @@ class Statement:
     """Whether it is a query that uses a lock, a cursor or a variable of its connection."""
 
     @property
-    def only_step(self) -> Step | None:
+    def only_kind(self) -> StatementKind | None:
         """The step, or None for a script."""
-        return self.steps[0] if len(self.steps) == 1 else None
+        return self.kinds[0] if len(self.kinds) == 1 else None
 
 
-BEGIN = Statement((Step.BEGIN,))
-COMMIT = Statement((Step.COMMIT,))
-ROLLBACK = Statement((Step.ROLLBACK,))
-PREPARE = Statement((Step.PREPARE,))
-COMMIT_PREPARED = Statement((Step.COMMIT_PREPARED,))
-ROLLBACK_PREPARED = Statement((Step.ROLLBACK_PREPARED,))
-SETTING = Statement((Step.SETTING,))
-UNKNOWN = Statement((Step.UNKNOWN,), reads=True)
+BEGIN = Statement((StatementKind.BEGIN,))
+COMMIT = Statement((StatementKind.COMMIT,))
+ROLLBACK = Statement((StatementKind.ROLLBACK,))
+PREPARE = Statement((StatementKind.PREPARE,))
+COMMIT_PREPARED = Statement((StatementKind.COMMIT_PREPARED,))
+ROLLBACK_PREPARED = Statement((StatementKind.ROLLBACK_PREPARED,))
+SETTING = Statement((StatementKind.SETTING,))
+UNKNOWN = Statement((StatementKind.UNKNOWN,), reads=True)
 
 
 def second_phase(end: Statement, xid: object) -> Statement:
     """Returns COMMIT or ROLLBACK for a prepared transaction. None: that of the connection."""
-    step = Step.COMMIT_PREPARED if end is COMMIT else Step.ROLLBACK_PREPARED
-    return Statement((step,), subject="" if xid is None else f"'{xid}'")
+    kind = StatementKind.COMMIT_PREPARED if end is COMMIT else StatementKind.ROLLBACK_PREPARED
+    return Statement((kind,), subject="" if xid is None else f"'{xid}'")
 
 
 def describe(text: str, *, is_mysql: bool) -> Statement:
     """Returns what the text may do. Takes linear time, and never raises.
 
     Example:
-        >>> describe("WITH gone AS (DELETE FROM posts) SELECT 1", is_mysql=False).only_step.name
+        >>> describe("WITH gone AS (DELETE FROM posts) SELECT 1", is_mysql=False).only_kind.name
         'CHANGE'
     """
     scan = _scan if len(text) <= CACHED_CHARACTERS_MAX else _scan.__wrapped__
@@ -138,42 +140,43 @@ _TABLE = re.compile(
     r"""|\bfrom\s+(?P<table>(?:[\w$.]|"[^"]*+"|`[^`]*+`)++)""",
     re.IGNORECASE | re.DOTALL,
 )
-_SOME_QUERY = Statement((Step.QUERY,), reads=True)
-_SOME_CHANGE = Statement((Step.CHANGE,))
+_SOME_QUERY = Statement((StatementKind.QUERY,), reads=True)
+_SOME_CHANGE = Statement((StatementKind.CHANGE,))
 _VERBS = {
-    verb: step
-    for step, verbs in {
-        Step.QUERY: "select with values table declare explain describe desc handler checksum",
-        Step.CHANGE: "insert update delete merge replace load",
-        Step.DEFINITION: "create alter drop truncate rename grant revoke comment refresh",
-        Step.BEGIN: "begin",
-        Step.COMMIT: "commit end",
-        Step.ROLLBACK: "rollback abort",
-        Step.MAINTENANCE: "analyze analyse vacuum reindex cluster checkpoint check optimize repair"
-        " flush reset start stop change purge",
-        Step.SETTING: "set show use savepoint release prepare deallocate discard listen unlisten"
-        " notify fetch move close lock kill get help",
+    verb: kind
+    for kind, verbs in {
+        StatementKind.QUERY: "select with values table declare explain describe desc handler"
+        " checksum",
+        StatementKind.CHANGE: "insert update delete merge replace load",
+        StatementKind.DEFINITION: "create alter drop truncate rename grant revoke comment refresh",
+        StatementKind.BEGIN: "begin",
+        StatementKind.COMMIT: "commit end",
+        StatementKind.ROLLBACK: "rollback abort",
+        StatementKind.MAINTENANCE: "analyze analyse vacuum reindex cluster checkpoint check"
+        " optimize repair flush reset start stop change purge",
+        StatementKind.SETTING: "set show use savepoint release prepare deallocate discard listen"
+        " unlisten notify fetch move close lock kill get help",
     }.items()
     for verb in verbs.split()
 }
 _PHRASES = {
-    ("start", "transaction"): Step.BEGIN,
-    ("begin", "not"): Step.UNKNOWN,  # BEGIN NOT ATOMIC is a block of MariaDB
-    ("prepare", "transaction"): Step.PREPARE,
-    ("commit", "prepared"): Step.COMMIT_PREPARED,
-    ("rollback", "prepared"): Step.ROLLBACK_PREPARED,
-    ("set", "statement"): Step.UNKNOWN,
-    ("set", "password"): Step.MAINTENANCE,
-    ("drop", "prepare"): Step.SETTING,
-    ("xa", "start"): Step.BEGIN,
-    ("xa", "begin"): Step.BEGIN,
-    ("xa", "end"): Step.PREPARE,
-    ("xa", "prepare"): Step.SETTING,
-    ("xa", "recover"): Step.SETTING,
-    ("xa", "commit"): Step.COMMIT_PREPARED,
-    ("xa", "rollback"): Step.ROLLBACK_PREPARED,
+    ("start", "transaction"): StatementKind.BEGIN,
+    ("begin", "not"): StatementKind.UNKNOWN,  # BEGIN NOT ATOMIC is a block of MariaDB
+    ("prepare", "transaction"): StatementKind.PREPARE,
+    ("commit", "prepared"): StatementKind.COMMIT_PREPARED,
+    ("rollback", "prepared"): StatementKind.ROLLBACK_PREPARED,
+    ("set", "statement"): StatementKind.UNKNOWN,
+    ("set", "password"): StatementKind.MAINTENANCE,
+    ("drop", "prepare"): StatementKind.SETTING,
+    ("xa", "start"): StatementKind.BEGIN,
+    ("xa", "begin"): StatementKind.BEGIN,
+    ("xa", "end"): StatementKind.PREPARE,
+    ("xa", "prepare"): StatementKind.SETTING,
+    ("xa", "recover"): StatementKind.SETTING,
+    ("xa", "commit"): StatementKind.COMMIT_PREPARED,
+    ("xa", "rollback"): StatementKind.ROLLBACK_PREPARED,
 }
-_TWO_PHASE = {Step.PREPARE, Step.COMMIT_PREPARED, Step.ROLLBACK_PREPARED}
+_TWO_PHASE = {StatementKind.PREPARE, StatementKind.COMMIT_PREPARED, StatementKind.ROLLBACK_PREPARED}
 _HARMLESS = _set(
     "all and any array as between by case cast char conflict copy decimal distinct else except"
     " exists explain filter from group having in intersect join lateral like limit not numeric"
@@ -246,27 +249,31 @@ def _scan(text: str, *, is_mysql: bool) -> Statement:
         parts = _split(text, is_mysql=is_mysql, has_backslashes=not is_mysql)
     if not parts:
         return UNKNOWN if parts is None else SETTING
-    steps: list[Step] = []
+    kinds: list[StatementKind] = []
     words: set[str] = set()
     calls: set[str] = set()
     reads = False
     for part in parts:
-        step = _step(part, is_mysql=is_mysql)
-        steps.append(step)
+        kind = _kind_of(part, is_mysql=is_mysql)
+        kinds.append(kind)
         words.update(part)
-        if step in DATA_STEPS:
+        if kind in DATA_KINDS:
             calls.update(part[at - 1] for at, word in enumerate(part) if at and word == "(")
-        reads |= _reads(step, part)
-        if step in {Step.COMMIT, Step.ROLLBACK} and part[-2:] == ["and", "chain"]:
-            steps.append(Step.BEGIN)
-        if step in {Step.DEFINITION, Step.UNKNOWN} and "begin" in part and part is not parts[-1]:
+        reads |= _reads(kind, part)
+        if kind in {StatementKind.COMMIT, StatementKind.ROLLBACK} and part[-2:] == ["and", "chain"]:
+            kinds.append(StatementKind.BEGIN)
+        if (
+            kind in {StatementKind.DEFINITION, StatementKind.UNKNOWN}
+            and "begin" in part
+            and part is not parts[-1]
+        ):
             # The semicolons are in the body of a routine. Only a parser could find its end.
             if parts[-1][0] != "end":
-                steps.append(Step.UNKNOWN)
+                kinds.append(StatementKind.UNKNOWN)
                 reads = True
             break
     subject = ""
-    if not _TWO_PHASE.isdisjoint(steps):
+    if not _TWO_PHASE.isdisjoint(kinds):
         subject = "".join(_TRANSACTION_NAME.findall(text)[-1:])
     elif any(part[0] == "use" for part in parts) and (used := _USE.findall(text)):
         subject = used[-1].strip("`")
@@ -274,11 +281,13 @@ def _scan(text: str, *, is_mysql: bool) -> Statement:
     sets_isolation = sets and "isolation" in text.lower()
     names, calls = _names(words), calls - (_HARMLESS_IN_MYSQL if is_mysql else _HARMLESS)
     variables = _variables(text, words, is_mysql=is_mysql)
-    is_plain = steps == [Step.QUERY] and not (_names(calls) or sets or (is_mysql and variables))
+    is_plain = kinds == [StatementKind.QUERY] and not (
+        _names(calls) or sets or (is_mysql and variables)
+    )
     is_temporary = len(parts) == 1 and _is_temporary(parts[0])
-    keeps_state = steps == [Step.QUERY] and _keeps_state(parts[0], is_mysql=is_mysql)
+    keeps_state = kinds == [StatementKind.QUERY] and _keeps_state(parts[0], is_mysql=is_mysql)
     details = sets_isolation, subject, variables, is_plain, is_temporary, keeps_state
-    return Statement(tuple(steps), reads, names, _names(calls), *details)
+    return Statement(tuple(kinds), reads, names, _names(calls), *details)
 
 
 _SOURCES = _set(
@@ -331,38 +340,44 @@ def _is_temporary(part: list[str]) -> bool:
     return part[0] in {"create", "drop"} and part[1:2] in (["temporary"], ["temp"])
 
 
-def _step(part: list[str], *, is_mysql: bool) -> Step:
+def _kind_of(part: list[str], *, is_mysql: bool) -> StatementKind:
     verb = next((word for word in part if word != "("), "")
     second = part[1] if len(part) > 1 else ""
-    step = _PHRASES.get((verb, second)) or _VERBS.get(verb, Step.UNKNOWN)
+    kind = _PHRASES.get((verb, second)) or _VERBS.get(verb, StatementKind.UNKNOWN)
     if verb == "copy":
-        step = Step.CHANGE if second != "(" and "from" in part else Step.QUERY
-    elif step is Step.ROLLBACK and "to" in part:
-        step = Step.SETTING
-    elif step is Step.DEFINITION and {"temporary", "temp"} & set(part[1:4]):
-        step = Step.UNKNOWN if verb in {"create", "drop"} and second != "table" else step
+        kind = StatementKind.CHANGE if second != "(" and "from" in part else StatementKind.QUERY
+    elif kind is StatementKind.ROLLBACK and "to" in part:
+        kind = StatementKind.SETTING
+    elif kind is StatementKind.DEFINITION and {"temporary", "temp"} & set(part[1:4]):
+        kind = StatementKind.UNKNOWN if verb in {"create", "drop"} and second != "table" else kind
     elif is_mysql and verb in {"lock", "unlock"} and second.startswith("table"):
-        step = Step.LOCK_TABLES if verb == "lock" else Step.UNLOCK_TABLES
+        kind = StatementKind.LOCK_TABLES if verb == "lock" else StatementKind.UNLOCK_TABLES
     elif is_mysql and verb == "show" and not _SCHEMA.isdisjoint(part[1:4]):
-        step = Step.QUERY
+        kind = StatementKind.QUERY
     elif is_mysql and verb == "analyze" and "table" not in part:
-        step = Step.UNKNOWN  # MariaDB executes the statement that follows
-    elif is_mysql and (verb == "do" or (verb == "set" and step is Step.SETTING and "(" in part)):
-        step = Step.QUERY
+        kind = StatementKind.UNKNOWN  # MariaDB executes the statement that follows
+    elif is_mysql and (
+        verb == "do" or (verb == "set" and kind is StatementKind.SETTING and "(" in part)
+    ):
+        kind = StatementKind.QUERY
     return (
-        Step.CHANGE if step is Step.QUERY and _has_change(verb, part, is_mysql=is_mysql) else step
+        StatementKind.CHANGE
+        if kind is StatementKind.QUERY and _has_change(verb, part, is_mysql=is_mysql)
+        else kind
     )
 
 
-def _reads(step: Step, part: list[str]) -> bool:
-    if step is Step.CHANGE and "select" in part:
+def _reads(kind: StatementKind, part: list[str]) -> bool:
+    if kind is StatementKind.CHANGE and "select" in part:
         # ORMs insert many rows with SELECT FROM (VALUES ...) or FROM unnest(...).
         rest = part[part.index("select") :]
         return any(
             word in {"from", "join"} and "(" not in rest[at + 1 : at + 3]
             for at, word in enumerate(rest)
         )
-    return step is Step.UNKNOWN or (step is Step.QUERY and not _SOURCES.isdisjoint(part))
+    return kind is StatementKind.UNKNOWN or (
+        kind is StatementKind.QUERY and not _SOURCES.isdisjoint(part)
+    )
 
 
 def _has_change(verb: str, part: list[str], *, is_mysql: bool) -> bool:

@@ -22,11 +22,11 @@ from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection.factories import addresses_in
 from rendezvous_raft.instrument.sql.connection.link import Address
 from rendezvous_raft.instrument.sql.connection.replication_proof import is_named_as_replica
-from rendezvous_raft.instrument.sql.connection.tracked import Owner
+from rendezvous_raft.instrument.sql.connection.tracked import OwningInstrumentor
 from rendezvous_raft.instrument.sql.pool.connection_budget import is_full
 from rendezvous_raft.instrument.sql.pool.policy import retry_pause_s
 from rendezvous_raft.instrument.sql.pool.primary_connection import is_in_login
-from rendezvous_raft.instrument.sql.pool.primary_pool import ROOMS_MAX, twins
+from rendezvous_raft.instrument.sql.pool.primary_pool import BUDGETS_MAX, shared_pool
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.sync_async import resolved
@@ -38,7 +38,7 @@ _log = Logger("rendezvous_raft.instrument.sql.logins")  # the released name
 
 
 async def log_in(
-    owner: Owner,
+    owner: OwningInstrumentor,
     connect: Callable[[], Any],
     servers: Servers,
     *,
@@ -53,7 +53,7 @@ async def log_in(
         return await connect() if is_async else connect()
     token = is_in_login.set(True)
     try:
-        twins.give_way(lambda: {one.place for one in _addresses(servers)})
+        shared_pool.give_way(lambda: {one.place for one in _addresses(servers)})
         refusals_s: list[float] = []
         while True:
             try:
@@ -63,7 +63,7 @@ async def log_in(
                     raise
                 refusals_s.append(clock.monotonic())
                 blocks_loop = not (is_async or sleep) and _is_on_loop()
-                pause_s = _make_room(
+                pause_s = _free_connections(
                     owner, _addresses(servers), refusals_s, blocks_loop=blocks_loop
                 )
                 if pause_s is None:
@@ -90,8 +90,8 @@ def _addresses(servers: Servers) -> list[Address]:
         return []
 
 
-def _make_room(
-    owner: Owner, servers: list[Address], refusals_s: list[float], *, blocks_loop: bool
+def _free_connections(
+    owner: OwningInstrumentor, servers: list[Address], refusals_s: list[float], *, blocks_loop: bool
 ) -> float | None:
     """Closes our connections after a refusal. Returns the pause before a retry, if one follows."""
     places, retries = frozenset(one.place for one in servers), len(refusals_s) - 1
@@ -100,7 +100,7 @@ def _make_room(
     pause_s = retry_pause_s(
         retries,
         refusals_s[-1] - refusals_s[0],
-        has_released=twins.vacate(places, interrupts=retries > 0),
+        has_released=shared_pool.vacate(places, interrupts=retries > 0),
         others_may_hold=is_used and (retries > 0 or not overload.is_active),
         blocks_loop=blocks_loop,
     )
@@ -124,13 +124,13 @@ def _may_use(rule: Rule, servers: list[Address]) -> bool:
     return connects and (not servers or any(map(may_be_primary, servers)))
 
 
-@lru_cache(maxsize=ROOMS_MAX)
+@lru_cache(maxsize=BUDGETS_MAX)
 def _overload_of(_places: frozenset[str]) -> Backoff:
     """Returns what remembers that these servers are full without any connection of ours."""
     return Backoff()
 
 
-@lru_cache(maxsize=ROOMS_MAX)
+@lru_cache(maxsize=BUDGETS_MAX)
 def _warn_once(places: frozenset[str]) -> None:
     _log.warning(
         "%s has no connection left for the application. Rendezvous closes its own connections"

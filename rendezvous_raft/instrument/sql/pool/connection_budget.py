@@ -9,7 +9,7 @@ import math
 import re
 from dataclasses import dataclass
 
-NO_ROOM = "few of its connections are left. Raise its limit, or use a pooler"
+BUDGET_EXHAUSTED = "few of its connections are left. Raise its limit, or use a pooler"
 
 # Each expression returns `USED/LIMIT` for every limit that applies to the connection.
 POSTGRES_USAGE = """(SELECT concat_ws(' ',
@@ -29,12 +29,12 @@ _MYSQL_USAGE = """CONCAT_WS(' ',
 _FULL = re.compile(r"(?i)too many (conn|clients)|connection slots|max_(user|client|db)_conn")
 
 
-class NoRoom(Exception):
+class BudgetExhausted(Exception):
     """The server needs its remaining connections for the application."""
 
 
 @dataclass(eq=False, slots=True, weakref_slot=True)
-class Room:
+class ConnectionBudget:
     """What a process knows about the limits for one user and one database of a server."""
 
     share: float = 0.0
@@ -65,11 +65,11 @@ class Room:
 
 
 def mysql_usage(*, is_mariadb: bool) -> str:
-    """Returns the expression for `Room.note_usage`."""
+    """Returns the expression for `ConnectionBudget.note_usage`."""
     return _MYSQL_USAGE.format(schema="information_schema" if is_mariadb else "performance_schema")
 
 
 def is_full(error: BaseException) -> bool:
     """Returns whether a login has failed for lack of room. libpq gives no code for that error."""
-    is_known = isinstance(error, NoRoom) or getattr(error, "sqlstate", None) == "53300"
+    is_known = isinstance(error, BudgetExhausted) or getattr(error, "sqlstate", None) == "53300"
     return is_known or bool(_FULL.search(str(error)))

@@ -12,7 +12,7 @@ import re
 from collections.abc import Collection
 from weakref import WeakKeyDictionary
 
-from rendezvous_raft.instrument.sql.connection.internal_statements import Aside
+from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import NAMES_MAX, Catalog
 from rendezvous_raft.instrument.sql.language.dialects import literals
@@ -46,13 +46,13 @@ _answers: WeakKeyDictionary[Catalog, dict[tuple[str, str], list[str]]] = WeakKey
 """By database and name, what the server has said. The databases themselves have an empty key."""
 
 
-async def may_run_function(aside: Aside, words: Collection[str]) -> bool:
+async def may_run_function(internal: InternalStatements, words: Collection[str]) -> bool:
     """Returns False only if the server shows that no view among these names calls a function."""
     try:
-        schemas = map(_text, await _look_up(aside, "", words))
+        schemas = map(_text, await _look_up(internal, "", words))
         for schema in (_CURRENT, *schemas):
-            for definition in await _look_up(aside, schema, words):
-                if await _is_opaque(aside, definition, DEPTH_MAX):
+            for definition in await _look_up(internal, schema, words):
+                if await _is_opaque(internal, definition, DEPTH_MAX):
                     return True
     except _NoAnswer:
         return True
@@ -63,33 +63,33 @@ class _NoAnswer(Exception):
     """The server has not answered a question about its schema."""
 
 
-async def _is_opaque(aside: Aside, definition: str, depth: int) -> bool:
+async def _is_opaque(internal: InternalStatements, definition: str, depth: int) -> bool:
     if definition == _TABLE:
         return False
     text = bytes.fromhex(definition).decode(errors="replace")
     if not (text and depth) or _has_call(text) or _has_unquoted_source(text):
         return True
-    if await aside.catalog.runs_code(statements.describe(text, is_mysql=True), aside.ask):
+    if await internal.catalog.runs_code(statements.describe(text, is_mysql=True), internal.ask):
         return True
     for schema, name in _sources(text):
         # A source that the user may not see can be another view.
-        for inner in await _look_up(aside, _text(_hex(schema)), [name.lower()]) or [""]:
-            if await _is_opaque(aside, inner, depth - 1):
+        for inner in await _look_up(internal, _text(_hex(schema)), [name.lower()]) or [""]:
+            if await _is_opaque(internal, inner, depth - 1):
                 return True
     return False
 
 
-async def _look_up(aside: Aside, schema: str, words: Collection[str]) -> list[str]:
+async def _look_up(internal: InternalStatements, schema: str, words: Collection[str]) -> list[str]:
     """Returns the definitions of the tables with these names. No schema: such databases."""
-    known = _answers.get(aside.catalog)
+    known = _answers.get(internal.catalog)
     if known is None or len(known) > NAMES_MAX:
-        known = _answers[aside.catalog] = {}
+        known = _answers[internal.catalog] = {}
     unknown = [word for word in words if (schema, word) not in known]
     for at in range(0, len(unknown), _NAMES_PER_QUERY):
         names = {word: _hex(word) for word in unknown[at : at + _NAMES_PER_QUERY]}
         query = _TABLES if schema else _SCHEMAS
         query = query.format(schema=schema, names=literals(names.values()), table=_TABLE)
-        if (rows := await aside.ask(query)) is None:
+        if (rows := await internal.ask(query)) is None:
             raise _NoAnswer
         for word, name in names.items():
             known[schema, word] = [row[1] for row in rows if row[0] == name]

@@ -25,10 +25,10 @@ from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from rendezvous_raft.instrument.sql.pool.connection_budget import Room
+from rendezvous_raft.instrument.sql.pool.connection_budget import ConnectionBudget
 
 # Each share counts all clients of the server, against the limit that is closest to being reached.
-ROOMY_SHARE_MAX = 0.5
+AMPLE_SHARE_MAX = 0.5
 """Up to here, a process may have `CONNECTIONS_MAX`. No harm: the application keeps the rest."""
 FEW_SHARE_MAX = 0.7
 """Up to here, `FEW_CONNECTIONS`. Above, the server is *tight*. Fresh reads: the remaining places go
@@ -83,7 +83,7 @@ class Slot:
 
     kind: Hashable = None
     """What a read must have in common with the connection's first read, to use it too."""
-    room: Room = field(default_factory=Room)
+    budget: ConnectionBudget = field(default_factory=ConnectionBudget)
     is_for_checkpoints: bool = False
     """Whether it commits checkpoints. All other connections run the application's queries."""
     created_s: float = 0.0
@@ -104,7 +104,7 @@ class Slot:
 SlotT = TypeVar("SlotT", bound=Slot)
 
 
-class Choice(enum.Enum):
+class PoolChoice(enum.Enum):
     """What a read does if no idle connection suits it."""
 
     OPEN = enum.auto()
@@ -114,29 +114,29 @@ class Choice(enum.Enum):
 
 def fits(slot: Slot, others: Collection[Slot]) -> bool:
     """Returns whether a process may have a connection beside its others to the same server."""
-    room, has_few = slot.room, len(others) < FEW_CONNECTIONS
+    budget, has_few = slot.budget, len(others) < FEW_CONNECTIONS
     is_first = _is_first(slot, others)
-    if room.is_pooled and (has_few or is_first):
+    if budget.is_pooled and (has_few or is_first):
         return True  # The usage includes the pooler's idle connections, and ours borrow those.
     if is_first:
         share_max = CHECKPOINT_SHARE_MAX if slot.is_for_checkpoints else FALLBACK_SHARE_MAX
     else:
-        share_max = FEW_SHARE_MAX if has_few else ROOMY_SHARE_MAX
-    return room.share <= share_max
+        share_max = FEW_SHARE_MAX if has_few else AMPLE_SHARE_MAX
+    return budget.share <= share_max
 
 
-def surplus(room: Room, slots: Sequence[SlotT]) -> list[SlotT]:
+def surplus(budget: ConnectionBudget, slots: Sequence[SlotT]) -> list[SlotT]:
     """Returns the connections that do not fit a new usage. The most recently used ones stay."""
     kept: list[SlotT] = []
     for one in sorted(slots, key=last_use_s, reverse=True):
-        if not one.is_unwanted and (one.room is not room or fits(one, kept)):
+        if not one.is_unwanted and (one.budget is not budget or fits(one, kept)):
             kept.append(one)
     return [one for one in slots if one not in kept]
 
 
 def choose(
     new: SlotT, slots: Sequence[SlotT], *, now_s: float, waited_s: float, is_paused: bool
-) -> tuple[Choice, SlotT | None]:
+) -> tuple[PoolChoice, SlotT | None]:
     """Returns whether a read opens a connection, and which idle connection closes in exchange.
 
     Args:
@@ -146,24 +146,28 @@ def choose(
         waited_s: How long the read has been waiting for a connection.
         is_paused: Whether the server has had no room a moment ago.
     """
-    alike = [one for one in slots if (one.room, one.kind) == (new.room, new.kind)]
+    alike = [one for one in slots if (one.budget, one.kind) == (new.budget, new.kind)]
     if is_paused:
-        return Choice.WAIT if alike else Choice.GIVE_UP, None
-    is_known_roomy = is_roomy(new.room, now_s) and any(one.is_admitted for one in alike)
-    if (alike and not is_known_roomy and waited_s < SHARING_S) or (
+        return PoolChoice.WAIT if alike else PoolChoice.GIVE_UP, None
+    is_known_ample = is_ample(new.budget, now_s) and any(one.is_admitted for one in alike)
+    if (alike and not is_known_ample and waited_s < SHARING_S) or (
         any(one.is_in_upkeep for one in alike) and waited_s < STALLED_S
     ):
-        return Choice.WAIT, None
+        return PoolChoice.WAIT, None
     may_add = _may_add(new, slots, now_s)
-    limit = min((one.room.limit for one in slots), default=math.inf)
+    limit = min((one.budget.limit for one in slots), default=math.inf)
     enough = FEW_CONNECTIONS if limit == math.inf else max(REPLACING_SHARE * limit, 2)
     idle = [one for one in spare_for(new, slots) if not may_add or len(slots) >= enough]
-    return Choice.OPEN if may_add or idle else Choice.WAIT, min(idle, key=last_use_s, default=None)
+    return PoolChoice.OPEN if may_add or idle else PoolChoice.WAIT, min(
+        idle, key=last_use_s, default=None
+    )
 
 
 def spare_for(new: SlotT, slots: Sequence[SlotT]) -> list[SlotT]:
     """Returns the idle connections that have the purpose of a new one, but cannot do its work."""
-    idle = (one for one in slots if one.is_idle and (one.room, one.kind) != (new.room, new.kind))
+    idle = (
+        one for one in slots if one.is_idle and (one.budget, one.kind) != (new.budget, new.kind)
+    )
     return [one for one in idle if one.is_for_checkpoints == new.is_for_checkpoints]
 
 
@@ -172,20 +176,20 @@ def must_close(slot: Slot, now_s: float, *, can_check: bool = True) -> bool:
 
     `can_check` is False if it cannot ask for the usage, because its event loop has stopped.
     """
-    room = slot.room
-    worth_s = DISTANT_LOGINS * min(room.login_s, room.fastest_login_s)
-    life_s = max(TURN_S, worth_s) if may_queue(room, now_s) else LIFE_S
-    if room.is_visible and room.share > FEW_SHARE_MAX:
+    budget = slot.budget
+    worth_s = DISTANT_LOGINS * min(budget.login_s, budget.fastest_login_s)
+    life_s = max(TURN_S, worth_s) if may_queue(budget, now_s) else LIFE_S
+    if budget.is_visible and budget.share > FEW_SHARE_MAX:
         idle_s = GAP_S
     else:
-        idle_s = max(IDLE_S if room.is_visible and can_check else TURN_S, worth_s)
+        idle_s = max(IDLE_S if budget.is_visible and can_check else TURN_S, worth_s)
     return slot.is_unwanted or now_s >= min(slot.created_s + life_s, last_use_s(slot) + idle_s)
 
 
-def is_check_due(room: Room, now_s: float) -> bool:
+def is_check_due(budget: ConnectionBudget, now_s: float) -> bool:
     """Returns whether a process that has connections must ask their server for its usage."""
-    interval_s = QUICK_CHECK_S if may_fill(room) else CHECK_S
-    return room.is_visible and now_s >= room.checked_s + interval_s
+    interval_s = QUICK_CHECK_S if may_fill(budget) else CHECK_S
+    return budget.is_visible and now_s >= budget.checked_s + interval_s
 
 
 def retry_pause_s(
@@ -207,19 +211,19 @@ def retry_pause_s(
     return max(RETRIES_AT_S[retries] - waited_s, 0.0) if has_released or others_may_hold else None
 
 
-def may_fill(room: Room) -> bool:
+def may_fill(budget: ConnectionBudget) -> bool:
     """Returns whether one burst of requests can take all connections that a server has left."""
-    return room.is_visible and (1 - room.share) * room.limit < BURST_CONNECTIONS
+    return budget.is_visible and (1 - budget.share) * budget.limit < BURST_CONNECTIONS
 
 
-def may_queue(room: Room, now_s: float) -> bool:
+def may_queue(budget: ConnectionBudget, now_s: float) -> bool:
     """Returns whether a pooler may make the application wait for an idle connection of ours."""
-    return room.is_pooled and now_s >= room.multiplexed_s + LIFE_S
+    return budget.is_pooled and now_s >= budget.multiplexed_s + LIFE_S
 
 
-def is_roomy(room: Room, now_s: float) -> bool:
+def is_ample(budget: ConnectionBudget, now_s: float) -> bool:
     """Returns whether concurrent requests get a connection each, and need not share one."""
-    return not may_queue(room, now_s) if room.is_pooled else room.share <= ROOMY_SHARE_MAX
+    return not may_queue(budget, now_s) if budget.is_pooled else budget.share <= AMPLE_SHARE_MAX
 
 
 def last_use_s(slot: Slot) -> float:
@@ -233,8 +237,8 @@ def _is_first(slot: Slot, others: Collection[Slot]) -> bool:
 
 def _may_add(new: Slot, slots: Collection[Slot], now_s: float) -> bool:
     """Returns whether a login is worth trying. Without a recent usage, only a login can tell."""
-    since_s = now_s - STALLED_S if is_roomy(new.room, now_s) else -math.inf
+    since_s = now_s - STALLED_S if is_ample(new.budget, now_s) else -math.inf
     logins = sum(not one.is_admitted and one.created_s > since_s for one in slots)
-    may_fit = now_s >= new.room.checked_s + 2 * CHECK_S or fits(new, slots)
+    may_fit = now_s >= new.budget.checked_s + 2 * CHECK_S or fits(new, slots)
     is_within_limits = len(slots) < CONNECTIONS_MAX and logins < FEW_CONNECTIONS
     return _is_first(new, slots) or (may_fit and is_within_limits)

@@ -3,7 +3,7 @@
 A twin comes from one of the application's factories (`connection/factories.py`), and `primary_pool.py` keeps it.
 
 Drivers have no common way to limit the time of a call, and none that works with a silent server.
-So `Twin.within` shuts the socket down, which ends the call of any driver with an error.
+So `PrimaryConnection.within` shuts the socket down, which ends the call of any driver with an error.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _late_logins: set[object] = set()
 
 
 @dataclass(slots=True)
-class Limit:
+class TimeLimit:
     """The time limit of one block. Any thread may change it."""
 
     deadline_s: float
@@ -64,7 +64,7 @@ class Limit:
 
 
 @dataclass(eq=False, slots=True)
-class Twin(pool_policy.Slot):
+class PrimaryConnection(pool_policy.Slot):
     """A connection that Rendezvous opens to a primary, for fallback reads or checkpoints."""
 
     address: Address = field(repr=False)
@@ -90,7 +90,7 @@ class Twin(pool_policy.Slot):
     statements: dict[str, str] = field(default_factory=dict, repr=False)
     """The names of the statements that we have prepared on it, by their text."""
     identity: str = ""
-    """See `Witness.identity`."""
+    """See `SeenMarkers.identity`."""
     backend: int = 0
     """The id that its server knows it by. 0: not known."""
     is_pooled: bool = False
@@ -117,7 +117,9 @@ class Twin(pool_policy.Slot):
         """Returns whether the policy allows it no further read."""
         return pool_policy.must_close(self, clock.monotonic(), can_check=self.can_send)
 
-    async def open(self, target: Target, timeout_s: float, keep: Callable[[Twin], None]) -> None:
+    async def open(
+        self, target: Target, timeout_s: float, keep: Callable[[PrimaryConnection], None]
+    ) -> None:
         """Logs in, unless it is open already.
 
         Args:
@@ -132,14 +134,17 @@ class Twin(pool_policy.Slot):
         if self.factory == target.factory:
             return
         self.close()
-        new, context = Twin(self.address, self.loop, kind=self.kind, room=self.room), copy_context()
+        new, context = (
+            PrimaryConnection(self.address, self.loop, kind=self.kind, budget=self.budget),
+            copy_context(),
+        )
         new.reopen, new.factory = partial(target.factory.open, target.address), target.factory
         login, is_late = new._begin_login(timeout_s), False
 
         def end(_: object) -> None:
             _late_logins.discard(login)
             if not login.cancelled() and login.exception() is None:  # noqa: LOG004 - no logger
-                context.run(keep if is_late else Twin.close, new)
+                context.run(keep if is_late else PrimaryConnection.close, new)
 
         try:
             if is_late := not await primary_liveness.wait_for_login(
@@ -163,8 +168,8 @@ class Twin(pool_policy.Slot):
             is_in_login.set(True)
             with suppress():
                 self.link = await self._stack.enter_async_context(self.reopen())
-            self.room.login_s = clock.monotonic() - self.created_s
-            self.room.fastest_login_s = min(self.room.fastest_login_s, self.room.login_s)
+            self.budget.login_s = clock.monotonic() - self.created_s
+            self.budget.fastest_login_s = min(self.budget.fastest_login_s, self.budget.login_s)
 
         async def in_task() -> None:
             async with asyncio.timeout(timeout_s + primary_liveness.EXTENSION_S_MAX + LOGIN_S_MAX):
@@ -191,7 +196,7 @@ class Twin(pool_policy.Slot):
         """Takes the id of the connection as its server knows it. A pooler invents another one."""
         self.is_pooled |= self.link.backend() != int(backend)
         self.backend = 0 if self.is_pooled else int(backend)
-        self.last_backend, self.room.is_pooled = int(backend), self.is_pooled
+        self.last_backend, self.budget.is_pooled = int(backend), self.is_pooled
 
     def note_transaction(self, transaction: Hashable) -> None:
         """Notes that a statement has begun a transaction."""
@@ -206,7 +211,7 @@ class Twin(pool_policy.Slot):
         ((answer,),) = await link.run(self.planned_once(query) if self.is_admitted else query)
         if not link.has_autocommit():
             await link.end("ROLLBACK")
-        self.room.note_usage(answer, clock.monotonic())
+        self.budget.note_usage(answer, clock.monotonic())
 
     def planned_once(self, query: str, prefix: str = "rendezvous") -> str:
         """Returns what runs a query as a prepared statement, because planning costs the most.
@@ -227,13 +232,13 @@ class Twin(pool_policy.Slot):
             await self.link.run("ROLLBACK")
 
     @contextmanager
-    def within(self, timeout_s: float) -> Generator[Limit]:
+    def within(self, timeout_s: float) -> Generator[TimeLimit]:
         """Breaks the connection if the server is silent for so long during the block."""
         # The driver may close its descriptor, whose number then goes to another socket.
         copy = _socket.socket(fileno=_socket.dup(self.link.fileno()))
         try:
             now_s = clock.monotonic()
-            _watchdog.watch(copy, self, limit := Limit(now_s + timeout_s, timeout_s, now_s))
+            _watchdog.watch(copy, self, limit := TimeLimit(now_s + timeout_s, timeout_s, now_s))
             yield limit
         finally:
             _watchdog.release(copy)
@@ -257,14 +262,16 @@ class _Watchdog:
 
     def reset(self) -> None:
         """Starts anew, as in a child process."""
-        self._watched: dict[_socket.socket, tuple[Twin, Limit]] = {}
+        self._watched: dict[_socket.socket, tuple[PrimaryConnection, TimeLimit]] = {}
         self._lock = unpatched("allocate_lock")()
         self._is_running = False
 
-    def watch(self, socket: _socket.socket, twin: Twin, limit: Limit) -> None:
+    def watch(
+        self, socket: _socket.socket, connection: PrimaryConnection, limit: TimeLimit
+    ) -> None:
         """Shuts the socket of a twin down at the deadline, unless it was released."""
         with self._lock:
-            self._watched[socket] = twin, limit
+            self._watched[socket] = connection, limit
             if not self._is_running:
                 unpatched("start_new_thread")(self._run, (unpatched("allocate_lock")(),))
                 self._is_running = True
@@ -281,7 +288,7 @@ class _Watchdog:
             never_free.acquire(timeout=WATCH_S)  # `time.sleep` may be that of gevent
             with self._lock:
                 now_s = clock.monotonic()
-                for socket, (twin, limit) in self._watched.items():
+                for socket, (connection, limit) in self._watched.items():
                     # While the process cannot run, it cannot read an answer either.
                     limit.deadline_s += max(now_s - due_s, 0.0)
                     if limit.silence_s and now_s >= limit.deadline_s:
@@ -295,8 +302,8 @@ class _Watchdog:
                             limit.peer = socket.getpeername()
                         with ignore(RuntimeError):  # without a thread or a loop, the limit stays
                             alarm[1]()
-                    elif now_s >= limit.deadline_s or twin.has_yielded:
-                        twin.has_expired = True
+                    elif now_s >= limit.deadline_s or connection.has_yielded:
+                        connection.has_expired = True
                         with ignore(OSError):
                             socket.shutdown(_socket.SHUT_RDWR)
                 if not self._watched:

@@ -15,14 +15,14 @@ from dataclasses import dataclass
 from decimal import Decimal
 from weakref import WeakKeyDictionary
 
-from rendezvous_raft.instrument.sql.connection.factories import Misfit
-from rendezvous_raft.instrument.sql.connection.internal_statements import Aside
+from rendezvous_raft.instrument.sql.connection.factories import UnsuitableFactory
+from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.language.catalog import Catalog, Rows
 from rendezvous_raft.instrument.sql.language.dialects import literals
 from rendezvous_raft.instrument.sql.language.statements import HIDDEN, Statement
 from rendezvous_raft.instrument.sql.pool import mysql_views
 from rendezvous_raft.instrument.sql.pool.connection_budget import POSTGRES_USAGE, mysql_usage
-from rendezvous_raft.instrument.sql.pool.primary_connection import Twin
+from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
 from rendezvous_raft.system import clock
 
 _SETTER = "set_config"
@@ -32,7 +32,7 @@ _HAS_STATE = "the connection has user variables or temporary tables. Use another
 _OTHER_USER = "the connection has another user there"
 
 
-class Different(Exception):
+class ResultMayDiffer(Exception):
     """The read could have another result on the twin."""
 
 
@@ -52,58 +52,58 @@ class PostgresSettings:
     """What may change a setting. See `_SETTERS`. Empty: no query can."""
 
     @classmethod
-    async def of(cls, aside: Aside, variables: Collection[str]) -> PostgresSettings:
-        """Reads the settings of a connection, with these custom variables. Raises `Different`."""
-        in_schema, setters = await _read_schema(aside)
+    async def of(cls, internal: InternalStatements, variables: Collection[str]) -> PostgresSettings:
+        """Reads the settings of a connection, with these custom variables. Raises `ResultMayDiffer`."""
+        in_schema, setters = await _read_schema(internal)
         names = {*variables, *in_schema}
         if HIDDEN in names:
-            raise Different(
+            raise ResultMayDiffer(
                 "a statement or a function computes the name of a setting. Use a literal"
             )
         query = _READ.format(names=literals(sorted(names - {_SETTER})))
-        if not (rows := await aside.ask(query)):
-            raise Different("the replica does not show its settings")
+        if not (rows := await internal.ask(query)):
+            raise ResultMayDiffer("the replica does not show its settings")
         values, role, *kind = rows[0]
         return cls(values, role, tuple(kind), query, setters)
 
-    async def admit(self, twin: Twin) -> None:
-        """Examines a new twin. Raises `Different`, or the error of the driver."""
-        ((user, used, defaults),) = await twin.link.run(_ADMISSION)
+    async def admit(self, primary: PrimaryConnection) -> None:
+        """Examines a new twin. Raises `ResultMayDiffer`, or the error of the driver."""
+        ((user, used, defaults),) = await primary.link.run(_ADMISSION)
         if user != self.kind[0]:
-            raise Misfit(_OTHER_USER)
-        twin.room.note_usage(used, clock.monotonic())
-        twin.defaults = json.loads(bytes.fromhex(defaults))
-        ((backend, twin.identity),) = await twin.link.run(IDENTIFY)
-        twin.note_backend(backend)
+            raise UnsuitableFactory(_OTHER_USER)
+        primary.budget.note_usage(used, clock.monotonic())
+        primary.defaults = json.loads(bytes.fromhex(defaults))
+        ((backend, primary.identity),) = await primary.link.run(IDENTIFY)
+        primary.note_backend(backend)
 
-    async def apply(self, twin: Twin) -> None:
+    async def apply(self, primary: PrimaryConnection) -> None:
         """Gives a twin without a transaction these settings, and makes it read-only.
 
         Behind a pooler, it begins a transaction.
         """
-        values = twin.defaults | json.loads(bytes.fromhex(self.values))
-        values |= _IDLE_LIMIT if twin.is_pooled else _IDLE_LIMIT | _FOR_SESSION
+        values = primary.defaults | json.loads(bytes.fromhex(self.values))
+        values |= _IDLE_LIMIT if primary.is_pooled else _IDLE_LIMIT | _FOR_SESSION
         # The user may have the right to a setting that the role lacks. Names ignore their case.
         values = {"ROLE": "none", **values, "role": bytes.fromhex(self.role).decode()}
         text = _text(json.dumps(values, ensure_ascii=False).encode().hex())
-        link, query = twin.link, _APPLY.format(values=text, is_local=twin.is_pooled)
-        if twin.is_pooled:
+        link, query = primary.link, _APPLY.format(values=text, is_local=primary.is_pooled)
+        if primary.is_pooled:
             await link.run(f"{BEGIN}; RESET ALL")  # other clients may have left settings
-        elif not twin.is_new and link.runs_prepared:
+        elif not primary.is_new and link.runs_prepared:
             # With `may_prepare`, the settings have never changed, so one statement serves for all.
-            query = f"RESET ALL; {twin.planned_once(query) if link.may_prepare else query}"
-        elif not twin.is_new:
+            query = f"RESET ALL; {primary.planned_once(query) if link.may_prepare else query}"
+        elif not primary.is_new:
             await link.run("RESET ALL")
         ((backend, _),) = await link.run(query)
-        if twin.backend not in {0, int(backend)}:
-            twin.room.multiplexed_s = clock.monotonic()
-        twin.backend = twin.last_backend = int(backend)
+        if primary.backend not in {0, int(backend)}:
+            primary.budget.multiplexed_s = clock.monotonic()
+        primary.backend = primary.last_backend = int(backend)
 
-    async def check_for(self, _: Aside, statement: Statement) -> str:
+    async def check_for(self, _: InternalStatements, statement: Statement) -> str:
         """Returns a query whose result differs if a statement has changed a setting, if it can.
 
         Raises:
-            Different: The statement may depend on a part of the session that a twin lacks.
+            ResultMayDiffer: The statement may depend on a part of the session that a twin lacks.
         """
         names = HIDDEN, *statement.words, *(f"{one}(" for one in statement.calls)
         return "" if self.setters.isdisjoint(names) else self.query
@@ -125,27 +125,27 @@ class MysqlSettings:
         return self
 
     @classmethod
-    async def of(cls, aside: Aside, variables: Collection[str]) -> MysqlSettings:
+    async def of(cls, internal: InternalStatements, variables: Collection[str]) -> MysqlSettings:
         """See `PostgresSettings.of`."""
         if variables:
-            raise Different(_HAS_STATE)
-        values, account, grants, created = [await aside.ask(one) for one in _MYSQL_READ]
+            raise ResultMayDiffer(_HAS_STATE)
+        values, account, grants, created = [await internal.ask(one) for one in _MYSQL_READ]
         if not (account and grants and created):
-            raise Different(_NOT_SHOWN)
+            raise ResultMayDiffer(_NOT_SHOWN)
         if any(count != "0" for _, count in created):
-            raise Different(_HAS_STATE)
+            raise ResultMayDiffer(_HAS_STATE)
         return cls(_values(values), (account[0][0], *_privileges(grants)))
 
-    async def admit(self, twin: Twin) -> None:
+    async def admit(self, primary: PrimaryConnection) -> None:
         """See `PostgresSettings.admit`. It also applies the settings.
 
         It sets only the variables that have differed on this server, because a proxy may pin its
         connection for any other one. The query that follows compares them all.
         """
-        run, wanted, server = twin.link.run, dict(self.values), twin.address.server
+        run, wanted, server = primary.link.run, dict(self.values), primary.address.server
         is_mariadb = "max_statement_time" in wanted
         query = _MYSQL_ADMISSION.format(
-            identify=twin.link.dialect.identify,
+            identify=primary.link.dialect.identify,
             usage=mysql_usage(is_mariadb=is_mariadb),
             values=", ".join(f"CONCAT_WS('=', '{name}', @@session.{name})" for name in wanted),
         )
@@ -153,7 +153,7 @@ class MysqlSettings:
         while True:  # Each round adds a name. One variable can change another.
             changes = [_assignment(*one) for one in self.values if one[0] in names]
             await run(f"SET {', '.join([*changes, 'SESSION autocommit = 1'])}")
-            ((backend, twin.identity, used, account, *shown),) = await run(query)
+            ((backend, primary.identity, used, account, *shown),) = await run(query)
             there = (one.partition("=") for one in shown)
             differing = {name for name, _, one in there if _plain(one) != _plain(wanted[name])}
             if differing <= names:
@@ -161,35 +161,37 @@ class MysqlSettings:
             if len(_differing) >= _SERVERS_MAX:
                 _differing.clear()
             names = _differing[server] = names | differing
-        twin.note_backend(backend)
+        primary.note_backend(backend)
         if account.partition("@")[0] != self.rights[0].partition("@")[0]:
-            raise Misfit(_OTHER_USER)
-        twin.room.note_usage(used, clock.monotonic())
-        if not twin.identity:  # also if a proxy has let a replica answer for the settings
-            raise Different("it is no primary")
+            raise UnsuitableFactory(_OTHER_USER)
+        primary.budget.note_usage(used, clock.monotonic())
+        if not primary.identity:  # also if a proxy has let a replica answer for the settings
+            raise ResultMayDiffer("it is no primary")
         rights = account, *_privileges(await run(_MYSQL_GRANTS))
         if differing or rights != self.rights:
-            raise Different("the user has other grants, roles or settings there. Make them equal")
+            raise ResultMayDiffer(
+                "the user has other grants, roles or settings there. Make them equal"
+            )
 
-    async def apply(self, twin: Twin) -> None:
+    async def apply(self, primary: PrimaryConnection) -> None:
         """See `PostgresSettings.apply`. All twins of one `kind` have the same settings already."""
-        if twin.is_pooled:  # A proxy keeps one server for a transaction, so one look serves it.
-            await twin.link.run("BEGIN")
+        if primary.is_pooled:  # A proxy keeps one server for a transaction, so one look serves it.
+            await primary.link.run("BEGIN")
 
-    async def check_for(self, aside: Aside, statement: Statement) -> str:
+    async def check_for(self, internal: InternalStatements, statement: Statement) -> str:
         """See `PostgresSettings.check_for`. Here, the check must return no rows.
 
         The reader's server is asked each time, because any query of a view can set a variable.
         """
-        if not await mysql_views.may_run_function(aside, statement.words):
+        if not await mysql_views.may_run_function(internal, statement.words):
             return ""
-        if (variables := await aside.ask_if_allowed(_USER_VARIABLES)) is None:
-            raise Different(
+        if (variables := await internal.ask_if_allowed(_USER_VARIABLES)) is None:
+            raise ResultMayDiffer(
                 "a view of the query may call a stored function, and the server does not list user"
                 " variables. If the view calls none, grant the user SHOW VIEW on its database"
             )
         if variables:
-            raise Different(_HAS_STATE)
+            raise ResultMayDiffer(_HAS_STATE)
         return _USER_VARIABLES
 
 
@@ -323,16 +325,19 @@ _differing: dict[str, frozenset[str]] = {}
 _schemas: WeakKeyDictionary[Catalog, tuple[set[str], frozenset[str]]] = WeakKeyDictionary()
 
 
-async def _read_schema(aside: Aside) -> tuple[set[str], frozenset[str]]:
+async def _read_schema(internal: InternalStatements) -> tuple[set[str], frozenset[str]]:
     """Returns the custom variables of functions, policies and views, and the `setters`."""
-    if aside.catalog not in _schemas:
-        variables, functions = await aside.ask(_VARIABLES_IN_SCHEMA), await aside.ask(_SETTERS)
+    if internal.catalog not in _schemas:
+        variables, functions = (
+            await internal.ask(_VARIABLES_IN_SCHEMA),
+            await internal.ask(_SETTERS),
+        )
         if variables is None or functions is None:
-            raise Different("the replica does not show its functions, policies and views")
+            raise ResultMayDiffer("the replica does not show its functions, policies and views")
         names = {name for (name,) in variables}
         setters = frozenset(name for (name,) in functions) | (names & {_SETTER})
-        _schemas[aside.catalog] = names, setters
-    return _schemas[aside.catalog]
+        _schemas[internal.catalog] = names, setters
+    return _schemas[internal.catalog]
 
 
 def _values(rows: Rows | None) -> tuple[tuple[str, str], ...]:
@@ -341,7 +346,7 @@ def _values(rows: Rows | None) -> tuple[tuple[str, str], ...]:
         values = {name: values[name] for name in values if not name.startswith("transaction_")}
     # `sql_select_limit` can cut the list before its last names.
     if "time_zone" not in values or len(values.keys() & _MYSQL_FOR_SESSION.keys()) != 2:
-        raise Different(_NOT_SHOWN)
+        raise ResultMayDiffer(_NOT_SHOWN)
     return tuple(sorted(values.items()))
 
 
