@@ -34,7 +34,7 @@ from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_t
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.dialects import MYSQL, POSTGRES
-from rendezvous_raft.instrument.sql.language.statements import Statement, StatementKind
+from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
 from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS
 from rendezvous_raft.tracking.blocks import suppress as uninstrumented
 from rendezvous_raft.tracking.sync_async import run_now
@@ -61,8 +61,8 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
     def link_to(self, target: Any) -> Link | None:
         """See `SqlInstrumentor.link_to`."""
         connection = target.connection() if hasattr(target, "get_bind") else target
-        is_ours = isinstance(connection, Connection) and _is_supported(connection)
-        return _SqlAlchemyLink(connection) if is_ours else None
+        is_supported = isinstance(connection, Connection) and _is_supported(connection)
+        return _SqlAlchemyLink(connection) if is_supported else None
 
     def _execute(
         self, original: Hook, connection: Connection, dialect: Any, context: Any, *more: Any
@@ -77,7 +77,7 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
             result = original(connection, dialect, context, *more)
             if link.dialect.is_mysql and result.returns_rows:
                 kind = statements.skim(text, is_mysql=True).only_kind
-                link.has_unread = is_lazy or kind in {None, StatementKind.UNKNOWN}
+                link.has_unread = is_lazy or kind in {None, Kind.UNKNOWN}
             return result
 
     def _end(self, name: str, original: Hook, connection: Connection, *arguments: Any) -> None:

@@ -34,7 +34,7 @@ from rendezvous_raft.instrument.sql.connection.transaction import WriteOutcome
 from rendezvous_raft.instrument.sql.connection.two_phase import PreparedTransaction
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.dialects import READ_ONLY
-from rendezvous_raft.instrument.sql.language.statements import DATA_KINDS, Statement, StatementKind
+from rendezvous_raft.instrument.sql.language.statements import DATA_KINDS, Kind, Statement
 from rendezvous_raft.instrument.sql.marker_check import SqlMarkerCheck
 from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
 from rendezvous_raft.shims.sql_drivers import error_code
@@ -48,7 +48,7 @@ VARIABLES_MAX = 100
 """Custom variables of one connection that a moved read copies."""
 _TOO_MANY = frozenset({statements.HIDDEN})
 _FILLS_TABLE = frozenset({"refresh", "truncate"})
-_SECOND_PHASE = {StatementKind.COMMIT_PREPARED, StatementKind.ROLLBACK_PREPARED}
+_SECOND_PHASE = {Kind.COMMIT_PREPARED, Kind.ROLLBACK_PREPARED}
 
 
 class Call:
@@ -109,7 +109,7 @@ class Call:
         self._conclude(state.observe(self._link.status()))
         if statement is None:
             return
-        await self._settle()
+        await self._write_due_markers()
         state.has_commit_probe = False
         is_usable = self._link.status() not in {Status.FAILED, Status.LOST}
         if is_usable and (self._session is not None or not is_suppressed()):
@@ -133,13 +133,13 @@ class Call:
                     raise
             self._link.is_preparing = False
         if self.tracked.writes and state.commits(statement):
-            await self._join_writers()
+            await self._add_committing_request()
             if self._internal.is_free():
                 await self._mark_transaction()
-                if statement.kinds[0] is StatementKind.PREPARE:
+                if statement.kinds[0] is Kind.PREPARE:
                     self._transaction_id = await two_phase.transaction_id(self._internal)
         if self._internal.fatal is not None:
-            await self._give_up()
+            await self._abort()
             if self._link.has_own_errors or self._link.status() is not Status.LOST:
                 raise self._internal.fatal
 
@@ -148,7 +148,7 @@ class Call:
 
         The invariant: a marker never precedes its data, and every write that may have been
         committed gets one. A write whose marker did not share its commit becomes due, and
-        `_settle` inserts that marker as soon as the connection is idle.
+        `_write_due_markers` inserts that marker as soon as the connection is idle.
         """
         link, tracked, statement = self._link, self.tracked, self._statement
         tracked.peer.note_call(statement)
@@ -170,11 +170,8 @@ class Call:
             )
             if error is None:
                 self._note_effects(statement)
-                if (
-                    StatementKind.PREPARE in statement.kinds
-                    and outcome is not WriteOutcome.ROLLED_BACK
-                ):
-                    is_partial = was_partial or StatementKind.COMMIT in statement.kinds
+                if Kind.PREPARE in statement.kinds and outcome is not WriteOutcome.ROLLED_BACK:
+                    is_partial = was_partial or Kind.COMMIT in statement.kinds
                     await self._note_first_phase(statement, is_partial=is_partial)
                 elif statement.only_kind in _SECOND_PHASE:
                     await self._note_second_phase(statement)
@@ -184,7 +181,7 @@ class Call:
         if link.status() is Status.LOST:
             tracked.abandon()
         elif error is None or isinstance(error, Exception | GeneratorExit):
-            await self._settle()  # a cancelled task must not wait for it
+            await self._write_due_markers()  # a cancelled task must not wait for it
         for write in writes if error is None and not tracked.writes else ():
             if write.is_marked:
                 for rule, branch_id in write.markers:
@@ -210,7 +207,7 @@ class Call:
     async def _prepare(self, statement: Statement, session: Session) -> None:
         """Waits for what the statement reads, and begins the branches of what it writes."""
         state = self._state
-        begins_snapshot = StatementKind.BEGIN in statement.kinds and "snapshot" in statement.words
+        begins_snapshot = Kind.BEGIN in statement.kinds and "snapshot" in statement.words
         if DATA_KINDS.isdisjoint(statement.kinds) and not begins_snapshot:
             return
         if self.tracked.rules is None:
@@ -220,18 +217,18 @@ class Call:
         if has_pipeline := self._link.has_pipeline():  # it may be free only now
             self._is_lazy = True
             self._conclude(state.observe(self._link.status()))
-            await self._settle()
+            await self._write_due_markers()
         if begins_snapshot:
             await self._wait(rules, None)
             return
         if state.is_unsure and self._internal.is_free():
             await self._ask_is_open()
-        is_within = state.is_open or not self._had_autocommit
+        in_transaction = state.is_open or not self._had_autocommit
         has_waited = False
-        if is_within and not state.snapshot.is_taken and state.takes_snapshot(statement):
+        if in_transaction and not state.snapshot.is_taken and state.takes_snapshot(statement):
             # The snapshot serves the later reads too, whatever this statement reads.
             has_waited = (statement.reads and all(rule.is_whole for rule in rules)) or (
-                (statement.reads or StatementKind.QUERY in statement.kinds)
+                (statement.reads or Kind.QUERY in statement.kinds)
                 and await self._internal.is_fixed()
             )
             if has_waited:
@@ -240,19 +237,17 @@ class Call:
         access = await self._internal.catalog.access_of(statement, rules, self._internal.ask)
         if access.tables:
             self._owner.matching(access.tables)  # reports the patterns that match nothing
-        has_changed = (
-            StatementKind.CHANGE in statement.kinds or StatementKind.DEFINITION in statement.kinds
-        )
+        has_changed = Kind.CHANGE in statement.kinds or Kind.DEFINITION in statement.kinds
         writes = bool(access.written) and await self._can_write(
             statement, access.written[0], has_changed=has_changed
         )
-        if writes and session.is_lasting and not await self._can_track_outside(statement):
+        if writes and session.is_lasting and not await self._can_track_in_script(statement):
             session.note_loss()
             writes, self._is_lazy = False, True
         is_lazy = self._is_lazy
-        self._is_lazy |= writes or statement.only_kind is not StatementKind.QUERY
+        self._is_lazy |= writes or statement.only_kind is not Kind.QUERY
         if access.read and not has_waited:
-            is_fixed = is_within and await self._internal.is_fixed()
+            is_fixed = in_transaction and await self._internal.is_fixed()
             await self._wait(access.read, state.snapshot if is_fixed else None)
         if has_pipeline and self._internal.is_free():
             await self._marker_check.check_ahead(rules, session)
@@ -268,7 +263,7 @@ class Call:
                 await possible_write.prepare(
                     self._internal, is_pooled=self.tracked.peer.seen.is_pooled
                 )
-        if self.tracked.writes and is_within and statement.only_kind is StatementKind.UNKNOWN:
+        if self.tracked.writes and in_transaction and statement.only_kind is Kind.UNKNOWN:
             await self._internal.set_commit_probe()
 
     async def _can_write(self, statement: Statement, rule: Rule, *, has_changed: bool) -> bool:
@@ -279,15 +274,15 @@ class Call:
         if has_changed:
             if (answer := await internal.reaches_primary(rule, insists=True)) is not None:
                 return answer
-        elif statement.only_kind is StatementKind.QUERY:  # It goes where our own query has gone.
+        elif statement.only_kind is Kind.QUERY:  # It goes where our own query has gone.
             return False
         if not (await self._marker_check.identify()).is_pooled:
             return False
         return has_changed or bool(await internal.reaches_primary(rule, insists=False))
 
-    async def _can_track_outside(self, statement: Statement) -> bool:
+    async def _can_track_in_script(self, statement: Statement) -> bool:
         """Returns False for the writes of a migration, which may lack or drop our table."""
-        if StatementKind.DEFINITION in statement.kinds and _FILLS_TABLE.isdisjoint(statement.words):
+        if Kind.DEFINITION in statement.kinds and _FILLS_TABLE.isdisjoint(statement.words):
             return False
         return (await self._internal.facts()).may_mark
 
@@ -300,7 +295,7 @@ class Call:
             return
         if self._text and self._session is None:  # it was only skimmed
             statement = statements.describe(self._text, is_mysql=internal.dialect.is_mysql)
-        if not statement.reads or StatementKind.QUERY not in statement.kinds:
+        if not statement.reads or Kind.QUERY not in statement.kinds:
             return
         is_replica = await self._marker_check.is_replica()
         if is_replica and not all(rule.is_whole for rule in rules):
@@ -318,7 +313,7 @@ class Call:
                 tracked.peer.reopen = reopener(self._link)
         tracked.writes[session].add(rules)
 
-    async def _join_writers(self) -> None:
+    async def _add_committing_request(self) -> None:
         """Makes the request that commits a writer too, so that its readers see the transaction."""
         writes = self.tracked.writes
         if self._session is not None and self._session not in writes:
@@ -356,10 +351,10 @@ class Call:
             if error_code(error) == ALREADY_FAILED:
                 self._state.observe(Status.FAILED)
         except BaseException:
-            await self._give_up()
+            await self._abort()
             raise
 
-    async def _give_up(self) -> None:
+    async def _abort(self) -> None:
         """Ends the transaction, as a COMMIT that is refused or interrupted does."""
         with ignore(Exception):  # tidy: allow swallowing: the caller raises the cause
             await self._link.end("ROLLBACK")
@@ -369,15 +364,11 @@ class Call:
 
     def _note_effects(self, statement: Statement) -> None:
         tracked, kind = self.tracked, statement.only_kind
-        if StatementKind.DEFINITION in statement.kinds:
+        if Kind.DEFINITION in statement.kinds:
             self._internal.catalog.forget_names()
             if not statement.words.isdisjoint((MARKER_TABLE, "schema", "database", "owned")):
                 self._internal.catalog.forget_facts()  # Our table may have come or gone.
-        may_set = (
-            kind is not StatementKind.QUERY
-            or statement.keeps_state
-            or "set_config" in statement.words
-        )
+        may_set = kind is not Kind.QUERY or statement.keeps_state or "set_config" in statement.words
         if statement.variables and may_set:
             variables = tracked.peer.variables | statement.variables
             tracked.peer.variables = variables if len(variables) <= VARIABLES_MAX else _TOO_MANY
@@ -405,7 +396,7 @@ class Call:
 
     async def _note_second_phase(self, statement: Statement) -> None:
         tracked, session, own = self.tracked, self._session, self.tracked.prepared
-        is_commit = statement.only_kind is StatementKind.COMMIT_PREPARED
+        is_commit = statement.only_kind is Kind.COMMIT_PREPARED
         if own is None or own.name != statement.subject:
             own = None
             if session is not None or not is_commit:
@@ -435,7 +426,7 @@ class Call:
             for rule, _ in write.markers:
                 await marker_table.tidy(self._internal, rule)
 
-    async def _settle(self) -> None:
+    async def _write_due_markers(self) -> None:
         """Writes the markers that are due, if the connection is idle."""
         tracked, state = self.tracked, self._state
         if not (tracked.writes or tracked.due):

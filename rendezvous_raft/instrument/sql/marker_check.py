@@ -82,8 +82,8 @@ class SqlMarkerCheck:
         if two_phase.pending:
             await two_phase.catch_up(current_session(), is_async=is_async)
         if reader.is_standalone and await self._internal.would_fix_snapshot():
-            await self._wait_apart(rules)
-        source = self.source(snapshot, hold=self._hold)
+            await self._wait_on_new_connection(rules)
+        source = self.source(snapshot, hold=self._pin_server)
         is_final = self._link.returns_rows or snapshot is not None
         decides = is_final or any(rule.on_timeout == "raise" for rule in rules)
         try:
@@ -198,7 +198,7 @@ class SqlMarkerCheck:
         elif not self._tracked.state.is_open:  # a proxy sends whole transactions to the primary
             peer.seen.is_direct = True
 
-    async def _hold(self, rule: Rule, branch_ids: Sequence[str]) -> bool:
+    async def _pin_server(self, rule: Rule, branch_ids: Sequence[str]) -> bool:
         """See `Source.hold`. Repeats the look in the transaction of the read."""
         link, peer, state = self._link, self._tracked.peer, self._tracked.state
         if not peer.seen.is_pooled or state.is_open or self.is_wrapped:
@@ -208,7 +208,7 @@ class SqlMarkerCheck:
             raise RuntimeError(
                 "behind a pooler, this read cannot share a transaction with its marker check"
             )
-        facts, is_held = await self._internal.facts(), False
+        facts, is_pinned = await self._internal.facts(), False
         schema, identity = facts.schema(rule), peer.seen.identity
         missing = {one for one in branch_ids if not recent_writes.lacks_marker(one, identity)}
         try:
@@ -219,17 +219,17 @@ class SqlMarkerCheck:
             if missing:
                 stored = [row[0] for row in await link.run(link.dialect.notes(schema))]
                 missing -= set(horizon.covered(missing, horizon.latest(stored)))
-            is_held = not missing
+            is_pinned = not missing
         finally:
-            if not is_held:
+            if not is_pinned:
                 await link.end("ROLLBACK")
-        if is_held:
+        if is_pinned:
             self.is_wrapped, state.is_open = has_autocommit, not has_autocommit
             peer.seen.found.intersection_update(branch_ids)
             peer.found_in = state.snapshot
-        return is_held
+        return is_pinned
 
-    async def _wait_apart(self, rules: Sequence[Rule]) -> None:
+    async def _wait_on_new_connection(self, rules: Sequence[Rule]) -> None:
         """Waits on another connection, for a transaction whose first look fixes its snapshot.
 
         That connection may reach another server. So the look in the transaction still decides.

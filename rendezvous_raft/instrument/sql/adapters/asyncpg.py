@@ -33,7 +33,7 @@ from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.dialects import POSTGRES
-from rendezvous_raft.instrument.sql.language.statements import Statement, StatementKind
+from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
 from rendezvous_raft.instrument.sql.pool.application_logins import log_in, named_in
 from rendezvous_raft.shims.sql_drivers import unwrapped
 
@@ -185,8 +185,8 @@ async def _prepare(
     if not isinstance(query, str) or connection.is_closed():
         return await send()
     statement = statements.describe(query, is_mysql=False)
-    if statement.only_kind is not StatementKind.QUERY:
-        if statement.only_kind is StatementKind.CHANGE and connection.is_in_transaction():
+    if statement.only_kind is not Kind.QUERY:
+        if statement.only_kind is Kind.CHANGE and connection.is_in_transaction():
             owner.tracked(AsyncpgLink(connection)).state.note_snapshot()
         return await send()
     statement = replace(statement, calls=frozenset())

@@ -34,7 +34,7 @@ from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.mysql_diagnostics import LastResult
-from rendezvous_raft.instrument.sql.language.statements import StatementKind
+from rendezvous_raft.instrument.sql.language.statements import Kind
 from rendezvous_raft.instrument.sql.pool.application_logins import log_in, named_in
 from rendezvous_raft.tracking.sync_async import run_now
 
@@ -45,8 +45,8 @@ _settings: WeakKeyDictionary[Any, partial[Any]] = WeakKeyDictionary()
 """The call that has opened each connection."""
 _unread: WeakSet[Any] = WeakSet()
 """The connections that may have outstanding results."""
-_RECALLED = ("insert_id", "affected_rows", "warning_count", "info")
-_recalled: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
+_SAVED_METHODS = ("insert_id", "affected_rows", "warning_count", "info")
+_saved_results: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
 """What these methods of a connection returned before a statement of ours."""
 
 
@@ -84,7 +84,7 @@ class MysqldbLink(MysqlLink):
     async def run(self, text: str) -> Rows:
         """See `Link.run`."""
         one = self.connection
-        _recalled[one] = {name: getattr(one, name)() for name in _RECALLED}
+        _saved_results[one] = {name: getattr(one, name)() for name in _SAVED_METHODS}
         return await super().run(text)
 
     async def send(self, text: str) -> Rows:
@@ -133,7 +133,7 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
         (Connection, "close", _close),
         (Connection, "query", _query),
         (Connection, "next_result", _next_result),
-        *((Connection, name, partial(_recall, name)) for name in _RECALLED),
+        *((Connection, name, partial(_saved_result, name)) for name in _SAVED_METHODS),
         (BaseCursor, "_query", _execute),
     )
     for kind, name, hook in found:
@@ -177,7 +177,7 @@ def _query(owner: SqlInstrumentor, original: Hook, connection: Any, query: Any) 
 def _has_more(connection: Any, text: str) -> bool:
     if hasattr(connection, "more_results"):  # not in all versions
         return bool(connection.more_results())
-    return statements.skim(text, is_mysql=True).only_kind in {None, StatementKind.UNKNOWN}
+    return statements.skim(text, is_mysql=True).only_kind in {None, Kind.UNKNOWN}
 
 
 def _next_result(owner: SqlInstrumentor, original: Hook, connection: Any) -> Any:
@@ -197,7 +197,7 @@ def _next_result(owner: SqlInstrumentor, original: Hook, connection: Any) -> Any
         return answer
 
 
-def _recall(name: str, _: object, original: Hook, connection: Any) -> Any:
+def _saved_result(name: str, _: object, original: Hook, connection: Any) -> Any:
     known = diagnostics_of.get(connection)
-    is_displaced = known is not None and known.is_displaced and connection in _recalled
-    return _recalled[connection][name] if is_displaced else original(connection)
+    is_displaced = known is not None and known.is_displaced and connection in _saved_results
+    return _saved_results[connection][name] if is_displaced else original(connection)

@@ -298,7 +298,7 @@ def _execute(
 
 
 def _call(
-    foresee: Hook,
+    plan_of: Hook,
     owner: SqlInstrumentor,
     original: Hook,
     target: Any,
@@ -306,7 +306,7 @@ def _call(
     *arguments: Any,
     **options: Any,
 ) -> Any:
-    if not (begun := _begin(owner, foresee(target, arguments, options))):
+    if not (begun := _begin(owner, plan_of(target, arguments, options))):
         return original(target, *arguments, **options)
     call, link, plan = begun
     must_exit = plan.is_exit
@@ -321,7 +321,7 @@ def _call(
 
 
 async def _call_async(
-    foresee: Hook,
+    plan_of: Hook,
     owner: SqlInstrumentor,
     original: Hook,
     target: Any,
@@ -329,7 +329,7 @@ async def _call_async(
     *arguments: Any,
     **options: Any,
 ) -> Any:
-    if not (begun := _begin(owner, foresee(target, arguments, options))):
+    if not (begun := _begin(owner, plan_of(target, arguments, options))):
         return await original(target, *arguments, **options)
     call, link, plan = begun
     must_exit = plan.is_exit

@@ -219,7 +219,7 @@ for _name in (*_ENDS, "close", "cursor"):
 _EXTENDED = "_rendezvous_extends"
 
 
-class _StandIn(type):
+class _EqualToBase(type):
     """A subclass that equals the class that it extends, for code that compares `type(cursor)`."""
 
     def __eq__(cls, other: object) -> bool:
@@ -233,49 +233,49 @@ _subclasses: WeakValueDictionary[int, type] = WeakValueDictionary()
 """By the identity of the class that they extend. Tracers make a class for each connection."""
 
 
-def _extend(factory: Any, ours: type) -> Any:
+def _extend(factory: Any, mixin: type) -> Any:
     """Returns a subclass with our methods. Returns other factories as they are."""
-    native = extensions.cursor if ours is _Cursor else extensions.connection
+    native = extensions.cursor if mixin is _Cursor else extensions.connection
     if (
         not isinstance(factory, type)
         or not issubclass(factory, native)
-        or issubclass(factory, ours)
+        or issubclass(factory, mixin)
     ):
         return factory
     if (subclass := _subclasses.get(id(factory))) is None:
-        bases: tuple[type, ...] = (ours, factory)
-        if ours is _Connection:
-            bases = (ours, _Base) if factory is native else (ours, factory, _Base)
+        bases: tuple[type, ...] = (mixin, factory)
+        if mixin is _Connection:
+            bases = (mixin, _Base) if factory is native else (mixin, factory, _Base)
         members: dict[str, Any] = {
             "__module__": factory.__module__,
             "__slots__": (),
             _EXTENDED: factory,
         }
-        for name in vars(ours):
+        for name in vars(mixin):
             if isfunction(own := getattr(factory, name, None)):
-                members[name] = _in_place_of(own, ours, name)
-        kind = _StandIn if type(factory) is type else type  # which finds any other metaclass
+                members[name] = _in_place_of(own, mixin, name)
+        kind = _EqualToBase if type(factory) is type else type  # which finds any other metaclass
         subclass = _subclasses[id(factory)] = kind(factory.__name__, bases, members)
     return subclass
 
 
-def _in_place_of(own: Hook, ours: type, name: str) -> Hook:
+def _in_place_of(own: Hook, mixin: type, name: str) -> Hook:
     """Returns our method with the signature that a subclass, such as `DictCursor`, has given it."""
     names = required_names(own)
 
     def method(*arguments: Any, **options: Any) -> Any:
         if options:
             arguments = by_position(names, arguments, options)
-        return vars(ours)[name](*arguments, **options)
+        return vars(mixin)[name](*arguments, **options)
 
     return looking_like(own, method)
 
 
-def _convert(made: Any, ours: type) -> Any:
+def _convert(made: Any, mixin: type) -> Any:
     """Gives our methods to what a function of the application has made."""
-    if not isinstance(made, ours):
+    if not isinstance(made, mixin):
         try:
-            made.__class__ = _extend(type(made), ours)
+            made.__class__ = _extend(type(made), mixin)
         except TypeError:
             _report(type(made).__name__)
     return made

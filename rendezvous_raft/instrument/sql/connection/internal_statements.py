@@ -169,7 +169,7 @@ class InternalStatements:
 
     async def would_fix_snapshot(self) -> bool:
         """Returns whether a query of ours would fix what the transaction sees."""
-        return self._is_fresh() and await self.is_fixed()
+        return self._awaits_first_read() and await self.is_fixed()
 
     async def insert(self, writes: Sequence[Write | UnwrittenMarkers]) -> None:
         """Writes markers in the open transaction. Commits them if it is empty, or none."""
@@ -240,7 +240,7 @@ class InternalStatements:
     async def _isolation(self) -> str:
         state, link = self._state, self._link
         level = state.isolation or link.isolation() or state.session_isolation
-        if level == "" and (self.catalog.known_facts or not self._is_fresh()):
+        if level == "" and (self.catalog.known_facts or not self._awaits_first_read()):
             level = (await self.facts()).isolation
         if not level and (rows := await self.ask(link.dialect.isolation)):
             level = state.session_isolation = rows[0][-1]
@@ -264,7 +264,7 @@ class InternalStatements:
         if await self.would_fix_snapshot():
             raise RuntimeError("a query would fix the snapshot of the transaction too early")
 
-    def _is_fresh(self) -> bool:
+    def _awaits_first_read(self) -> bool:
         """Returns whether a transaction has not read yet, but has done too much to begin anew."""
         state = self._state
         return state.is_open and not state.snapshot.is_taken and not state.is_pristine

@@ -13,7 +13,7 @@ from urllib.parse import parse_qsl
 
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.dialects import SAVEPOINT, Dialect
-from rendezvous_raft.instrument.sql.language.statements import Statement, StatementKind
+from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.tracking.sources import SeenMarkers
 from rendezvous_raft.tracking.sync_async import resolved
@@ -95,10 +95,10 @@ class PeerState:
     def note_call(self, statement: Statement | None) -> None:
         """Notes a call that has ended. Any query of a table may run a function."""
         kind = statement.only_kind if statement else None
-        if statement is None or kind in {StatementKind.COMMIT, StatementKind.ROLLBACK}:
+        if statement is None or kind in {Kind.COMMIT, Kind.ROLLBACK}:
             self.settings_version += self._may_revert  # as after SET LOCAL
             self._may_revert &= statement is None
-        elif kind is not StatementKind.BEGIN and (statement.reads or not statement.is_plain_query):
+        elif kind is not Kind.BEGIN and (statement.reads or not statement.is_plain_query):
             self.settings_version += 1
             self._may_revert = True
 

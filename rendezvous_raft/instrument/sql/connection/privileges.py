@@ -13,7 +13,7 @@ import re
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.transaction import TransactionState
 from rendezvous_raft.instrument.sql.language.catalog import Rows
-from rendezvous_raft.instrument.sql.language.statements import Statement, StatementKind
+from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
 
 _POSTGRES = """
 SELECT (txid_current_if_assigned() IS NOT NULL)::int::text,
@@ -68,7 +68,7 @@ class PossibleWrite:
     async def prepare(self, internal: InternalStatements, *, is_pooled: bool) -> None:
         """Gathers what `is_refuted` needs from before the statement."""
         statement, is_mysql = self._statement, internal.dialect.is_mysql
-        is_plain = statement.only_kind in {StatementKind.QUERY, StatementKind.CHANGE}
+        is_plain = statement.only_kind in {Kind.QUERY, Kind.CHANGE}
         is_plain |= statement.is_temporary
         self._runs_code = not is_plain or await internal.catalog.runs_code(statement, internal.ask)
         # Behind a pooler, the counters are those of one session only within a transaction.
@@ -92,7 +92,7 @@ class PossibleWrite:
         is_same = state.is_open and state.snapshot is self._transaction
         if is_same and not (has_written or self._is_lazy or state.may_have_committed):
             return True
-        if not is_writable and statement.only_kind in {StatementKind.QUERY, StatementKind.CHANGE}:
+        if not is_writable and statement.only_kind in {Kind.QUERY, Kind.CHANGE}:
             return True
         needs_no_table = any(name.startswith(_WITHOUT_TABLES) for name in statement.calls)
         return not (has_tables or needs_no_table or (self._runs_code and has_other_ways))

@@ -8,7 +8,7 @@ from __future__ import annotations
 from enum import Enum, auto
 
 from rendezvous_raft.instrument.sql.connection.link import Status
-from rendezvous_raft.instrument.sql.language.statements import DATA_KINDS, Statement, StatementKind
+from rendezvous_raft.instrument.sql.language.statements import DATA_KINDS, Kind, Statement
 from rendezvous_raft.shims.sql_drivers import ROLLED_BACK_BY_MYSQL, UNKNOWN_TO_POSTGRES, error_code
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.sources import Snapshot
@@ -18,7 +18,7 @@ MYSQL_UNCLEAR_ERRORS = {0, 1020, 1053, 1180, 1205, 1206, 1317, 1927}
 """Errors that may end more than their statement, such as a timeout of a lock or a shutdown."""
 MYSQL_EARLY_ERRORS = {1064, 1142, 1146, 1792}
 """Errors that come before a statement begins its transaction."""
-_CHOICES = {
+_CHARACTERISTICS = {
     "uncommitted": ("level", "ISOLATION LEVEL READ UNCOMMITTED"),
     "committed": ("level", "ISOLATION LEVEL READ COMMITTED"),
     "repeatable": ("level", "ISOLATION LEVEL REPEATABLE READ"),
@@ -26,14 +26,8 @@ _CHOICES = {
     "only": ("access", "READ ONLY"),
     "write": ("access", "READ WRITE"),
 }
-_WITHIN_TRANSACTION = {StatementKind.QUERY, StatementKind.CHANGE, StatementKind.SETTING}
-_ENDS = {
-    StatementKind.COMMIT,
-    StatementKind.ROLLBACK,
-    StatementKind.PREPARE,
-    StatementKind.COMMIT_PREPARED,
-    StatementKind.ROLLBACK_PREPARED,
-}
+_WITHIN_TRANSACTION = {Kind.QUERY, Kind.CHANGE, Kind.SETTING}
+_ENDS = {Kind.COMMIT, Kind.ROLLBACK, Kind.PREPARE, Kind.COMMIT_PREPARED, Kind.ROLLBACK_PREPARED}
 
 
 class WriteOutcome(Enum):
@@ -93,21 +87,18 @@ class TransactionState:
         first = statement.kinds[0]
         if not self.is_open or self._has_failed or not DATA_KINDS.isdisjoint(statement.kinds):
             return False
-        return first in {StatementKind.COMMIT, StatementKind.PREPARE}
+        return first in {Kind.COMMIT, Kind.PREPARE}
 
     def prepares(self, statement: Statement) -> bool:
         """Returns whether a call leaves a prepared transaction behind."""
         ends = [kind for kind in statement.kinds if kind in _ENDS]
-        return ends[-1:] == [StatementKind.PREPARE]
+        return ends[-1:] == [Kind.PREPARE]
 
     def takes_snapshot(self, statement: Statement) -> bool:
         """Returns whether a statement would fix the snapshot at REPEATABLE READ."""
-        if self._is_mysql and statement.only_kind in {
-            StatementKind.CHANGE,
-            StatementKind.DEFINITION,
-        }:
+        if self._is_mysql and statement.only_kind in {Kind.CHANGE, Kind.DEFINITION}:
             return "select" in statement.words
-        return not (DATA_KINDS.isdisjoint(statement.kinds) or self._is_inert(statement))
+        return not (DATA_KINDS.isdisjoint(statement.kinds) or self._has_no_table(statement))
 
     def note_snapshot(self) -> None:
         """Notes that the transaction has read."""
@@ -126,12 +117,12 @@ class TransactionState:
     ) -> WriteOutcome:
         """Takes a call that has returned or raised, and the status after it."""
         was_open, kinds = self.is_open, statement.kinds
-        is_chain = kinds[1:] == (StatementKind.BEGIN,) and kinds[0] in _ENDS
+        is_chain = kinds[1:] == (Kind.BEGIN,) and kinds[0] in _ENDS
         kind = kinds[0] if is_chain else statement.only_kind
-        is_within = was_open or not had_autocommit
+        in_transaction = was_open or not had_autocommit
         is_refused = error is not None and _is_refusal(error)
         if status is Status.LOST:
-            is_undone = is_within and set(kinds) <= {*_WITHIN_TRANSACTION, StatementKind.ROLLBACK}
+            is_undone = in_transaction and set(kinds) <= {*_WITHIN_TRANSACTION, Kind.ROLLBACK}
             self.is_open = False
             return self._end(WriteOutcome.ROLLED_BACK if is_undone else WriteOutcome.UNCLEAR)
         if status in {Status.READY, Status.BUSY}:
@@ -142,77 +133,61 @@ class TransactionState:
                 self.may_have_committed |= ends or had_autocommit
                 self.is_open, ends = True, False
             self.is_open &= not ends
-            self.is_open |= error is None and kinds[-1] is StatementKind.BEGIN
+            self.is_open |= error is None and kinds[-1] is Kind.BEGIN
         else:
             self.is_open = status is not Status.IDLE
             ends = not self.is_open or (error is None and not _ENDS.isdisjoint(kinds))
-            self.may_have_committed |= kind is None and StatementKind.COMMIT in kinds
+            self.may_have_committed |= kind is None and Kind.COMMIT in kinds
         outcome = WriteOutcome.PENDING
         if ends:
-            if (
-                kind is None
-                or kind is StatementKind.UNKNOWN
-                or (error is not None and not is_refused)
-            ):
+            if kind is None or kind is Kind.UNKNOWN or (error is not None and not is_refused):
                 outcome = WriteOutcome.UNCLEAR
-            elif (
-                is_refused
-                or self._has_failed
-                or kind in {StatementKind.ROLLBACK, StatementKind.ROLLBACK_PREPARED}
-            ):
+            elif is_refused or self._has_failed or kind in {Kind.ROLLBACK, Kind.ROLLBACK_PREPARED}:
                 outcome = WriteOutcome.ROLLED_BACK
             else:
                 outcome = WriteOutcome.COMMITTED
             # SET TRANSACTION of MySQL precedes its BEGIN.
-            isolation = self.isolation if kinds[-1] is StatementKind.BEGIN else ""
+            isolation = self.isolation if kinds[-1] is Kind.BEGIN else ""
             outcome, self.isolation = self._end(outcome), isolation
         self._note_details(statement, error, is_new=ends or not was_open)
         if self._is_mysql and (self.for_next or "transaction" in statement.words):
-            self._note_choices(statement, error)
+            self._note_characteristics(statement, error)
         return outcome
 
-    def _is_inert(self, statement: Statement) -> bool:
+    def _has_no_table(self, statement: Statement) -> bool:
         """Returns whether a query has no table. In MySQL, it then begins no transaction."""
         return self._is_mysql and statement.is_plain_query and not statement.reads
 
     def _infer(
         self,
         statement: Statement,
-        kind: StatementKind | None,
+        kind: Kind | None,
         error: BaseException | None,
         *,
         has_autocommit: bool,
     ) -> bool:
         """Does the work of a driver that has no status. Returns whether the transaction ends."""
         kinds, code = set(statement.kinds), error and error_code(error)
-        ending, quiet = _ENDS, _WITHIN_TRANSACTION
+        ending, continuing = _ENDS, _WITHIN_TRANSACTION
         if self._is_mysql:
-            ending = _ENDS | {
-                StatementKind.BEGIN,
-                StatementKind.DEFINITION,
-                StatementKind.LOCK_TABLES,
-            }
-            ending |= {StatementKind.UNLOCK_TABLES} if self.is_locked else set()
+            ending = _ENDS | {Kind.BEGIN, Kind.DEFINITION, Kind.LOCK_TABLES}
+            ending |= {Kind.UNLOCK_TABLES} if self.is_locked else set()
             for one in statement.kinds if error is None else ():
-                if one in {
-                    StatementKind.BEGIN,
-                    StatementKind.LOCK_TABLES,
-                    StatementKind.UNLOCK_TABLES,
-                }:
-                    self.is_locked = one is StatementKind.LOCK_TABLES
+                if one in {Kind.BEGIN, Kind.LOCK_TABLES, Kind.UNLOCK_TABLES}:
+                    self.is_locked = one is Kind.LOCK_TABLES
         else:
-            quiet = quiet | {StatementKind.BEGIN, StatementKind.DEFINITION}
+            continuing = continuing | {Kind.BEGIN, Kind.DEFINITION}
         if kind in ending and error is None:
             self.is_unsure = False
             return True
-        if code in ROLLED_BACK_BY_MYSQL and kind in {*quiet, StatementKind.COMMIT}:
+        if code in ROLLED_BACK_BY_MYSQL and kind in {*continuing, Kind.COMMIT}:
             return True
-        if not kinds <= quiet or code in MYSQL_UNCLEAR_ERRORS:
+        if not kinds <= continuing or code in MYSQL_UNCLEAR_ERRORS:
             self.is_open = self.is_unsure = self.may_have_committed = True
-        elif not (has_autocommit or self._is_inert(statement)):
+        elif not (has_autocommit or self._has_no_table(statement)):
             # A ROLLBACK of ours would undo a savepoint, or the settings for the next transaction.
             stays_open = "savepoint" in statement.words or _is_for_transaction(statement)
-            self.is_open |= kinds != {StatementKind.SETTING} or stays_open or not self._is_mysql
+            self.is_open |= kinds != {Kind.SETTING} or stays_open or not self._is_mysql
         return not self.is_open
 
     def _note_details(
@@ -221,13 +196,13 @@ class TransactionState:
         kinds = statement.kinds
         # In PostgreSQL, the statements before a BEGIN in one call join its transaction.
         is_first = self._is_mysql or len(kinds) == 1 or kinds[-2] in _ENDS
-        self.is_pristine = self.is_open and is_new and is_first and kinds[-1] is StatementKind.BEGIN
+        self.is_pristine = self.is_open and is_new and is_first and kinds[-1] is Kind.BEGIN
         self.is_pristine &= "xa" not in statement.words
         if self.is_open and self.takes_snapshot(statement):
             self.note_snapshot()
         elif self.is_open and "snapshot" in statement.words:
             self.note_snapshot()
-            if StatementKind.BEGIN not in statement.kinds:  # that of another transaction
+            if Kind.BEGIN not in statement.kinds:  # that of another transaction
                 self.snapshot.taken_s = float("-inf")
         if statement.sets_isolation:
             is_weak = error is None and bool({"committed", "uncommitted"} & statement.words)
@@ -241,19 +216,15 @@ class TransactionState:
         elif self.session_isolation and {"reset", "discard"} & statement.words:
             self.session_isolation = None
 
-    def _note_choices(self, statement: Statement, error: BaseException | None) -> None:
+    def _note_characteristics(self, statement: Statement, error: BaseException | None) -> None:
         words, kind = statement.words, statement.only_kind
-        if (
-            kind is StatementKind.SETTING
-            and {"set", "transaction"} <= words
-            and "global" not in words
-        ):
-            for word, (setting, choice) in _CHOICES.items() if error is None else ():
+        if kind is Kind.SETTING and {"set", "transaction"} <= words and "global" not in words:
+            for word, (setting, choice) in _CHARACTERISTICS.items() if error is None else ():
                 if word in words and "session" in words:
                     self.for_next.pop(setting, None)
                 elif word in words:
                     self.for_next[setting] = choice
-        elif kind is StatementKind.SETTING or (kind is StatementKind.QUERY and not statement.reads):
+        elif kind is Kind.SETTING or (kind is Kind.QUERY and not statement.reads):
             return  # it begins no transaction
         elif error is None or error_code(error) not in MYSQL_EARLY_ERRORS:
             self.for_next = {}

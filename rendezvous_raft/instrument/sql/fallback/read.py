@@ -53,7 +53,7 @@ from rendezvous_raft.instrument.sql.connection.tracked import OwningInstrumentor
 from rendezvous_raft.instrument.sql.fallback import progress
 from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult
 from rendezvous_raft.instrument.sql.language import statements
-from rendezvous_raft.instrument.sql.language.statements import StatementKind
+from rendezvous_raft.instrument.sql.language.statements import Kind
 from rendezvous_raft.instrument.sql.marker_check import SqlMarkerCheck
 from rendezvous_raft.instrument.sql.pool.connection_budget import (
     BUDGET_EXHAUSTED,
@@ -280,11 +280,7 @@ class FallbackRead:
     async def _wait(self, fall_back: Callable[..., Awaitable[bool]]) -> Sequence[Rule]:
         """Looks and waits on the replica until `fall_back` succeeds. Returns the rules of the read."""
         link, tracked, internal = self._link, self._tracked, self._internal
-        if (
-            self._statement.only_kind is not StatementKind.QUERY
-            or tracked.writes
-            or not internal.is_free()
-        ):
+        if self._statement.only_kind is not Kind.QUERY or tracked.writes or not internal.is_free():
             return ()
         if tracked.may_be_alias:
             await database_aliases.resolve(self._owner, tracked, internal)

@@ -20,7 +20,7 @@ from rendezvous_raft.instrument.sql.language.dialects import (
     is_plain,
     literals,
 )
-from rendezvous_raft.instrument.sql.language.statements import Statement, StatementKind
+from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.writes import ServerClock
 
@@ -180,10 +180,8 @@ class Catalog:
 
     async def access_of(self, statement: Statement, rules: Sequence[Rule], ask: Ask) -> DataAccess:
         """Returns those of the rules whose data the statement may read, and may write."""
-        is_opaque = (
-            StatementKind.UNKNOWN in statement.kinds or StatementKind.DEFINITION in statement.kinds
-        )
-        changes = is_opaque or StatementKind.CHANGE in statement.kinds
+        is_opaque = Kind.UNKNOWN in statement.kinds or Kind.DEFINITION in statement.kinds
+        changes = is_opaque or Kind.CHANGE in statement.kinds
         words = frozenset() if changes else statement.calls
         if (changes or statement.reads) and not all(rule.is_whole for rule in rules):
             words = statement.words

@@ -20,7 +20,7 @@ HIDDEN = "?"
 """Stands for state of a connection that has no name, or whose name we cannot see."""
 
 
-class StatementKind(Enum):
+class Kind(Enum):
     """What one statement does."""
 
     QUERY = auto()
@@ -47,16 +47,14 @@ class StatementKind(Enum):
     __hash__ = object.__hash__  # That of `Enum` runs Python code for each test in a set.
 
 
-DATA_KINDS = frozenset(
-    {StatementKind.QUERY, StatementKind.CHANGE, StatementKind.DEFINITION, StatementKind.UNKNOWN}
-)
+DATA_KINDS = frozenset({Kind.QUERY, Kind.CHANGE, Kind.DEFINITION, Kind.UNKNOWN})
 
 
 @dataclass(frozen=True, slots=True)
 class Statement:
     """What a call sends to the server: one statement, or a script of several."""
 
-    kinds: tuple[StatementKind, ...]
+    kinds: tuple[Kind, ...]
     reads: bool = False
     """Whether it returns rows of tables, other than those that it changes."""
     words: frozenset[str] = frozenset()
@@ -77,24 +75,24 @@ class Statement:
     """Whether it is a query that uses a lock, a cursor or a variable of its connection."""
 
     @property
-    def only_kind(self) -> StatementKind | None:
+    def only_kind(self) -> Kind | None:
         """The step, or None for a script."""
         return self.kinds[0] if len(self.kinds) == 1 else None
 
 
-BEGIN = Statement((StatementKind.BEGIN,))
-COMMIT = Statement((StatementKind.COMMIT,))
-ROLLBACK = Statement((StatementKind.ROLLBACK,))
-PREPARE = Statement((StatementKind.PREPARE,))
-COMMIT_PREPARED = Statement((StatementKind.COMMIT_PREPARED,))
-ROLLBACK_PREPARED = Statement((StatementKind.ROLLBACK_PREPARED,))
-SETTING = Statement((StatementKind.SETTING,))
-UNKNOWN = Statement((StatementKind.UNKNOWN,), reads=True)
+BEGIN = Statement((Kind.BEGIN,))
+COMMIT = Statement((Kind.COMMIT,))
+ROLLBACK = Statement((Kind.ROLLBACK,))
+PREPARE = Statement((Kind.PREPARE,))
+COMMIT_PREPARED = Statement((Kind.COMMIT_PREPARED,))
+ROLLBACK_PREPARED = Statement((Kind.ROLLBACK_PREPARED,))
+SETTING = Statement((Kind.SETTING,))
+UNKNOWN = Statement((Kind.UNKNOWN,), reads=True)
 
 
 def second_phase(end: Statement, xid: object) -> Statement:
     """Returns COMMIT or ROLLBACK for a prepared transaction. None: that of the connection."""
-    kind = StatementKind.COMMIT_PREPARED if end is COMMIT else StatementKind.ROLLBACK_PREPARED
+    kind = Kind.COMMIT_PREPARED if end is COMMIT else Kind.ROLLBACK_PREPARED
     return Statement((kind,), subject="" if xid is None else f"'{xid}'")
 
 
@@ -140,43 +138,42 @@ _TABLE = re.compile(
     r"""|\bfrom\s+(?P<table>(?:[\w$.]|"[^"]*+"|`[^`]*+`)++)""",
     re.IGNORECASE | re.DOTALL,
 )
-_SOME_QUERY = Statement((StatementKind.QUERY,), reads=True)
-_SOME_CHANGE = Statement((StatementKind.CHANGE,))
+_SOME_QUERY = Statement((Kind.QUERY,), reads=True)
+_SOME_CHANGE = Statement((Kind.CHANGE,))
 _VERBS = {
     verb: kind
     for kind, verbs in {
-        StatementKind.QUERY: "select with values table declare explain describe desc handler"
-        " checksum",
-        StatementKind.CHANGE: "insert update delete merge replace load",
-        StatementKind.DEFINITION: "create alter drop truncate rename grant revoke comment refresh",
-        StatementKind.BEGIN: "begin",
-        StatementKind.COMMIT: "commit end",
-        StatementKind.ROLLBACK: "rollback abort",
-        StatementKind.MAINTENANCE: "analyze analyse vacuum reindex cluster checkpoint check"
+        Kind.QUERY: "select with values table declare explain describe desc handler checksum",
+        Kind.CHANGE: "insert update delete merge replace load",
+        Kind.DEFINITION: "create alter drop truncate rename grant revoke comment refresh",
+        Kind.BEGIN: "begin",
+        Kind.COMMIT: "commit end",
+        Kind.ROLLBACK: "rollback abort",
+        Kind.MAINTENANCE: "analyze analyse vacuum reindex cluster checkpoint check"
         " optimize repair flush reset start stop change purge",
-        StatementKind.SETTING: "set show use savepoint release prepare deallocate discard listen"
+        Kind.SETTING: "set show use savepoint release prepare deallocate discard listen"
         " unlisten notify fetch move close lock kill get help",
     }.items()
     for verb in verbs.split()
 }
 _PHRASES = {
-    ("start", "transaction"): StatementKind.BEGIN,
-    ("begin", "not"): StatementKind.UNKNOWN,  # BEGIN NOT ATOMIC is a block of MariaDB
-    ("prepare", "transaction"): StatementKind.PREPARE,
-    ("commit", "prepared"): StatementKind.COMMIT_PREPARED,
-    ("rollback", "prepared"): StatementKind.ROLLBACK_PREPARED,
-    ("set", "statement"): StatementKind.UNKNOWN,
-    ("set", "password"): StatementKind.MAINTENANCE,
-    ("drop", "prepare"): StatementKind.SETTING,
-    ("xa", "start"): StatementKind.BEGIN,
-    ("xa", "begin"): StatementKind.BEGIN,
-    ("xa", "end"): StatementKind.PREPARE,
-    ("xa", "prepare"): StatementKind.SETTING,
-    ("xa", "recover"): StatementKind.SETTING,
-    ("xa", "commit"): StatementKind.COMMIT_PREPARED,
-    ("xa", "rollback"): StatementKind.ROLLBACK_PREPARED,
+    ("start", "transaction"): Kind.BEGIN,
+    ("begin", "not"): Kind.UNKNOWN,  # BEGIN NOT ATOMIC is a block of MariaDB
+    ("prepare", "transaction"): Kind.PREPARE,
+    ("commit", "prepared"): Kind.COMMIT_PREPARED,
+    ("rollback", "prepared"): Kind.ROLLBACK_PREPARED,
+    ("set", "statement"): Kind.UNKNOWN,
+    ("set", "password"): Kind.MAINTENANCE,
+    ("drop", "prepare"): Kind.SETTING,
+    ("xa", "start"): Kind.BEGIN,
+    ("xa", "begin"): Kind.BEGIN,
+    ("xa", "end"): Kind.PREPARE,
+    ("xa", "prepare"): Kind.SETTING,
+    ("xa", "recover"): Kind.SETTING,
+    ("xa", "commit"): Kind.COMMIT_PREPARED,
+    ("xa", "rollback"): Kind.ROLLBACK_PREPARED,
 }
-_TWO_PHASE = {StatementKind.PREPARE, StatementKind.COMMIT_PREPARED, StatementKind.ROLLBACK_PREPARED}
+_TWO_PHASE = {Kind.PREPARE, Kind.COMMIT_PREPARED, Kind.ROLLBACK_PREPARED}
 _HARMLESS = _set(
     "all and any array as between by case cast char conflict copy decimal distinct else except"
     " exists explain filter from group having in intersect join lateral like limit not numeric"
@@ -249,7 +246,7 @@ def _scan(text: str, *, is_mysql: bool) -> Statement:
         parts = _split(text, is_mysql=is_mysql, has_backslashes=not is_mysql)
     if not parts:
         return UNKNOWN if parts is None else SETTING
-    kinds: list[StatementKind] = []
+    kinds: list[Kind] = []
     words: set[str] = set()
     calls: set[str] = set()
     reads = False
@@ -260,16 +257,12 @@ def _scan(text: str, *, is_mysql: bool) -> Statement:
         if kind in DATA_KINDS:
             calls.update(part[at - 1] for at, word in enumerate(part) if at and word == "(")
         reads |= _reads(kind, part)
-        if kind in {StatementKind.COMMIT, StatementKind.ROLLBACK} and part[-2:] == ["and", "chain"]:
-            kinds.append(StatementKind.BEGIN)
-        if (
-            kind in {StatementKind.DEFINITION, StatementKind.UNKNOWN}
-            and "begin" in part
-            and part is not parts[-1]
-        ):
+        if kind in {Kind.COMMIT, Kind.ROLLBACK} and part[-2:] == ["and", "chain"]:
+            kinds.append(Kind.BEGIN)
+        if kind in {Kind.DEFINITION, Kind.UNKNOWN} and "begin" in part and part is not parts[-1]:
             # The semicolons are in the body of a routine. Only a parser could find its end.
             if parts[-1][0] != "end":
-                kinds.append(StatementKind.UNKNOWN)
+                kinds.append(Kind.UNKNOWN)
                 reads = True
             break
     subject = ""
@@ -281,11 +274,9 @@ def _scan(text: str, *, is_mysql: bool) -> Statement:
     sets_isolation = sets and "isolation" in text.lower()
     names, calls = _names(words), calls - (_HARMLESS_IN_MYSQL if is_mysql else _HARMLESS)
     variables = _variables(text, words, is_mysql=is_mysql)
-    is_plain = kinds == [StatementKind.QUERY] and not (
-        _names(calls) or sets or (is_mysql and variables)
-    )
+    is_plain = kinds == [Kind.QUERY] and not (_names(calls) or sets or (is_mysql and variables))
     is_temporary = len(parts) == 1 and _is_temporary(parts[0])
-    keeps_state = kinds == [StatementKind.QUERY] and _keeps_state(parts[0], is_mysql=is_mysql)
+    keeps_state = kinds == [Kind.QUERY] and _keeps_state(parts[0], is_mysql=is_mysql)
     details = sets_isolation, subject, variables, is_plain, is_temporary, keeps_state
     return Statement(tuple(kinds), reads, names, _names(calls), *details)
 
@@ -340,44 +331,38 @@ def _is_temporary(part: list[str]) -> bool:
     return part[0] in {"create", "drop"} and part[1:2] in (["temporary"], ["temp"])
 
 
-def _kind_of(part: list[str], *, is_mysql: bool) -> StatementKind:
+def _kind_of(part: list[str], *, is_mysql: bool) -> Kind:
     verb = next((word for word in part if word != "("), "")
     second = part[1] if len(part) > 1 else ""
-    kind = _PHRASES.get((verb, second)) or _VERBS.get(verb, StatementKind.UNKNOWN)
+    kind = _PHRASES.get((verb, second)) or _VERBS.get(verb, Kind.UNKNOWN)
     if verb == "copy":
-        kind = StatementKind.CHANGE if second != "(" and "from" in part else StatementKind.QUERY
-    elif kind is StatementKind.ROLLBACK and "to" in part:
-        kind = StatementKind.SETTING
-    elif kind is StatementKind.DEFINITION and {"temporary", "temp"} & set(part[1:4]):
-        kind = StatementKind.UNKNOWN if verb in {"create", "drop"} and second != "table" else kind
+        kind = Kind.CHANGE if second != "(" and "from" in part else Kind.QUERY
+    elif kind is Kind.ROLLBACK and "to" in part:
+        kind = Kind.SETTING
+    elif kind is Kind.DEFINITION and {"temporary", "temp"} & set(part[1:4]):
+        kind = Kind.UNKNOWN if verb in {"create", "drop"} and second != "table" else kind
     elif is_mysql and verb in {"lock", "unlock"} and second.startswith("table"):
-        kind = StatementKind.LOCK_TABLES if verb == "lock" else StatementKind.UNLOCK_TABLES
+        kind = Kind.LOCK_TABLES if verb == "lock" else Kind.UNLOCK_TABLES
     elif is_mysql and verb == "show" and not _SCHEMA.isdisjoint(part[1:4]):
-        kind = StatementKind.QUERY
+        kind = Kind.QUERY
     elif is_mysql and verb == "analyze" and "table" not in part:
-        kind = StatementKind.UNKNOWN  # MariaDB executes the statement that follows
-    elif is_mysql and (
-        verb == "do" or (verb == "set" and kind is StatementKind.SETTING and "(" in part)
-    ):
-        kind = StatementKind.QUERY
+        kind = Kind.UNKNOWN  # MariaDB executes the statement that follows
+    elif is_mysql and (verb == "do" or (verb == "set" and kind is Kind.SETTING and "(" in part)):
+        kind = Kind.QUERY
     return (
-        StatementKind.CHANGE
-        if kind is StatementKind.QUERY and _has_change(verb, part, is_mysql=is_mysql)
-        else kind
+        Kind.CHANGE if kind is Kind.QUERY and _has_change(verb, part, is_mysql=is_mysql) else kind
     )
 
 
-def _reads(kind: StatementKind, part: list[str]) -> bool:
-    if kind is StatementKind.CHANGE and "select" in part:
+def _reads(kind: Kind, part: list[str]) -> bool:
+    if kind is Kind.CHANGE and "select" in part:
         # ORMs insert many rows with SELECT FROM (VALUES ...) or FROM unnest(...).
         rest = part[part.index("select") :]
         return any(
             word in {"from", "join"} and "(" not in rest[at + 1 : at + 3]
             for at, word in enumerate(rest)
         )
-    return kind is StatementKind.UNKNOWN or (
-        kind is StatementKind.QUERY and not _SOURCES.isdisjoint(part)
-    )
+    return kind is Kind.UNKNOWN or (kind is Kind.QUERY and not _SOURCES.isdisjoint(part))
 
 
 def _has_change(verb: str, part: list[str], *, is_mysql: bool) -> bool:
