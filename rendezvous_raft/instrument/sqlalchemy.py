@@ -1,7 +1,8 @@
 """Instruments SQLAlchemy 2, synchronous and asyncio, with any driver of PostgreSQL or MySQL.
 
-It treats each `Connection` as the package `sql` treats one of a driver, and leaves alone what the
-application does without SQLAlchemy.
+This instrumentor serves `[[sqlalchemy]]` rules. It puts the `Call` of `sql/call.py` around the
+methods of SQLAlchemy's `Connection`, and not around those of a driver. So it also covers drivers
+without an adapter, such as pg8000, but sees nothing that the application does without SQLAlchemy.
 """
 # ruff: noqa: SLF001 - the library has no public way to do this
 
@@ -50,7 +51,7 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
     """
 
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
-        """See `Instrumentor.hooks`."""
+        """Yields hooks for the methods that execute a statement or end a transaction."""
         yield Connection, "_exec_single_context", Always(self._execute)
         yield Connection, "_exec_insertmany_context", Always(self._execute)
         for name in _ENDS:
@@ -59,7 +60,7 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
         yield Connection, "rollback_prepared", Always(self._recover, statements.ROLLBACK)
 
     def link_to(self, target: Any) -> Link | None:
-        """See `SqlInstrumentor.link_to`."""
+        """Returns the link to a `Connection` or a `Session`, or None for any other object."""
         connection = target.connection() if hasattr(target, "get_bind") else target
         is_supported = isinstance(connection, Connection) and _is_supported(connection)
         return _SqlAlchemyLink(connection) if is_supported else None
@@ -107,6 +108,7 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
         *more: Any,
         **options: Any,
     ) -> None:
+        """Hooks the second phase of a transaction that another connection may have prepared."""
         # For MySQL, SQLAlchemy executes a text, which the other hook sees.
         if not _is_supported(connection) or connection.dialect.name != "postgresql":
             original(connection, xid, *more, **options)
@@ -118,6 +120,7 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
     def _call(
         self, link: _SqlAlchemyLink, statement: Statement | str | None, **details: bool
     ) -> Generator[None]:
+        """Runs a `Call` from SQLAlchemy's synchronous code, and lets SQLAlchemy wrap its errors."""
         call = Call(self, link, statement, **details)
         run: Hook = await_only if link.is_async else run_now
         try:
@@ -145,7 +148,7 @@ _ENDS = {
 
 
 def _is_supported(connection: Connection) -> bool:
-    # SQLAlchemy itself uses a connection without transactions to look at a server.
+    # SQLAlchemy itself uses a connection without transactions to inspect a server.
     return (
         connection.dialect.name in SQLALCHEMY_DIALECTS
         and connection._allow_autobegin
@@ -154,7 +157,7 @@ def _is_supported(connection: Connection) -> bool:
 
 
 class _SqlAlchemyLink(Link):
-    """A `Connection`. It uses the adapter of its driver if there is one, or else the DB-API."""
+    """Wraps a `Connection`. It uses the link of the driver (`native`), or else the DB-API."""
 
     def __init__(self, connection: Connection) -> None:
         super().__init__(connection)

@@ -1,15 +1,22 @@
-"""Surrounds one call of a driver: it waits before a read, and puts a marker beside a write.
+"""Surrounds one call of a SQL driver: it waits before a read, and adds a marker to a write.
+
+The hooks in `adapters/` run each statement of the application inside a `Call`.
 
 | the call | before it | after it |
 |---|---|---|
-| reads | the wait | |
-| writes in a transaction | its branch begins | |
-| commits | the marker | |
-| writes and commits | its branch begins | the marker |
-| rolls back | | its branch is closed; the marker, if a reader may know of it |
+| reads | wait until the server has the request's writes | |
+| writes in a transaction | begin a branch | |
+| commits | insert the marker | |
+| writes with autocommit | begin a branch | insert the marker |
+| rolls back | | close the branch; insert the marker if a reader may wait for it |
 
-A marker that follows its data is always right. So whatever is unclear ends with a marker, as soon
-as the connection is idle.
+The invariant: a marker never commits before its data, and a write that may have committed stays in
+the request's context. A marker that commits after its data is always safe. So if the outcome of a
+call is unclear, its marker becomes *due*, and is inserted as soon as the connection is idle.
+
+For example, `CALL archive()` fails, but the procedure may have committed half of its work. `Call`
+does not try to find out. It inserts the marker afterwards, and a replica that has this marker also
+has whatever the procedure has committed.
 """
 
 from __future__ import annotations
@@ -45,7 +52,8 @@ from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.tracking.writes import Write, find_earlier_markers
 
 VARIABLES_MAX = 100
-"""Custom variables of one connection that a moved read copies."""
+"""Bounds the names of custom variables that a connection remembers for its fallback reads. With
+more of them, reads wait for the replica, because the primary might return other rows."""
 _TOO_MANY = frozenset({statements.HIDDEN})
 _FILLS_TABLE = frozenset({"refresh", "truncate"})
 _SECOND_PHASE = {Kind.COMMIT_PREPARED, Kind.ROLLBACK_PREPARED}
@@ -56,8 +64,9 @@ class Call:
 
     Args:
         owner: The instrumentor.
-        link: The connection.
-        statement: What the call sends. None: nothing, but it may leave the connection idle.
+        link: The application's connection.
+        statement: What the call sends. None if the call sends no statement, but may leave the
+            connection idle, as fetching the last result does.
         is_many: Whether the call repeats the statement, so that only a part may fail.
         is_lazy: Whether the application fetches the rows after the block.
     """
@@ -83,6 +92,7 @@ class Call:
         self._is_many, self._is_lazy = is_many, is_lazy
         self._had_autocommit = link.has_autocommit()
         self._is_marked = False
+        """Whether this call has inserted the markers into the transaction that it commits."""
         self._transaction_id = ""
         self._internal = InternalStatements(
             link, self._state, owner.catalog(link.dialect, self.tracked.address)
@@ -102,8 +112,8 @@ class Call:
         2. Waits for what the statement reads, and begins the branches of what it writes.
         3. If the statement commits, inserts the markers, so that they commit with the data.
 
-        If the wait fails, the application must find its connection as it has left it. So a
-        transaction that only our statements have opened is rolled back.
+        If the wait fails, the application must find its connection unchanged. So a transaction that
+        only internal statements have opened is rolled back.
         """
         statement, state = self._statement, self._state
         self._conclude(state.observe(self._link.status()))
@@ -146,9 +156,8 @@ class Call:
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         """Finds out what the statement has done to the transaction, and ends its writes.
 
-        The invariant: a marker never precedes its data, and every write that may have been
-        committed gets one. A write whose marker did not share its commit becomes due, and
-        `_write_due_markers` inserts that marker as soon as the connection is idle.
+        If a marker did not share the commit of its write, it is inserted here. If the connection is
+        still busy, a later call inserts it.
         """
         link, tracked, statement = self._link, self.tracked, self._statement
         tracked.peer.note_call(statement)
@@ -191,7 +200,7 @@ class Call:
             await write.confirm_async()
 
     async def checkpoint(self) -> bool:
-        """Makes a write without data. Returns False if no rule is for the connection."""
+        """Commits a marker without data. Returns False if no rule covers the connection."""
         server = self.tracked.address.server
         async with self:
             await database_aliases.resolve(self._owner, self.tracked, self._internal)
@@ -267,27 +276,32 @@ class Call:
             await self._internal.set_commit_probe()
 
     async def _can_write(self, statement: Statement, rule: Rule, *, has_changed: bool) -> bool:
-        """Returns False if a statement goes to a replica, where nobody must write a marker."""
+        """Returns False if the statement goes to a replica, which must not get a marker.
+
+        Behind a proxy, a replica may answer queries while the primary takes the writes. So a
+        read-only answer alone does not decide. `has_changed` says that the statement is certainly a
+        write, unlike the call of a routine.
+        """
         internal = self._internal
         if internal.catalog.is_split or not await internal.is_read_only(in_doubt=not has_changed):
             return True
         if has_changed:
             if (answer := await internal.reaches_primary(rule, insists=True)) is not None:
                 return answer
-        elif statement.only_kind is Kind.QUERY:  # It goes where our own query has gone.
+        elif statement.only_kind is Kind.QUERY:  # A proxy would send it to the replica too.
             return False
         if not (await self._marker_check.identify()).is_pooled:
             return False
         return has_changed or bool(await internal.reaches_primary(rule, insists=False))
 
     async def _can_track_in_script(self, statement: Statement) -> bool:
-        """Returns False for the writes of a migration, which may lack or drop our table."""
+        """Returns False for the writes of a migration, which may lack or drop the marker table."""
         if Kind.DEFINITION in statement.kinds and _FILLS_TABLE.isdisjoint(statement.words):
             return False
         return (await self._internal.facts()).may_mark
 
     async def _count_read(self, statement: Statement) -> None:
-        """Reports a read that no request protects. See `tracking/unprotected.py`."""
+        """Reports a read that no request's context protects, because it may be stale."""
         internal = self._internal
         if not self._link.returns_rows:
             return
@@ -303,6 +317,7 @@ class Call:
         unprotected.note_read(rules, is_replica=is_replica)
 
     async def _begin(self, rules: Sequence[Rule], session: Session) -> None:
+        """Begins a branch for each rule, unless the request has one in this transaction."""
         tracked = self.tracked
         tracked.possible_write = None
         if not (tracked.writes or tracked.due):
@@ -314,7 +329,10 @@ class Call:
         tracked.writes[session].add(rules)
 
     async def _add_committing_request(self) -> None:
-        """Makes the request that commits a writer too, so that its readers see the transaction."""
+        """Gives the committing request its own branch, if only other requests have written.
+
+        A consumer that commits after a batch of messages must see the whole batch afterwards.
+        """
         writes = self.tracked.writes
         if self._session is not None and self._session not in writes:
             written = [rule for write in writes.values() for rule, _ in write.markers]
@@ -334,7 +352,7 @@ class Call:
             self.tracked.address.server,
             origin=origin,
             is_async=self._link.is_async,
-            witness=seen,
+            witness=seen,  # the released name for the markers seen on the connection
             ulid=partial(facts.clock.ulid, self._session.request_id),
             locator=BESIDE + facts.origin.encode(),  # as released readers expect it
         )
@@ -343,7 +361,7 @@ class Call:
         await self._marker_check.wait(rules, snapshot, is_lazy=self._is_lazy)
 
     async def _mark_transaction(self) -> None:
-        """Inserts the markers before the COMMIT. If that fails, they follow it."""
+        """Inserts the markers before the COMMIT. If that fails, they become due after it."""
         try:
             await self._internal.insert(list(self.tracked.writes.values()))
             self._is_marked = True
@@ -363,11 +381,12 @@ class Call:
     # After the call
 
     def _note_effects(self, statement: Statement) -> None:
+        """Updates what is cached about the schema, the variables and the current database."""
         tracked, kind = self.tracked, statement.only_kind
         if Kind.DEFINITION in statement.kinds:
             self._internal.catalog.forget_names()
             if not statement.words.isdisjoint((MARKER_TABLE, "schema", "database", "owned")):
-                self._internal.catalog.forget_facts()  # Our table may have come or gone.
+                self._internal.catalog.forget_facts()  # The marker table may have come or gone.
         may_set = kind is not Kind.QUERY or statement.keeps_state or "set_config" in statement.words
         if statement.variables and may_set:
             variables = tracked.peer.variables | statement.variables
@@ -378,7 +397,10 @@ class Call:
             tracked.peer = PeerState(variables=tracked.peer.variables, reopen=tracked.peer.reopen)
 
     async def _note_first_phase(self, statement: Statement, *, is_partial: bool) -> None:
-        """Hands the writes to a `PreparedTransaction`. No marker may follow them before the second phase."""
+        """Hands the writes of a transaction that was just prepared to a `PreparedTransaction`.
+
+        The connection is idle, but its data is not committed, so no marker may become due yet.
+        """
         tracked, state = self.tracked, self._state
         if not (tracked.writes and state.prepares(statement)):
             return
@@ -395,6 +417,7 @@ class Call:
         )
 
     async def _note_second_phase(self, statement: Statement) -> None:
+        """Ends the writes of a prepared transaction that this call has committed or rolled back."""
         tracked, session, own = self.tracked, self._session, self.tracked.prepared
         is_commit = statement.only_kind is Kind.COMMIT_PREPARED
         if own is None or own.name != statement.subject:
@@ -421,13 +444,16 @@ class Call:
         self.tracked.conclude(outcome, is_marked=self._is_marked)
 
     async def _tidy(self, write: Write) -> None:
-        """Lets a write pay for the deletion of old markers, once it is committed."""
+        """Deletes some old markers after a committed write, if the connection is idle."""
         if not (self._state.is_open or self.tracked.due) and self._internal.is_free():
             for rule, _ in write.markers:
                 await marker_table.tidy(self._internal, rule)
 
     async def _write_due_markers(self) -> None:
-        """Writes the markers that are due, if the connection is idle."""
+        """Inserts the markers that are due, if the connection is idle.
+
+        Otherwise, the request's reads of replicas wait until a later call has inserted them.
+        """
         tracked, state = self.tracked, self._state
         if not (tracked.writes or tracked.due):
             return
@@ -446,6 +472,7 @@ class Call:
             write.marker_is_due(is_committed=True)
 
     async def _mark_afterwards(self) -> None:
+        """Commits the due markers in a separate transaction, or retries them in the background."""
         tracked = self.tracked
         writes, tracked.due = tracked.due, []
         try:
@@ -471,7 +498,11 @@ class Call:
 def outermost(
     owner: OwningInstrumentor, link: Link, statement: Statement | str | None, **details: bool
 ) -> Generator[None]:
-    """Does what a `Call` does, for a synchronous driver whose methods call each other."""
+    """Runs a `Call`, unless the connection is already in one or the query needs none.
+
+    The hooked methods of psycopg2 and the MySQL drivers call each other. Only the outermost method
+    must wait and write markers.
+    """
     if link.status() is Status.LOST or (tracked := owner.tracked(link)).is_in_call:
         yield
         return

@@ -1,6 +1,11 @@
-"""The instrumentors for SQL. They keep what outlasts a call, and load the adapters of the drivers.
+"""The public instrumentors for PostgreSQL and MySQL, which install the hooks of `adapters/`.
 
-Django, SQLAlchemy and other libraries call a driver in the end, so they need no hooks of their own.
+An instrumentor also keeps all state that outlasts one call of a driver: a `TrackedConnection` for
+each connection, a `Catalog` for each database, and what the process knows about primaries. The
+other modules of this package call it their `owner`.
+
+Django and SQLAlchemy call a driver in the end, so the drivers' hooks track their writes and delay
+their reads. The two libraries need adapters mainly for primary fallback.
 """
 
 from __future__ import annotations
@@ -42,17 +47,19 @@ ADAPTERS = {
     "sqlalchemy": "rendezvous_raft.instrument.sql.adapters.sqlalchemy",
     "sqlalchemy.orm": "rendezvous_raft.instrument.sql.adapters.sqlalchemy_orm",
 }
+"""For each module of a library, the adapter that loads once the application has imported it."""
 MAPPERS = ("django.db.backends.utils", "sqlalchemy", "asyncpg.connection")
-"""The modules whose hooks find the primary. Only `when_late` and `fresh` need them."""
+"""The modules whose adapters help to connect to a primary. They load only if a rule asks for
+primary fallback (`when_late = "primary"`) or for fresh reads."""
 CATALOGS_MAX = 1_000
-"""Databases whose answers a process remembers."""
+"""Bounds the memory of a process that connects to the databases of many tenants."""
 
 _unusable: set[str] = set()
-"""The drivers whose adapters could not load. Hooks of mappers leave their connections alone."""
+"""The libraries whose adapters could not load. Other adapters leave their connections alone."""
 
 
 class SqlInstrumentor(OrderedInstrumentor):
-    """What the instrumentors for SQL have in common. See `Instrumentor`."""
+    """The base of the SQL instrumentors. It takes the arguments of `Instrumentor`."""
 
     rule_type = SqlRule
     libraries: ClassVar[tuple[str, ...]] = ("alembic",)
@@ -66,9 +73,10 @@ class SqlInstrumentor(OrderedInstrumentor):
         self.pooled: set[str] = set()
         """Each `Address.server` that has turned out to be a pooler or a proxy."""
         self.routes: dict[tuple[Address, Address], Route] = {}
-        """For moved reads, by their replica and the other server."""
+        """What fallback reads have learned, by the addresses of a replica and a possible
+        primary."""
         self.primaries = KnownPrimaries(_factories)
-        """For checkpoints and moved reads."""
+        """The servers that checkpoints and fallback reads can try."""
 
     @property
     def unfit_until_s(self) -> dict[tuple[Address, Address], float]:
@@ -78,7 +86,10 @@ class SqlInstrumentor(OrderedInstrumentor):
 
     @property
     def writers(self) -> dict[str, tuple[Address, str]]:
-        """The address and `DatabaseFacts.identity` of each primary. No read relies on an address."""
+        """The address and `DatabaseFacts.identity` of each server that has said it takes writes.
+
+        These servers are only candidates for a fallback. An address is never evidence for a read.
+        """
         known = ((address, one.known_facts) for address, one in list(self._catalogs.items()))
         return {
             address.server: (address, facts.identity)
@@ -87,7 +98,7 @@ class SqlInstrumentor(OrderedInstrumentor):
         }
 
     def hooks(self) -> Iterable[tuple[Any, str, Hook]]:
-        """Returns none: the hooks of each library follow its import."""
+        """Returns no hooks, because each library gets its hooks when it is imported."""
         return ()
 
     def instrument(self) -> Self:
@@ -102,7 +113,7 @@ class SqlInstrumentor(OrderedInstrumentor):
         return self
 
     def uninstrument(self) -> None:
-        """See `Patcher.uninstrument`."""
+        """Restores the libraries' functions, and closes the idle connections to primaries."""
         while self._additions:
             forget(self._additions.pop())
         shared_pool.close_idle()
@@ -110,7 +121,10 @@ class SqlInstrumentor(OrderedInstrumentor):
         self._connections.clear()
 
     async def checkpoint(self, target: object) -> bool:
-        """See `OrderedInstrumentor.checkpoint`. Takes connections of Django and SQLAlchemy too."""
+        """Commits a marker without data. Returns False if no rule covers the connection.
+
+        `target` is a connection of a driver, of Django or of SQLAlchemy.
+        """
         connection: Any = of_this_thread(target)
         if packages_of(connection).isdisjoint(("django", "sqlalchemy", *self.libraries)):
             return False  # a `Database` of pymongo has every attribute
@@ -121,7 +135,7 @@ class SqlInstrumentor(OrderedInstrumentor):
         return link is not None and await Call(self, link, None).checkpoint()
 
     def tracked(self, link: Link) -> TrackedConnection:
-        """Returns what is known about a connection."""
+        """Returns the state of a connection, which the first call creates."""
         key = id(link.connection)
         if key not in self._connections:
             self.primaries.note(
@@ -138,7 +152,7 @@ class SqlInstrumentor(OrderedInstrumentor):
         return tracked
 
     def known(self, connection: object) -> TrackedConnection | None:
-        """Does the same for a connection of a driver that the hooks have seen."""
+        """Returns the state of a driver's connection, or None if no hook has tracked it yet."""
         return self._connections.get(id(connection)) or self._connections.get(
             id(unwrapped(connection))
         )
@@ -156,7 +170,7 @@ class SqlInstrumentor(OrderedInstrumentor):
             tracked.abandon()
 
     def catalog(self, dialect: Dialect, address: Address) -> Catalog:
-        """Returns what is known about a database."""
+        """Returns the cached answers of a database. An empty catalog replaces an expired one."""
         catalog = self._catalogs.get(address)
         if catalog is None or catalog.expires_s < clock.monotonic():
             if len(self._catalogs) >= CATALOGS_MAX:
@@ -167,7 +181,7 @@ class SqlInstrumentor(OrderedInstrumentor):
         return catalog
 
     async def wait_on(self, source: Source, rules: Sequence[Rule], *, is_async: bool) -> None:
-        """Does what `before_read` does, for both kinds of drivers."""
+        """Waits until a server has the request's writes, with a sync or an async driver."""
         await self.reader.wait(rules, source, is_async=is_async)
 
     def link_to(self, target: Any) -> Link | None:
@@ -261,6 +275,7 @@ def link_to(connection: Any, libraries: Iterable[str]) -> Link | None:
 
 
 def _factories() -> Iterator[Factory]:
+    """Yields the application's Django databases and SQLAlchemy engines."""
     for library in ("django.db.backends.utils", "sqlalchemy"):
         if library in sys.modules and library not in _unusable:
             with suppress(Exception):  # tidy: allow swallowing: it may not be set up

@@ -1,8 +1,16 @@
-"""Finds the evidence for a read on one SQL connection, for `tracking/reads.py`.
+"""Checks whether the server of a SQL connection has the request's writes, before a query runs.
 
-A pooler or a proxy can send the statements of one connection to several servers. It shows itself by
-the id of the backend, which then differs from the one in the handshake. Behind it, a look counts
-only within the transaction of the read.
+`tracking/reads.py` decides when to check, wait or fall back, but knows no SQL. This module gives it
+a `Source`, whose functions query the marker table on the connection of the read.
+
+The invariant: the server that has shown the markers is the server that answers the read. That is
+always true of a direct connection. But a pooler or a proxy can send each transaction to another
+server. So each marker check also returns the id of its backend. If the id differs from the one in
+the handshake, a pooler is in between, and a check counts only within the transaction of the read.
+
+For example, PgBouncer sends a check to replica A, which has the marker. The query might then go to
+replica B, which lags. So `_pin_server` begins a transaction, repeats the check in it, and leaves
+the transaction open for the query.
 """
 
 from __future__ import annotations
@@ -35,30 +43,31 @@ from rendezvous_raft.tracking.sources import (
 from rendezvous_raft.tracking.writes import recent_writes
 
 LONG_WAIT_S = 1.0
-"""A read that has waited so long for its snapshot says why it has not moved."""
+"""After a wait this long, the log says that the isolation level has prevented a fallback. Shorter
+waits are normal on a healthy replica, and must not cause a warning."""
 
 _log = Logger("rendezvous_raft.instrument.sql.lookout")  # the released name
 
 
 class SqlMarkerCheck:
-    """Our looks during one call of the application.
+    """Runs the marker checks for one call of the application.
 
     Args:
         owner: The instrumentor.
-        link: The connection.
-        internal: Runs our statements on it.
+        link: The connection of the read.
+        internal: Runs internal statements on that connection.
     """
 
     def __init__(self, owner: OwningInstrumentor, link: Link, internal: InternalStatements) -> None:
         self.is_wrapped = False
-        """Whether the read runs in a transaction of ours, which the caller has to end."""
+        """Whether `_pin_server` has begun a transaction despite autocommit. The caller ends it."""
         self._owner, self._link, self._internal = owner, link, internal
         self._tracked = owner.tracked(link)
         self._is_lazy = self._was_refused = False
 
     @classmethod
     def on(cls, owner: OwningInstrumentor, link: Link) -> SqlMarkerCheck:
-        """Returns the lookout of a connection that is not within a call."""
+        """Returns the marker check for a connection that is not within a `Call`."""
         tracked = owner.tracked(link)
         tracked.conclude(tracked.state.observe(link.status()))
         catalog = owner.catalog(link.dialect, tracked.address)
@@ -71,11 +80,11 @@ class SqlMarkerCheck:
 
         Args:
             rules: The rules for the data of the read.
-            snapshot: That of the transaction, if it keeps the one of its first read.
+            snapshot: The transaction's snapshot. None if each statement takes a new one.
             is_lazy: Whether the read outlasts its call, or may write.
 
         Raises:
-            RendezvousError: Do not read.
+            RendezvousError: The read has no evidence, and its rule fails closed.
         """
         reader, is_async = self._owner.reader, self._link.is_async
         self._is_lazy, began_s = is_lazy, clock.monotonic()
@@ -96,7 +105,7 @@ class SqlMarkerCheck:
                     _warn_of_snapshot(source.server)
 
     async def check_ahead(self, rules: Sequence[Rule], session: Session) -> None:
-        """Looks once, without waiting, for the later reads of a pipeline, which cannot look."""
+        """Checks once without waiting, because no check can run later in a psycopg pipeline."""
         requests = (session, *session.earlier.sessions) if session.earlier else (session,)
         known = {name: origin for one in requests for name, origin in one.markers.items()}
         for rule in rules:
@@ -105,7 +114,7 @@ class SqlMarkerCheck:
                 await self._owner.reader.check_ahead(session, rule, self.source(None), markers)
 
     def source(self, snapshot: Snapshot | None, **functions: Any) -> Source:
-        """Returns the connection as `tracking` needs it. `functions` are further fields."""
+        """Describes the connection to `tracking`. `functions` are further fields of `Source`."""
         peer, state = self._tracked.peer, self._tracked.state
         if peer.seen.is_pooled and state.is_open and peer.found_in is not state.snapshot:
             peer.seen.found.clear()
@@ -119,13 +128,18 @@ class SqlMarkerCheck:
             peer.seen,
             self._explain,
             has_lost=self._has_lost,
-            upstream=self.checkpoint_writer,
+            upstream=self.checkpoint_writer,  # the released name
             is_replica=self.is_replica,
             **functions,
         )
 
     async def find_markers(self, rule: Rule, branch_ids: Sequence[str]) -> list[str]:
-        """See `Source.look`."""
+        """Returns the branches whose writes the connection sees, including its uncommitted ones.
+
+        Raises:
+            RuntimeError: The connection cannot run a check without disturbing the application.
+            MissingTable: The database has no marker table.
+        """
         own = self._own_markers()
         if own.issuperset(branch_ids):
             return list(branch_ids)
@@ -144,14 +158,17 @@ class SqlMarkerCheck:
         return [*(branch_id for branch_id, _ in rows), *own]
 
     async def is_replica(self) -> bool:
-        """See `Source.is_replica`."""
+        """Returns whether the server is known to apply the writes of another server."""
         facts = await self._internal.facts()
-        if self._internal.catalog.known_facts is None:  # as in a pipeline, where nobody can ask
+        if self._internal.catalog.known_facts is None:  # as in a pipeline, where no query can run
             return self._tracked.address.role.endswith(" on")  # `in_hot_standby`
         return facts.may_lag
 
     async def identify(self) -> SeenMarkers:
-        """Returns the witness of the connection, which knows its server if that is a primary."""
+        """Returns the markers seen on the connection, with the server's identity filled in.
+
+        Only a server that takes writes has an identity. The answer also reveals a pooler.
+        """
         peer = self._tracked.peer
         if not peer.seen.identity or peer.seen.is_pooled:  # a pooler outlasts a failover
             peer.seen.identity = ""
@@ -161,10 +178,11 @@ class SqlMarkerCheck:
         return peer.seen
 
     def checkpoint_writer(self) -> SqlCheckpointWriter:
-        """See `Source.upstream`."""
+        """Returns the object that commits checkpoints on the primary of this server."""
         return SqlCheckpointWriter(self._owner, self._link, self._internal, self.identify)
 
     async def _explain(self, rule: Rule, missing: Mapping[str, str]) -> dict[str, AbsenceReason]:
+        """Returns why each marker is missing. `missing` has the origin of each branch."""
         await self._identify_writer(list(missing))
         absent = await marker_table.explain(self._internal, rule, missing)
         lagging = {one: missing[one] for one in absent if absent[one] is AbsenceReason.LAGGING}
@@ -172,7 +190,10 @@ class SqlMarkerCheck:
         return absent
 
     async def _has_lost(self, _rule: Rule, _branch_ids: Sequence[str]) -> bool:
-        """See `Source.has_lost`. MySQL does not tell most users whether it is a replica."""
+        """Returns whether the server replicates no other one, so that waiting cannot help.
+
+        The answer for MySQL is always False, because most users may not see its replication.
+        """
         if self._link.dialect.is_mysql or (await self._internal.facts()).is_read_only:
             return False
         takes_writes = bool((await self.identify()).identity)
@@ -188,6 +209,7 @@ class SqlMarkerCheck:
         return {one for write in self._tracked.writes.values() for _, one in write.markers}
 
     def _note_backend(self, backend: str) -> None:
+        """Detects a pooler: the backend that has answered is not the one of the handshake."""
         peer, address = self._tracked.peer, self._tracked.address
         if self._link.backend() not in {None, int(backend)}:
             self._owner.pooled.add(address.server)
@@ -199,7 +221,10 @@ class SqlMarkerCheck:
             peer.seen.is_direct = True
 
     async def _pin_server(self, rule: Rule, branch_ids: Sequence[str]) -> bool:
-        """See `Source.hold`. Repeats the look in the transaction of the read."""
+        """Behind a pooler, begins the read's transaction and repeats the marker check in it.
+
+        Returns False, after a rollback, if the server of that transaction lacks a marker.
+        """
         link, peer, state = self._link, self._tracked.peer, self._tracked.state
         if not peer.seen.is_pooled or state.is_open or self.is_wrapped:
             return True
@@ -230,14 +255,15 @@ class SqlMarkerCheck:
         return is_pinned
 
     async def _wait_on_new_connection(self, rules: Sequence[Rule]) -> None:
-        """Waits on another connection, for a transaction whose first look fixes its snapshot.
+        """Waits on another connection, because a check on this one would fix its snapshot.
 
-        That connection may reach another server. So the look in the transaction still decides.
+        The other connection may reach another server. So one final check in the application's
+        transaction still decides.
         """
         reader, is_async = self._owner.reader, self._link.is_async
         await reader.wait(rules, self.source(None), is_async=is_async, decides=False)
         if self._was_refused and self._link.status() is not Status.LOST:
-            with ignore(Exception):  # tidy: allow swallowing: the next look reports it
+            with ignore(Exception):  # tidy: allow swallowing: the next check reports it
                 async with reopener(self._link)() as other:
                     source = SqlMarkerCheck.on(self._owner, other).source(None)
                     await reader.wait(rules, source, is_async=is_async, decides=False)

@@ -1,4 +1,4 @@
-"""Applications of Django and SQLAlchemy whose reads can move, and copies of their servers."""
+"""Applications of Django and SQLAlchemy whose reads can fall back, and copies of their servers."""
 # ruff: noqa: S608
 
 from __future__ import annotations
@@ -127,7 +127,7 @@ def _observe(run, text, **options):
 
 @contextmanager
 def request():
-    """Yields a counter that gets the moved reads of the block, and those without evidence."""
+    """Yields a counter of the fallbacks in the block, and of the reads without evidence."""
 
     def counts():
         guessed = sum(reads_without_evidence().values())

@@ -40,7 +40,7 @@ POSTGRES = [f"WITH changed AS ({BUMP} RETURNING 1) SELECT 1", "SET LOCAL work_me
 MYSQL = ["SET autocommit = 1", "SET autocommit = 0", "INSERT IGNORE INTO items VALUES (1, 5)"]
 
 # What a session keeps from one statement to the next: the statements that set it, and those that
-# show it. docs/datastores/sql-sessions.md lists what our statements do change.
+# show it. docs/datastores/sql-sessions.md lists what internal statements do change.
 POSTGRES_STATE = {
     "settings and the role": (
         ["SET work_mem = '7MB'; BEGIN", "SET LOCAL work_mem = '6MB'", "SET ROLE staff; BEGIN"],
@@ -123,7 +123,7 @@ MYSQL_STATE = {
 def states(driver):
     if "mysql" not in driver:
         return POSTGRES_STATE
-    return {} if "asyncmy" in driver else MYSQL_STATE  # only our own adapters keep diagnostics
+    return {} if "asyncmy" in driver else MYSQL_STATE  # asyncmy has no adapter to save diagnostics
 
 
 def tour(driver):
@@ -182,9 +182,7 @@ def run(rig, program, *, autocommit, is_instrumented, forgets=False):
         for method, argument in [*start, *program, ("end", "rollback"), ("execute", "ROLLBACK")]:
             if method == "pipeline":  # after an error, what it executes depends on timing
                 writer.end("rollback")
-            if (
-                owner and forgets
-            ):  # as after a minute, so that any call may come with all our questions
+            if owner and forgets:  # as after a minute, so that any call may query the catalog
                 owner._catalogs.clear()
             try:
                 result = getattr(writer, method)(argument)

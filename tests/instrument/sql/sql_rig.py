@@ -1,7 +1,7 @@
 """A real primary with a replica, and one way to use each driver.
 
 The replica applies changes only in `catch_up`, which also stands in for the monitors.
-`Servers.urls` are those of an ordinary user, who has rights only to the application's data.
+`Servers.urls` are those of an ordinary user, who has privileges only for the application's data.
 """
 # ruff: noqa: S608
 
@@ -127,6 +127,7 @@ def long(value):
 
 
 def is_held(connection, text=READ):
+    """Returns whether a read waits for a write until its timeout."""
     try:
         connection.execute(text)
     except DeadlineExceeded:
@@ -221,8 +222,8 @@ class Servers:
         self._ticks += 1
         self._turn(self._link.heal)
         self.sql(f"INSERT INTO posts VALUES ('{self._ticks}', '')")
-        look = f"SELECT 1 FROM posts WHERE id = '{self._ticks}'"
-        until_sync(lambda: self.sql(look, region="us"), timeout_s=None)
+        query = f"SELECT 1 FROM posts WHERE id = '{self._ticks}'"
+        until_sync(lambda: self.sql(query, region="us"), timeout_s=None)
         # The standby's confirmation shows whom it follows, also after the cut.
         until_sync(lambda: self.is_mysql or not self.sql(UNCONFIRMED), timeout_s=None)
         self._turn(self._link.cut)

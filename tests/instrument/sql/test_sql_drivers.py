@@ -147,7 +147,7 @@ def test_only_an_old_snapshot_raises(rig, level):
 
 
 @using(POSTGRES + MYSQL)
-def test_a_look_in_vain_does_not_fix_the_snapshot(rig):
+def test_a_marker_check_that_finds_nothing_does_not_fix_the_snapshot(rig):
     rig.instrument()
     reader = rig.connect("us")
     with rig.client.request():
@@ -323,7 +323,7 @@ def test_a_connection_that_connects_again_loses_its_isolation_level(rig):
 
 
 @using(BOTH)
-def test_tenants_share_one_table_of_markers(rig):
+def test_tenants_share_one_marker_table(rig):
     rig.sql("CREATE SCHEMA tenant", "CREATE TABLE tenant.items (id int, n int)")
     rig.instrument()
     writer = rig.connect()
@@ -420,7 +420,7 @@ def test_a_marker_follows_locked_tables(rig, caplog):
 
 @pytest.mark.parametrize("verb", ["commit", "rollback"])
 @using([*POSTGRES[:3], "postgresql+psycopg", "postgresql+psycopg2", "mysql+pymysql"])
-def test_two_phases(rig, verb):
+def test_a_two_phase_commit_has_a_marker_only_if_it_commits(rig, verb):
     rig.instrument()
     writer = rig.connect(autocommit=False)
     with rig.client.request():
@@ -486,7 +486,7 @@ def test_a_read_in_a_pipeline_has_evidence(rig, autocommit):
 
 
 @using(["psycopg"])
-def test_no_statement_of_ours_commits_a_pipeline_whose_rows_were_fetched(rig):
+def test_no_internal_statement_commits_a_pipeline_whose_rows_were_fetched(rig):
     rig.instrument()
     raw = rig.connect().raw
     with raw.pipeline() as pipeline:
@@ -542,7 +542,7 @@ def test_parameters_of_psycopg2_can_be_sql(rig):
 
 
 @using(["psycopg2", "postgresql+psycopg2"])
-def test_a_look_leaves_a_named_cursor_valid(rig):
+def test_a_marker_check_leaves_a_named_cursor_valid(rig):
     rig.instrument()
     raw = rig.connect("us", autocommit=False).raw
     with rig.client.request():
@@ -557,7 +557,7 @@ def test_a_look_leaves_a_named_cursor_valid(rig):
 
 @pytest.mark.parametrize("autocommit", [False, True])
 @using([*POSTGRES, "postgresql+asyncpg"])
-def test_behind_a_pooler_the_look_shares_the_transaction_of_the_read(rig, autocommit, monkeypatch):
+def test_behind_a_pooler_the_check_shares_the_transaction_of_the_read(rig, autocommit, monkeypatch):
     rig.instrument()
     reader = rig.connect("us", autocommit=autocommit)
     raw = (
@@ -658,9 +658,9 @@ def test_opentelemetry_sees_the_statements_of_the_application(rig, order):
 
 
 @using(["postgresql+psycopg", "mysql+pymysql"])
-def test_alembic_does_not_drop_the_table_of_markers(rig):
+def test_alembic_does_not_drop_the_marker_table(rig):
     def dropped():
-        # Without our plugin, as in the versions of Alembic that load none.
+        # Without the plugin, as in the versions of Alembic that load none.
         plugins = ["alembic.autogenerate.*", "~alembic.autogenerate.rendezvous"]
         options = {"autogenerate_plugins": plugins}
         context = MigrationContext.configure(rig.connect().raw, opts=options)

@@ -39,7 +39,7 @@ from rendezvous_raft.tracking.sources import MARKERS_PER_CHECK_MAX, SeenMarkers
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 EDGE = incoming.IncomingPolicy(start_requests=True)
-MOVING = ["postgresql+psycopg"]
+WITH_FALLBACK = ["postgresql+psycopg"]
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ def test_tasks_count_only_reads_of_replicas_without_a_context(rig, costs, script
 
 
 @pytest.mark.parametrize("standalone", [True, False])
-@using(MOVING)
+@using(WITH_FALLBACK)
 def test_a_script_and_its_tasks_see_its_writes(rig, costs, script, standalone):
     protect(rig, script, standalone=standalone)
     rig.connect().execute(INSERT)
@@ -117,7 +117,7 @@ def test_a_script_and_its_tasks_see_its_writes(rig, costs, script, standalone):
     assert costs.counted["no_request"], "a process with requests may read for any of them"
 
 
-@using(MOVING)
+@using(WITH_FALLBACK)
 def test_a_checkpoint_covers_the_writes_of_others(rig, costs, script, monkeypatch):
     monkeypatch.setattr(startup_reads, "PATIENCE_S", 0.01)
     rig.sql(INSERT)
@@ -129,7 +129,7 @@ def test_a_checkpoint_covers_the_writes_of_others(rig, costs, script, monkeypatc
 
 
 @pytest.mark.parametrize("autocommit", [True, False])
-@using([*BOTH, "asyncpg", *MOVING])
+@using([*BOTH, "asyncpg", *WITH_FALLBACK])
 def test_a_healthy_start_is_quiet_and_right(rig, costs, script, monkeypatch, autocommit):
     monkeypatch.setattr(unsupported_libraries, "has_server", lambda: True)
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
@@ -170,7 +170,7 @@ def test_a_user_who_may_only_read_is_counted_and_gets_the_remedy_once(
     assert "SELECT, INSERT and DELETE on rendezvous_branches" in warning
 
 
-@using(MOVING)
+@using(WITH_FALLBACK)
 def test_a_fresh_command_sees_earlier_commits(rig, costs, script, monkeypatch):
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
     rig.sql(INSERT)
@@ -180,7 +180,7 @@ def test_a_fresh_command_sees_earlier_commits(rig, costs, script, monkeypatch):
     assert (replica.execute(READ), costs.counted, costs.warnings) == (ROWS, {}, [])
 
 
-@using([*BOTH, "psycopg2", "asyncpg", *MOVING])
+@using([*BOTH, "psycopg2", "asyncpg", *WITH_FALLBACK])
 def test_a_read_of_a_replica_within_the_own_transaction_is_counted(rig, costs):
     rig.instrument(standalone=True, is_in_driver=True)
     with serving(incoming.new_request()):
@@ -209,7 +209,7 @@ def test_a_poller_is_counted_although_it_has_just_written(rig, costs, script, mo
 
 
 @pytest.mark.parametrize("block", [serving, use_session])
-@using(MOVING)
+@using(WITH_FALLBACK)
 def test_a_thread_keeps_the_writes_of_its_request_but_not_the_request(rig, script, block):
     protect(rig, script)
     orders, answers, replica = queue.Queue(), queue.Queue(), rig.connect("us")
@@ -259,11 +259,11 @@ def test_a_pool_of_threads_serves_whoever_submits(script):
 
 @pytest.mark.parametrize("autocommit", [True, False])
 @using(BOTH)
-def test_a_migration_may_remove_the_table_of_markers(rig, costs, script, autocommit):
+def test_a_migration_may_remove_the_marker_table(rig, costs, script, autocommit):
     protect(rig, script)
-    rig.callback(rig.sql, "ALTER TABLE set_aside RENAME TO rendezvous_branches")
+    rig.callback(rig.sql, "ALTER TABLE renamed RENAME TO rendezvous_branches")
     migration = rig.connect(autocommit=autocommit)
-    for text in (INSERT, "ALTER TABLE rendezvous_branches RENAME TO set_aside", BUMP):
+    for text in (INSERT, "ALTER TABLE rendezvous_branches RENAME TO renamed", BUMP):
         migration.execute(text)
         migration.end("commit")
     assert migration.execute(READ) == [(1, 1)]

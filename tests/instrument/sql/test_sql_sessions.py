@@ -1,4 +1,4 @@
-"""Our statements leave no trace in a session, and no request waits for a write that cannot come."""
+"""Internal statements leave no trace in a session, and no read waits for an impossible write."""
 # ruff: noqa: S608
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ PINS = re.compile(
 
 
 @using([*BOTH, long("asyncpg")])
-def test_no_statement_of_ours_would_pin_a_connection_in_rds_proxy(rig):
+def test_no_internal_statement_would_pin_a_connection_in_rds_proxy(rig):
     service, sent = "s" * 100, []
     old = [f"{service}-{number:026}" for number in range(300)]
     rows = ", ".join(f"('{one}', NOW() - INTERVAL '2' HOUR)" for one in old)
@@ -173,7 +173,7 @@ def test_no_statement_of_ours_would_pin_a_connection_in_rds_proxy(rig):
     with use_context(RendezvousContext("r", lineage=Lineage(tuple((one, "") for one in old)))):
         for text in ("BEGIN", "(SELECT * FROM items)", own, "COMMIT"):
             connection.execute(text)
-    assert len(rig.servers.markers()) == 51, "it has looked, written and deleted"
+    assert len(rig.servers.markers()) == 51, "markers were checked, written and deleted"
     assert max(map(len, sent)) < 16_000
     assert [found[0] for one in sent if (found := PINS.search(one))] == []
 

@@ -1,4 +1,4 @@
-"""SQL without a cluster, with real drivers and servers: each read looks on its own connection."""
+"""SQL without a cluster, with real drivers and servers: each read checks its own connection."""
 # ruff: noqa: S608
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def replicate_origin(rig):
 
 @using(["psycopg", "psycopg2"])
 @pytest.mark.parametrize("text", ["{}; BEGIN", "BEGIN; COMMIT; {}; BEGIN", "BEGIN; {}"])
-def test_a_look_keeps_a_setting_that_came_with_the_begin(rig, text):
+def test_a_marker_check_keeps_a_setting_that_came_with_the_begin(rig, text):
     rig.instrument(standalone=True)
     reader = rig.connect("us")
     with request():
@@ -139,7 +139,7 @@ def test_a_horizon_replaces_old_markers_for_readers_and_monitors(rig):
             rig.connect().execute(BUMP)
         assert len(rig.servers.markers() & set(old)) == left
     assert rig.servers.markers() >= {young, "chosen"}
-    with elsewhere(RendezvousContext("late", lineage=Lineage(((old[0], ""),))).encode()):
+    with elsewhere(RendezvousContext("delayed", lineage=Lineage(((old[0], ""),))).encode()):
         assert is_held(rig.connect("us"))
         rig.servers.replicate()
         assert rig.connect("us").execute(READ) == []
@@ -217,9 +217,9 @@ def test_a_snapshot_after_settings_waits_on_another_connection(rig):
     reader = rig.connect("us", autocommit=False)
     with request():
         rig.connect().execute(INSERT)
-        for is_late in (True, False):
+        for is_lagging in (True, False):
             reader.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-            assert is_held(reader) is is_late
+            assert is_held(reader) is is_lagging
             reader.end("rollback")
             rig.servers.replicate()
 
@@ -253,7 +253,7 @@ def test_a_request_has_one_budget_for_all_its_reads(rig, monkeypatch):
 
 @pytest.mark.parametrize("is_in_driver", [False, True])
 @using(["postgresql+psycopg2", "postgresql+asyncpg", "mysql+pymysql"])
-def test_sqlalchemy_reads_the_primary_while_its_replica_is_late(rig, is_in_driver):
+def test_sqlalchemy_reads_the_primary_while_its_replica_lags(rig, is_in_driver):
     replicate_origin(rig)
     rig.instrument(
         standalone=True,

@@ -38,7 +38,7 @@ MYSQL = {
 
 
 @pytest.mark.parametrize(("text", "kinds"), (POSTGRES | MYSQL).items())
-def test_the_steps_of_a_text(text, kinds):
+def test_each_statement_of_a_text_gets_its_kind(text, kinds):
     assert [kind.name for kind in describe(text, is_mysql=text in MYSQL).kinds] == kinds.split()
 
 
@@ -71,5 +71,5 @@ def test_a_function_after_a_percent_sign_is_no_parameter():
     st.lists(st.sampled_from([*"'\"`\\$;()# \n", "/*", "*/", "use", "with", "begin"])),
     st.booleans(),
 )
-def test_any_text_has_a_step(parts, is_mysql):
+def test_any_text_has_a_kind(parts, is_mysql):
     assert describe("".join(parts), is_mysql=is_mysql).kinds

@@ -1,5 +1,6 @@
-"""One module for each library. It finds the calls that reach the server, and puts each in a `Call`.
+"""The hooks for each library. A driver's adapter puts a `Call` around each call to the server.
 
-`hooks()` yields what `Patcher.hooks` does, but each hook gets the instrumentor as its first
-argument. `link_to(connection)` returns the `Link` to a connection of a driver, or None.
+Each adapter has a function `hooks()`, which yields a class or module, the name of a function in it,
+and the hook. A hook gets the instrumentor, the original function, and then the call's arguments. A
+driver's adapter also has `link_to(connection)`, which returns a `Link` or None.
 """

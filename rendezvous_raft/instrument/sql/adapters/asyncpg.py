@@ -1,4 +1,7 @@
-"""The adapter for asyncpg. Its transactions send BEGIN and COMMIT as ordinary statements."""
+"""Hooks asyncpg, so that its writes get markers and its reads wait for them.
+
+asyncpg's transaction blocks send BEGIN and COMMIT through `execute`, so they need no hooks.
+"""
 # ruff: noqa: SLF001 - the library has no public way to do this
 
 from __future__ import annotations
@@ -39,13 +42,13 @@ from rendezvous_raft.shims.sql_drivers import unwrapped
 
 
 class AsyncpgLink(Link):
-    """A `Connection`."""
+    """Wraps a `Connection` of asyncpg."""
 
     dialect = POSTGRES
     is_async = True
 
     def address(self) -> Address:
-        """See `Link.address`."""
+        """Returns the address that the driver has chosen among those of its arguments."""
         place, settings = self.connection._addr, self.connection._params
         host, port = place.rpartition("/.s.PGSQL.")[::2] if isinstance(place, str) else place[:2]
         standby = getattr(self.connection.get_settings(), "in_hot_standby", None)
@@ -53,7 +56,7 @@ class AsyncpgLink(Link):
         return Address(host, int(port), settings.database, role)
 
     def status(self) -> Status:
-        """See `Link.status`. The driver does not say whether a transaction has failed."""
+        """Returns the status. The driver does not say whether a transaction has failed."""
         if self.connection.is_closed():
             return Status.LOST
         if self.connection._protocol._is_cancelling():
@@ -61,15 +64,15 @@ class AsyncpgLink(Link):
         return Status.OPEN if self.connection.is_in_transaction() else Status.IDLE
 
     def has_autocommit(self) -> bool:
-        """See `Link.has_autocommit`."""
+        """Returns True, because asyncpg never begins a transaction by itself."""
         return True
 
     def backend(self) -> int:
-        """See `Link.backend`."""
+        """Returns the process id from the handshake."""
         return int(self.connection.get_server_pid())
 
     async def run(self, text: str) -> Rows:
-        """See `Link.run`."""
+        """Runs an internal statement, bypassing the driver's statement cache and loggers."""
         protocol = self.connection._protocol
         if text.startswith("SHOW"):  # without a name, the prepared statement does not last
             shown = await self.connection._get_statement(text, None, use_cache=False)
@@ -87,7 +90,7 @@ class AsyncpgLink(Link):
         return list(csv.reader(io.StringIO(as_text(received))))
 
     def cloner(self) -> Clone:
-        """See `Link.cloner`."""
+        """Returns a function that connects with the parameters of this connection."""
         old = self.connection
         given = {"addr": old._addr, "params": old._params, "config": old._config}
         records = old._protocol.get_record_class()
@@ -110,24 +113,24 @@ class AsyncpgLink(Link):
         return clone
 
     async def close(self) -> None:
-        """See `Link.close`."""
+        """Closes the socket without waiting for the server."""
         self.connection.terminate()
 
     def startup(self) -> Hashable:
-        """See `Link.startup`."""
+        """Returns the driver's configuration and its record class."""
         return self.connection._config, self.connection._protocol.get_record_class()
 
     def options(self) -> Hashable:
-        """See `Link.options`."""
+        """Returns the login's options, and the types that have custom codecs."""
         return self.startup(), asyncpg_codecs.types_of(self.connection)
 
     async def copy_conversions(self, primary: Link) -> None:
-        """See `Link.copy_conversions`."""
+        """Copies the custom codecs to a primary connection."""
         if await asyncpg_codecs.copy(self.connection, primary.connection):
             primary.prepared = None  # a statement keeps its codecs
 
     def fileno(self) -> int:
-        """See `Link.fileno`."""
+        """Returns the descriptor of the transport's socket."""
         return int(self.connection._transport.get_extra_info("socket").fileno())
 
 
@@ -138,7 +141,7 @@ def link_to(connection: Any) -> Link | None:
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
-    """Yields the hooks."""
+    """Yields hooks for the methods that send a statement, connect or close."""
     for name in (
         "execute",
         "fetch",
@@ -197,7 +200,7 @@ async def _execute_prepared(
     owner: SqlInstrumentor, original: Hook, prepared: Any, *arguments: Any
 ) -> Any:
     def send() -> Any:
-        # Any statement of ours in between drops a prepared statement that has no name.
+        # Any internal statement in between drops a prepared statement that has no name.
         if prepared._state is not None and not prepared._state.name:
             prepared._state.mark_unprepared()
         return original(prepared, *arguments)
@@ -218,6 +221,7 @@ async def _call(
     *,
     returns_rows: bool = True,
 ) -> Any:
+    """Runs `send` within a `Call`. Like the driver, it refuses a second task on the connection."""
     if not isinstance(statement, str | Statement) or connection.is_closed():
         return await send()
     link = AsyncpgLink(connection)

@@ -1,6 +1,7 @@
 """Records the codecs of each connection of asyncpg, which the driver cannot list.
 
-A moved read has to decode its rows as the application's connection would. See `fallback/read.py`.
+A fallback read has to decode its rows as the application's connection would. So the primary
+connection repeats the recorded calls, such as `set_type_codec("json", ...)`.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _calls: WeakKeyDictionary[Any, dict[tuple[str, str], tuple[str, Any]]] = WeakKey
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
-    """Yields the hooks."""
+    """Yields hooks for new connections, and for the methods that change a codec."""
     yield Connection, "__init__", _create
     for method in ("set_type_codec", "set_builtin_type_codec", "reset_type_codec"):
         yield Connection, method, partial(_record, method)
@@ -32,7 +33,10 @@ def types_of(connection: Any) -> frozenset[tuple[str, str]]:
 
 
 async def copy(connection: Any, primary: Any) -> bool:
-    """Gives a twin the codecs of a connection with the same `types_of`. False: it had them."""
+    """Copies a connection's codecs to a primary connection. Returns whether any has changed.
+
+    The primary connection must have no custom codecs for other types.
+    """
     if connection not in _calls:
         raise RuntimeError("the connection is older than the instrumentation")
     has_changed = False

@@ -1,7 +1,11 @@
-"""Sends a query of Django to the primary while its replica is late. See `fallback/read.py`.
+"""Lets a query of Django fall back to the primary while its replica lags.
 
-The hook is in the cursor, so it serves routers, `using()` and raw SQL alike. The cursor of the
-application stays the same object, and only the cursor of the driver within it changes.
+The hook is in Django's cursor, so it serves routers, `using()` and raw SQL alike. It offers each
+query to a `FallbackRead`. After a fallback, the application keeps its cursor object, but a
+`FallbackCursor` with the primary's rows replaces the driver's cursor inside it.
+
+The module also turns each entry of `DATABASES` into a factory, with which Rendezvous opens its
+connections to primaries.
 """
 
 from __future__ import annotations
@@ -35,25 +39,28 @@ _factories: dict[str, tuple[object, _Database | None]] = {}
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
-    """Yields the hooks."""
+    """Yields the hook for the method through which Django executes single statements."""
     yield CursorWrapper, "_execute", _execute
 
 
 def factories() -> Iterator[MapperFactory]:
-    """See `KnownPrimaries.configured`."""
+    """Yields a factory for each SQL database. `default` is first, as the most likely primary."""
     for alias in sorted(connections, key=lambda alias: alias != DEFAULT_DB_ALIAS):
         if (factory := _factory_of(alias)) is not None:
             yield factory
 
 
 class _Database(MapperFactory):
-    """Asks a new `DatabaseWrapper` for each connection, because a wrapper belongs to a thread."""
+    """Opens connections with the settings of one database of Django.
+
+    It creates a new `DatabaseWrapper` for each connection, because a wrapper belongs to a thread.
+    """
 
     def __init__(self, database: Any) -> None:
         super().__init__(is_mysql=database.vendor == "mysql", is_async=False)
         self._kind, self._alias = database.__class__, database.alias
         self.settings = database.settings_dict
-        # A backend that overrides `close` may pool its connections, so we must not close them.
+        # A backend that overrides `close` may pool its connections, and still need them.
         ends = (getattr(self._kind, name) for name in ("close", "_close"))
         self.is_usable = all(one.__module__.startswith("django.") for one in ends)
 
@@ -90,6 +97,7 @@ def _factory_of(alias: str) -> _Database | None:
 
 
 def _note_factory(owner: SqlInstrumentor, database: Any) -> None:
+    """Records which database has opened a connection, so that Rendezvous can log in alike."""
     with suppress(Exception):  # tidy: allow swallowing: it must not fail the application's call
         if link := link_to(database.connection, owner.libraries):
             known = _factory_of(database.alias) if database.alias in connections else None
@@ -131,6 +139,7 @@ def _execute(
 
 
 def _send(cursor: Any, arguments: tuple[Any, ...], primary: Link) -> QueryResult:
+    """Runs the query on a primary connection, with the kind of cursor that Django would use."""
     database = copy.copy(cursor.db)
     database.connection = primary.connection
     primary_cursor = database.create_cursor(getattr(cursor.cursor, "name", None))

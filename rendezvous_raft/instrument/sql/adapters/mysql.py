@@ -1,7 +1,8 @@
 """What the adapters for PyMySQL and mysqlclient share.
 
-A link keeps the `Diagnostics` of its connection: it shows them each statement of the application,
-and saves them before each statement of ours.
+Most of it keeps internal statements from changing `ROW_COUNT()`, `FOUND_ROWS()` and the warnings.
+Each connection has a `Diagnostics` object, which sees every statement of the application, and saves
+those values before every internal statement.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ diagnostics_of: WeakKeyDictionary[Any, Diagnostics] = WeakKeyDictionary()
 
 
 class MysqlLink(Link):
-    """A `Connection` of one of the two drivers."""
+    """The base of the links for PyMySQL and mysqlclient."""
 
     dialect = MYSQL
 
@@ -40,37 +41,37 @@ class MysqlLink(Link):
 
     @abstractmethod
     async def send(self, text: str) -> Rows:
-        """Does what `Link.run` does, without regard to the diagnostics."""
+        """Runs an internal statement without saving the diagnostics first."""
 
     async def run(self, text: str) -> Rows:
-        """See `Link.run`."""
+        """Saves the diagnostics of the application's last statement, and runs an internal one."""
         await self.diagnostics().save(self.send)
         return await self.send(text)
 
     def has_autocommit(self) -> bool:
-        """See `Link.has_autocommit`."""
+        """Returns the autocommit flag of the server's last answer."""
         return bool(self.connection.open and self.connection.get_autocommit())
 
     def backend(self) -> int:
-        """See `Link.backend`."""
+        """Returns the connection id from the handshake."""
         return int(self.connection.thread_id())
 
     def options(self) -> Hashable:
-        """See `Link.options`."""
+        """Returns the driver and the encoding."""
         return super().options(), self.connection.encoding
 
     async def adopt_diagnostics(self, primary: Link) -> None:
-        """See `Link.adopt_diagnostics`."""
+        """Takes over the warnings and row counts of a fallback read from its primary connection."""
         assert isinstance(primary, MysqlLink)  # noqa: S101 - it has the same driver
         await primary.diagnostics().save(primary.send)
         diagnostics_of[self.connection] = diagnostics_of.pop(primary.connection)
 
     def note_write(self) -> None:
-        """See `Link.note_write`."""
+        """Notes that the statement may use tables, which clears the warnings in MariaDB."""
         self.diagnostics().may_write = True
 
     def with_diagnostics(self, query: Any, text: str | None = None) -> Any:
-        """Returns the application's next statement. Only one that asks for them is changed.
+        """Returns the application's next statement, with saved diagnostics if it asks for any.
 
         Args:
             query: The statement. Empty: a command without a result, such as a commit.
@@ -85,7 +86,7 @@ class MysqlLink(Link):
         return answer if is_text else answer.encode(self.connection.encoding, "surrogateescape")
 
     def diagnostics(self) -> Diagnostics:
-        """Returns those of the connection, after it has shown them the last result."""
+        """Returns the connection's diagnostics, updated with the driver's last result."""
         if (known := diagnostics_of.get(self.connection)) is None:
             is_mariadb = "MariaDB" in self.connection.get_server_info()
             known = diagnostics_of[self.connection] = Diagnostics(is_mariadb=is_mariadb)

@@ -1,4 +1,8 @@
-"""The adapter for mysqlclient, which is the driver of Django for MySQL and MariaDB."""
+"""Hooks mysqlclient (`MySQLdb`), so that its writes get markers and its reads wait for them.
+
+The driver is written in C, and shows neither the arguments of a connection nor whether results are
+unread. So the hooks record both.
+"""
 # ruff: noqa: SLF001 - the library has no public way to do this
 
 from __future__ import annotations
@@ -47,14 +51,14 @@ _unread: WeakSet[Any] = WeakSet()
 """The connections that may have outstanding results."""
 _SAVED_METHODS = ("insert_id", "affected_rows", "warning_count", "info")
 _saved_results: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
-"""What these methods of a connection returned before a statement of ours."""
+"""What these methods of a connection returned before an internal statement."""
 
 
 class MysqldbLink(MysqlLink):
-    """A `Connection`."""
+    """Wraps a `Connection` of mysqlclient."""
 
     def address(self) -> Address:
-        """See `Link.address`."""
+        """Returns the address, as far as the driver and the recorded arguments show it."""
         one = self.connection
         given = _settings[one].keywords if one in _settings else {}
         host = given.get("unix_socket") or one.get_host_info().partition(" ")[0].lower()
@@ -62,17 +66,17 @@ class MysqldbLink(MysqlLink):
         return Address(host, one.port, database or "", given.get("user", ""))
 
     def status(self) -> Status:
-        """See `Link.status`."""
+        """Returns the status. The driver does not say whether a transaction is open."""
         if not self.connection.open or self.connection.errno() in LOST:
             return Status.LOST
         return Status.BUSY if self.connection in _unread else Status.READY
 
     def was_used(self) -> bool:
-        """See `Link.was_used`."""
+        """Returns whether the connection is older than the hooks, and may have a transaction."""
         return self.connection not in _settings and not self.has_autocommit()
 
     def last_result(self) -> LastResult:
-        """See `MysqlLink.last_result`."""
+        """Returns the row counts of the last statement, and whether it has caused warnings."""
         one = self.connection
         if one.errno():
             return LastResult()
@@ -82,19 +86,19 @@ class MysqldbLink(MysqlLink):
         return LastResult(-1, has_conditions, count if 0 <= count < 2**63 else None)
 
     async def run(self, text: str) -> Rows:
-        """See `Link.run`."""
+        """Saves `insert_id()` and the driver's other results, and runs an internal statement."""
         one = self.connection
         _saved_results[one] = {name: getattr(one, name)() for name in _SAVED_METHODS}
         return await super().run(text)
 
     async def send(self, text: str) -> Rows:
-        """See `MysqlLink.send`."""
+        """Runs a statement through the driver's C class, which has no hooks."""
         _mysql.connection.query(self.connection, text.encode(self.connection.encoding))
         result = self.connection.store_result()
         return as_rows(result and result.fetch_row(0))
 
     def cloner(self) -> Clone:
-        """See `Link.cloner`."""
+        """Returns a function that connects with the recorded arguments of this connection."""
         given = _settings.get(self.connection)
 
         @asynccontextmanager
@@ -110,12 +114,12 @@ class MysqldbLink(MysqlLink):
         return clone
 
     def startup(self) -> Hashable:
-        """See `Link.startup`."""
+        """Returns the driver, the encoding, the client flags and the `init_command`."""
         given = _settings[self.connection].keywords if self.connection in _settings else {}
         return self.options(), *map(given.get, ("client_flag", "multi_statements", "init_command"))
 
     async def copy_conversions(self, primary: Link) -> None:
-        """See `Link.copy_conversions`."""
+        """Copies the converters and the cursor class to a primary connection."""
         for name in ("encoders", "converter", "cursorclass"):
             setattr(primary.connection, name, getattr(self.connection, name))
 
@@ -126,7 +130,7 @@ def link_to(connection: Any) -> Link | None:
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
-    """Yields the hooks."""
+    """Yields hooks for the methods that send a statement, read a result, connect or close."""
     found: Iterable[tuple[Any, str, Hook]] = (
         *connection_hooks(Connection, MysqldbLink),
         (Connection, "__init__", _connect),

@@ -1,7 +1,11 @@
-"""The adapter for psycopg 3, synchronous and asyncio.
+"""Hooks psycopg 3, sync and async, so that its writes get markers and its reads wait for them.
 
-In a pipeline, a statement of ours would take part in the errors of those around it. So markers wait
-until the application synchronizes the pipeline, and looks precede its first statement after that.
+For each hooked method, a small function such as `_query` or `_end` returns a `_Plan` of what the
+method will send. `_call` or `_call_async` then runs the method within a `Call`.
+
+The statements of a pipeline fail together, so no internal statement may join them. Markers wait
+until the application synchronizes the pipeline. Marker checks run only before the first statement
+of a pipeline, and before the first one after each synchronization.
 """
 # ruff: noqa: SLF001 - the library has no public way to do this
 
@@ -38,11 +42,12 @@ from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 _IDLE = int(pq.TransactionStatus.IDLE)
 _ENDS_WITH_SYNC = "_rendezvous_ends_with_sync"
-"""An attribute of a pipeline. A fetch empties it too, but leaves its implicit transaction open."""
+"""An attribute that says whether a pipeline's last result was that of a synchronization. A fetch
+empties the pipeline too, but leaves its implicit transaction open."""
 
 
 class PsycopgLink(Link):
-    """A `Connection` or an `AsyncConnection`."""
+    """Wraps a `Connection` or an `AsyncConnection` of psycopg."""
 
     dialect = POSTGRES
     runs_prepared = True
@@ -54,13 +59,13 @@ class PsycopgLink(Link):
         """Whether the call has emptied the pipeline."""
 
     def address(self) -> Address:
-        """See `Link.address`."""
+        """Returns the address to which libpq has connected."""
         info = self.connection.info
         role = f"{info.user} {info.options} {info.parameter_status('in_hot_standby')}"
         return Address(info.host, info.port, info.dbname, role)
 
     def status(self) -> Status:
-        """See `Link.status`."""
+        """Returns libpq's status. A pipeline is busy, except directly after a synchronization."""
         status = LIBPQ_STATUS[int(self.connection.pgconn.transaction_status)]
         pipeline = self.connection._pipeline
         if not (pipeline and pipeline.level) or status is Status.LOST:
@@ -70,26 +75,26 @@ class PsycopgLink(Link):
         return status if is_free else Status.BUSY
 
     def has_pipeline(self) -> bool:
-        """See `Link.has_pipeline`."""
+        """Returns whether the application is within `connection.pipeline()`."""
         pipeline = self.connection._pipeline
         return bool(pipeline and pipeline.level)
 
     def has_autocommit(self) -> bool:
-        """See `Link.has_autocommit`."""
+        """Returns the connection's `autocommit` attribute."""
         return bool(self.connection.autocommit)
 
     def isolation(self) -> str:
-        """See `Link.isolation`."""
+        """Returns the connection's `isolation_level`, if the driver sends the BEGIN itself."""
         level = self.connection.isolation_level
         applies = self.connection._num_transactions or not self.has_autocommit()
         return level.name if level and applies else ""
 
     def backend(self) -> int:
-        """See `Link.backend`."""
+        """Returns the process id from the handshake."""
         return int(self.connection.pgconn.backend_pid)
 
     async def run(self, text: str) -> Rows:
-        """See `Link.run`."""
+        """Runs an internal statement directly on libpq, so that the driver sends no BEGIN."""
         if self.is_async:
             async with self.connection.lock:
                 return list(await self.connection.wait(self._exchange(text)))
@@ -97,11 +102,11 @@ class PsycopgLink(Link):
             return list(self.connection.wait(self._exchange(text)))
 
     async def begin(self) -> None:
-        """See `Link.begin`."""
+        """Sends the BEGIN that the driver would send, with its isolation level and access mode."""
         await self.run(self.connection._get_tx_start_command().decode())
 
     def cloner(self) -> Clone:
-        """See `Link.cloner`."""
+        """Returns a function that connects with libpq's parameters of this connection."""
         pgconn = self.connection.pgconn
         kind: Any = psycopg.AsyncConnection if self.is_async else psycopg.Connection
         given, password = pgconn.info, pgconn.password
@@ -123,7 +128,7 @@ class PsycopgLink(Link):
         return clone
 
     async def use_autocommit(self) -> None:
-        """See `Link.use_autocommit`."""
+        """Commits what the application's factory has sent, and turns autocommit on."""
         await self.end("COMMIT")
         if self.is_async:
             await self.connection.set_autocommit(True)
@@ -131,11 +136,11 @@ class PsycopgLink(Link):
             self.connection.autocommit = True
 
     def options(self) -> Hashable:
-        """See `Link.options`."""
+        """Returns the driver, whether it is async, and the client encoding."""
         return super().options(), self.connection.info.parameter_status("client_encoding")
 
     async def copy_conversions(self, primary: Link) -> None:
-        """See `Link.copy_conversions`."""
+        """Copies the adapters, factories and notice handlers to a primary connection."""
         for name in ("cursor_factory", "server_cursor_factory", "row_factory", "_notice_handlers"):
             setattr(primary.connection, name, getattr(self.connection, name))
         primary.connection._adapters = self.connection.adapters
@@ -143,6 +148,7 @@ class PsycopgLink(Link):
         primary.connection.prepare_threshold = threshold if primary.may_prepare else None
 
     def _exchange(self, text: str) -> Generator[Any, Any, Rows]:
+        """Sends a text outside of any pipeline, as a generator for psycopg's `wait`."""
         pgconn, encoding = self.connection.pgconn, "utf-8"
         if self.connection.closed or pgconn.parameter_status(b"client_encoding") != b"UTF8":
             encoding = "ascii"
@@ -172,7 +178,7 @@ def link_to(connection: Any) -> Link | None:
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
-    """Yields the hooks."""
+    """Yields hooks for the methods that send a statement, end a transaction, connect or close."""
     yield psycopg.Pipeline.__base__, "_process_results", _note_results
     yield psycopg.BaseConnection, "__init__", _open
     yield psycopg, "connect", _connect  # It is bound to the method before any hook exists.
@@ -271,6 +277,7 @@ def _note_results(_: object, original: Hook, pipeline: Any, queued: Any, results
 
 
 def _begin(owner: SqlInstrumentor, plan: _Plan | None) -> tuple[Call, PsycopgLink, _Plan] | None:
+    """Returns the `Call` for a plan, or None if the method runs without one."""
     if plan is None or plan.connection.closed:
         return None
     link = PsycopgLink(plan.connection)
@@ -282,6 +289,7 @@ def _begin(owner: SqlInstrumentor, plan: _Plan | None) -> tuple[Call, PsycopgLin
 def _execute(
     owner: SqlInstrumentor, original: Hook, cursor: Any, /, *arguments: Any, **options: Any
 ) -> Any:
+    """Hooks the synchronous `execute`. A query that has nothing to wait for skips the `Call`."""
     connection = cursor.connection
     is_plain = (
         arguments

@@ -1,7 +1,9 @@
-"""The adapter for psycopg2.
+"""Hooks psycopg2, so that its writes get markers and its reads wait for them.
 
-Its classes are written in C, and their methods cannot be replaced. So new connections and their
-cursors get a subclass of the class that the application has asked for, and the hooks go there.
+The driver's classes are written in C, and their methods cannot be replaced. So new connections and
+their cursors get a subclass of the class that the application has asked for. For example, a
+`DictCursor` becomes a class with the bases `(_Cursor, DictCursor)`. The methods of the mixin
+`_Cursor` only call `super()`, and the hooks replace those methods.
 """
 
 from __future__ import annotations
@@ -43,51 +45,51 @@ _log = Logger(__name__)
 
 
 class Psycopg2Link(Link):
-    """A `connection`."""
+    """Wraps a `connection` of psycopg2."""
 
     dialect = POSTGRES
     runs_prepared = True
 
     def address(self) -> Address:
-        """See `Link.address`."""
+        """Returns the address to which libpq has connected."""
         info = self.connection.info
         role = f"{info.user} {info.options} {info.parameter_status('in_hot_standby')}"
         return Address(info.host, info.port, info.dbname, role)
 
     def status(self) -> Status:
-        """See `Link.status`."""
+        """Returns libpq's transaction status."""
         if self.connection.closed:
             return Status.LOST
         return LIBPQ_STATUS[int(self.connection.get_transaction_status())]
 
     def has_autocommit(self) -> bool:
-        """See `Link.has_autocommit`. After a COMMIT as text, the driver sends no further BEGIN."""
+        """Returns whether the driver sends no BEGIN, which also holds after a COMMIT as text."""
         connection = self.connection
         if connection.status == extensions.STATUS_BEGIN:
             return self.status() is Status.IDLE
         return connection.autocommit and not getattr(connection, "_rendezvous_is_entered", False)
 
     def isolation(self) -> str:
-        """See `Link.isolation`."""
+        """Returns the name of the connection's `isolation_level`."""
         return _LEVELS.get(self.connection.isolation_level, "")
 
     def backend(self) -> int:
-        """See `Link.backend`."""
+        """Returns the process id from the handshake."""
         return int(self.connection.info.backend_pid)
 
     def shows_all_calls(self) -> bool:
-        """See `Link.shows_all_calls`. The connection may be older than the instrumentation."""
+        """Returns False for a connection that is older than the hooks, and so lacks the mixin."""
         return isinstance(self.connection, _Connection)
 
     async def run(self, text: str) -> Rows:
-        """See `Link.run`."""
+        """Runs an internal statement with a plain cursor, which has no hooks."""
         with extensions.cursor(self.connection) as cursor:
             extensions.register_type(extensions.UNICODE, cursor)
             cursor.execute(text)
             return as_rows(cursor.description and cursor.fetchall())
 
     async def end(self, verb: str) -> None:
-        """See `Link.end`. The driver has to know of it."""
+        """Ends a transaction in a way that keeps the driver's own status correct."""
         if self.is_preparing and self.connection.status == extensions.STATUS_BEGIN:
             # Its own rollback would invalidate the named cursors that wait for their query.
             await super().end(f"{verb} AND CHAIN")
@@ -97,7 +99,7 @@ class Psycopg2Link(Link):
         await super().end(verb)
 
     def cloner(self) -> Clone:
-        """See `Link.cloner`."""
+        """Returns a function that connects with the DSN and the password of this connection."""
         given, password = self.connection.dsn, self.connection.info.password
         encoding = {"client_encoding": self.connection.encoding}
 
@@ -111,16 +113,16 @@ class Psycopg2Link(Link):
         return clone
 
     async def use_autocommit(self) -> None:
-        """See `Link.use_autocommit`."""
+        """Commits what the application's factory has sent, and turns autocommit on."""
         await self.end("COMMIT")
         self.connection.autocommit = True
 
     def options(self) -> Hashable:
-        """See `Link.options`."""
+        """Returns the driver and the client encoding."""
         return super().options(), self.connection.encoding
 
     async def copy_conversions(self, primary: Link) -> None:
-        """See `Link.copy_conversions`."""
+        """Copies the typecasters, the cursor class and the notice list to a primary connection."""
         own, other = self.connection, primary.connection
         if not other.autocommit:
             other.autocommit = True
@@ -136,7 +138,7 @@ def link_to(connection: Any) -> Link | None:
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
-    """Yields the hooks."""
+    """Yields hooks for `connect`, and for the methods of the two mixins."""
     yield psycopg2, "_connect", _connect  # also serves those who have imported connect() by name
     yield _Connection, "close", _close
     for name in _ENDS:
@@ -167,19 +169,19 @@ _STATEMENTS = {
 
 
 class _Cursor:
-    """Precedes the class of a cursor, whose methods may call the driver without `super()`."""
+    """The mixin for cursors. It comes first, because other classes may not call `super()`."""
 
     __slots__ = ()
 
 
 class _Connection:
-    """The same for a connection."""
+    """The mixin for connections, which also comes first among the bases."""
 
     __slots__ = ()
 
 
 class _Base(extensions.connection):  # type: ignore[misc]
-    """Follows the class of a connection, so it sees the class of cursors that this one chooses."""
+    """The last base of a connection, which sees the cursor class that the others have chosen."""
 
     _rendezvous_is_entered = False
     """Within `with`, the driver begins a transaction in spite of autocommit."""
@@ -220,7 +222,7 @@ _EXTENDED = "_rendezvous_extends"
 
 
 class _EqualToBase(type):
-    """A subclass that equals the class that it extends, for code that compares `type(cursor)`."""
+    """Makes a subclass equal the class that it extends, for code that compares `type(cursor)`."""
 
     def __eq__(cls, other: object) -> bool:
         return other is cls or other is vars(cls).get(_EXTENDED, cls)
@@ -234,7 +236,7 @@ _subclasses: WeakValueDictionary[int, type] = WeakValueDictionary()
 
 
 def _extend(factory: Any, mixin: type) -> Any:
-    """Returns a subclass with our methods. Returns other factories as they are."""
+    """Returns a subclass of `factory` with the mixin. A factory function is returned unchanged."""
     native = extensions.cursor if mixin is _Cursor else extensions.connection
     if (
         not isinstance(factory, type)
@@ -260,7 +262,7 @@ def _extend(factory: Any, mixin: type) -> Any:
 
 
 def _in_place_of(own: Hook, mixin: type, name: str) -> Hook:
-    """Returns our method with the signature that a subclass, such as `DictCursor`, has given it."""
+    """Returns the mixin's method with the signature that a class such as `DictCursor` gives it."""
     names = required_names(own)
 
     def method(*arguments: Any, **options: Any) -> Any:
@@ -272,7 +274,7 @@ def _in_place_of(own: Hook, mixin: type, name: str) -> Hook:
 
 
 def _convert(made: Any, mixin: type) -> Any:
-    """Gives our methods to what a function of the application has made."""
+    """Adds the mixin to a connection or cursor that a factory function has made."""
     if not isinstance(made, mixin):
         try:
             made.__class__ = _extend(type(made), mixin)

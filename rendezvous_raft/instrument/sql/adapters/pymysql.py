@@ -1,4 +1,8 @@
-"""The adapter for PyMySQL. All statements of its cursors pass through `Connection.query`."""
+"""Hooks PyMySQL, so that its writes get markers and its reads wait for them.
+
+All statements of the driver's cursors pass through `Connection.query`. A marker cannot be sent
+while results are unread, so the methods that read the remaining results have hooks too.
+"""
 # ruff: noqa: SLF001 - the library has no public way to do this
 
 from __future__ import annotations
@@ -37,16 +41,16 @@ from rendezvous_raft.tracking.sync_async import run_now
 
 
 class PymysqlLink(MysqlLink):
-    """A `Connection`."""
+    """Wraps a `Connection` of PyMySQL."""
 
     def address(self) -> Address:
-        """See `Link.address`."""
+        """Returns the address from the connection's arguments."""
         one = self.connection
         host = one.unix_socket or one.host
         return Address(host, one.port, as_text(one.db or ""), as_text(one.user))
 
     def status(self) -> Status:
-        """See `Link.status`. The driver's own flag is out of date after rows and after errors."""
+        """Returns the status, without the transaction flag: rows and errors leave that outdated."""
         if not self.connection.open:
             return Status.LOST
         result = self.connection._result
@@ -54,12 +58,12 @@ class PymysqlLink(MysqlLink):
         return Status.BUSY if is_busy else Status.READY
 
     def was_used(self) -> bool:
-        """See `Link.was_used`."""
+        """Returns whether a transaction may have begun before the hooks saw the connection."""
         has_read = self.connection._result is not None and not self.has_autocommit()
         return has_read or self._has_flag()
 
     def last_result(self) -> LastResult:
-        """See `MysqlLink.last_result`."""
+        """Returns the row counts of the last statement, and whether it has caused warnings."""
         if (result := self.connection._result) is None:
             return LastResult()
         rows = None if result.rows is None else result.affected_rows
@@ -67,7 +71,7 @@ class PymysqlLink(MysqlLink):
         return LastResult(row_count, bool(result.warning_count), rows)
 
     async def send(self, text: str) -> Rows:
-        """See `MysqlLink.send`."""
+        """Runs a statement without hooks or decoders, and restores the driver's last result."""
         connection = self.connection
         result, decoders, connection.decoders = connection._result, connection.decoders, {}
         try:
@@ -78,7 +82,7 @@ class PymysqlLink(MysqlLink):
             connection._result, connection.decoders = result, decoders
 
     async def ask_is_open(self) -> bool:
-        """See `Link.ask_is_open`."""
+        """Returns the server's transaction flag. An empty statement refreshes an outdated flag."""
         result = self.connection._result
         if result is None or result.server_status is None:
             try:
@@ -88,7 +92,7 @@ class PymysqlLink(MysqlLink):
         return self._has_flag()
 
     def cloner(self) -> Clone:
-        """See `Link.cloner`."""
+        """Returns a function that connects with a copy of this connection's attributes."""
         given = vars(self.connection) | dict.fromkeys(("_sock", "_rfile", "_result"))
 
         @asynccontextmanager
@@ -106,17 +110,17 @@ class PymysqlLink(MysqlLink):
         return clone
 
     def startup(self) -> Hashable:
-        """See `Link.startup`."""
+        """Returns the driver, the encoding, the flags that affect parsing, and `init_command`."""
         flags = self.connection.client_flag & (CLIENT.IGNORE_SPACE | CLIENT.MULTI_STATEMENTS)
         return self.options(), flags, self.connection.init_command
 
     async def copy_conversions(self, primary: Link) -> None:
-        """See `Link.copy_conversions`."""
+        """Copies the converters, the cursor class and the read timeout to a primary connection."""
         for name in ("encoders", "decoders", "cursorclass", "use_unicode", "_read_timeout"):
             setattr(primary.connection, name, getattr(self.connection, name))
 
     def fileno(self) -> int:
-        """See `Link.fileno`."""
+        """Returns the descriptor of the driver's socket."""
         return int(self.connection._sock.fileno())
 
     def _has_flag(self) -> bool:
@@ -129,7 +133,7 @@ def link_to(connection: Any) -> Link | None:
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
-    """Yields the hooks."""
+    """Yields hooks for the methods that send a statement, read a result, connect or close."""
     yield from connection_hooks(Connection, PymysqlLink)
     yield Connection, "query", _query
     yield Connection, "next_result", _next_result

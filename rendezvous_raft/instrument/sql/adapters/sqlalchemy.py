@@ -1,7 +1,11 @@
-"""Sends a query of SQLAlchemy to the primary while its replica is late. See `fallback/read.py`.
+"""Lets a query of SQLAlchemy fall back to the primary while its replica lags.
 
-A late query gets a `FallbackCursor`. All else happens on the application's own `Connection`, with the
-events, options and log of its engine. A result that streams stays on its replica, and waits.
+Such a query gets a `FallbackCursor`, whose `execute` runs a `FallbackRead`. Everything else happens
+on the application's own `Connection`, with the events, options and log of its engine. A query with
+a streamed result never falls back, and waits for its replica.
+
+The module also turns each engine into a factory, with which Rendezvous opens its connections to
+primaries. It tracks no writes: the driver's adapter or `instrument/sqlalchemy.py` does that.
 """
 # ruff: noqa: SLF001 - the library has no public way to do this
 
@@ -41,7 +45,7 @@ _WITH_ADAPTER = {name.lower() for name in DRIVERS}
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
-    """Yields the hooks."""
+    """Yields hooks for new engines, new connections and new cursors."""
     # Each new engine asks for its logger. The constructor itself must stay as it is, because
     # create_engine() reads the valid options from the constructor's code.
     yield log, "instance_logger", _note_engine
@@ -51,14 +55,14 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
 
 
 def factories() -> Iterator[MapperFactory]:
-    """See `KnownPrimaries.configured`."""
+    """Yields a factory for each engine of PostgreSQL or MySQL, the oldest first."""
     for engine in filter(None, [one() for one in _engines.keyrefs()]):
         if engine.dialect.name in SQLALCHEMY_DIALECTS:
             yield _factory_of(engine)
 
 
 class _Creator(MapperFactory):
-    """What fills the pool of an engine: its `creator`, or its dialect after `do_connect`."""
+    """Opens connections as an engine's pool does: with its `creator`, or through `do_connect`."""
 
     def __init__(self, engine: Any) -> None:
         dialect, creator = engine.dialect, engine.pool._creator
@@ -86,6 +90,7 @@ class _Creator(MapperFactory):
         return self._connect(address)
 
     def _connect(self, address: Address | None) -> Link | None:
+        """Opens a connection. If it belongs to a pool, gives it back and returns None."""
         pool: Any = self._pool()
         if pool is None:
             return None
@@ -139,6 +144,7 @@ def _note_engine(_: object, original: Hook, /, *arguments: Any, **options: Any) 
 def _set_up(
     owner: SqlInstrumentor, original: Hook, record: Any, /, *arguments: Any, **options: Any
 ) -> None:
+    """Hooks the login of a pool, and records which factory has made the new connection."""
     pool, connect = record._ConnectionRecord__pool, partial(original, record, *arguments, **options)
 
     def servers() -> list[Address]:
@@ -146,7 +152,7 @@ def _set_up(
         return _factories[pool].addresses()
 
     # This hook also sees the logins of connectors, and of drivers that have no hooks.
-    with suppress():  # the queries that set a connection up neither wait nor move
+    with suppress():  # the queries that set a connection up neither wait nor fall back
         if getattr(pool._dialect, "name", "") not in SQLALCHEMY_DIALECTS:
             connect()
         else:
@@ -164,6 +170,7 @@ def _sleep_in_greenlet(seconds: float) -> None:
 
 
 def _create_cursor(owner: SqlInstrumentor, original: Hook, context: Any) -> Any:
+    """Waits for the replica as the rules say. Returns a `FallbackCursor` if it still lags."""
     cursor, connection = original(context), context.root_connection
     if not (may_fall_back(owner) and _can_fall_back(context)):
         return cursor
@@ -209,6 +216,7 @@ def _can_fall_back(context: Any) -> bool:
 
 
 def _send(connection: Any, like: Any, execute: Hook, primary: Link) -> QueryResult:
+    """Runs the query on a primary connection, with a cursor that has the options of `like`."""
     dbapi = primary.connection
     if primary.is_async:  # SQLAlchemy gives these drivers an adapter with the DB-API
         own = connection.connection.dbapi_connection
@@ -221,7 +229,7 @@ def _send(connection: Any, like: Any, execute: Hook, primary: Link) -> QueryResu
         wanted = inspect.signature(type(own)).parameters
         dbapi = type(own)(**{name: offered[name] for name in offered if name in wanted})
         if connection.dialect.driver == "asyncpg":
-            dbapi.isolation_level = "autocommit"  # only we begin transactions on a twin
+            dbapi.isolation_level = "autocommit"  # `FallbackRead` begins any transaction itself
             cache = getattr(own, "_prepared_statement_cache", None)
             if primary.may_prepare and cache is not None:  # or the primary plans each query anew
                 if primary.prepared is None or primary.prepared[0] is not connection.dialect:

@@ -1,8 +1,12 @@
-"""Warns if the context of a request leaves while a `Session` of SQLAlchemy holds changes back.
+"""Warns if a request sends its context while a `Session` of SQLAlchemy has unflushed changes.
 
-The database has seen nothing of them, so the context names no write. We cannot name one in advance,
-because the session chooses its connection only in the flush. Flushing it ourselves would change
-when the application gets its errors and takes its locks.
+For example, a view calls `session.add(post)`, queues a task, and then commits. The database had
+seen no write when the task left, so the task does not wait for the post. The hooks notice this by
+comparing how often the context had been sent at the session's first change, and at its flush.
+
+Rendezvous can only warn. It cannot list the write in advance, because the session chooses its
+connection only in the flush. An early flush would change when the application gets its errors and
+takes its locks.
 """
 # ruff: noqa: SLF001 - the library has no event for a changed attribute
 

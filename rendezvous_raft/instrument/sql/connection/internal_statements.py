@@ -1,10 +1,19 @@
-"""Runs our own statements on a connection of the application, and leaves its transaction as it was.
+"""Runs Rendezvous's statements on the application's connection, without changing its transaction.
 
-| the connection has | our statement runs |
+These *internal statements* insert markers, check for them, and ask the server about itself. The
+invariant: afterwards, the application's transaction is as it was, even if the statement has failed.
+Where that is impossible, `InternalStatements.fatal` has the error, and the application's call
+fails.
+
+| the connection has | an internal statement runs |
 |---|---|
-| no transaction | in one of its own |
-| one that has only begun | in that one, which then begins anew, without a snapshot |
-| another one | in that one; in PostgreSQL with a savepoint, because any error would fail it |
+| no transaction | in a separate transaction |
+| only sent BEGIN | in that transaction, which then restarts without a snapshot |
+| done more | in that transaction; in PostgreSQL within a savepoint, or an error would abort it |
+
+For example, the application sends `BEGIN ISOLATION LEVEL REPEATABLE READ` to a lagging replica. The
+marker check before its first query finds nothing, but takes the snapshot, in which the write would
+never appear. So `ROLLBACK AND CHAIN` follows each check, and begins an equal transaction.
 """
 
 from __future__ import annotations
@@ -34,6 +43,7 @@ from rendezvous_raft.tracking.sources import MissingTable
 from rendezvous_raft.tracking.writes import UnwrittenMarkers
 
 ALREADY_FAILED = "25P02"
+"""PostgreSQL's error for a statement in a transaction that is already aborted."""
 MAY_ROLL_BACK = {1020, 1180, 1205, 1206, 1213, 1614, 3101}
 """Errors with which MySQL may undo the whole transaction. A COMMIT would then hide the loss."""
 REFUSALS = {"42501", "42883", "0A000", "55000", 1064, 1227, 1235}
@@ -42,43 +52,47 @@ _USABLE = {Status.IDLE, Status.OPEN, Status.READY}
 
 
 class InternalStatements:
-    """Our statements during one call of the application."""
+    """Runs the internal statements of one call on one connection."""
 
     def __init__(
         self, link: Link, state: TransactionState, catalog: Catalog, *, is_ours: bool = False
     ) -> None:
         self._is_ours = is_ours
-        """Whether the connection is a twin. There, a look that has worked needs no savepoint."""
+        """Whether Rendezvous has opened the connection, so that no error can harm the application.
+        After one success, a marker check there saves the two round trips of its savepoint."""
         self.catalog, self.dialect = catalog, link.dialect
         self.fatal: Exception | None = None
-        """The error with which one of them has lost the connection or the transaction."""
+        """The error with which an internal statement has lost the connection or the transaction."""
         self._link, self._state = link, state
 
     @classmethod
     def apart(cls, link: Link) -> InternalStatements:
-        """Returns one for a new connection of our own, which knows nothing of its server yet."""
+        """Returns an instance for a connection that Rendezvous has just opened.
+
+        Its catalog is empty, because a failover may have put another server at the address.
+        """
         state = TransactionState(is_mysql=link.dialect.is_mysql, was_used=False)
         return cls(link, state, Catalog(link.dialect, ""))
 
     def is_free(self) -> bool:
-        """Returns whether the connection can take a statement of ours."""
+        """Returns whether the connection can run an internal statement now."""
         return self._link.status() in _USABLE and not self._state.is_locked and self.fatal is None
 
     async def facts(self) -> DatabaseFacts:
-        """See `Catalog.facts`."""
+        """Returns what the database says about itself, from the catalog if possible."""
         is_needed = self.catalog.known_facts is None and self.dialect.is_mysql
         if is_needed and await self.would_fix_snapshot():  # as information_schema does in MySQL
-            with ignore(Exception), suppress():  # tidy: allow swallowing: this one asks instead
+            with ignore(Exception), suppress():  # tidy: allow swallowing: it asks again below
                 async with reopener(self._link)() as other:
                     await self.catalog.facts(InternalStatements.apart(other).ask)
         return await self.catalog.facts(self._ask_for_facts)
 
     async def origin(self) -> str:
-        """See `Source.origin`."""
+        """Returns the name that a primary's database shares with its replicas. Empty: unknown."""
         return (await self.facts()).origin
 
     async def is_read_only(self, *, in_doubt: bool) -> bool:
-        """Returns whether a replica answers the queries of the connection."""
+        """Returns whether a replica answers the connection's queries. No answer: `in_doubt`."""
         if not (await self.facts()).is_read_only:
             return False
         rows = await self.ask(self._link.dialect.is_read_only)  # it may have been promoted
@@ -87,8 +101,9 @@ class InternalStatements:
     async def reaches_primary(self, rule: Rule, *, insists: bool) -> bool | None:
         """Returns whether writes reach a primary, although a replica has answered a query.
 
-        A proxy chooses the server by the statement, so only an INSERT can tell. None: it has failed
-        for another reason. After a refusal, only a caller that `insists` sends it again.
+        A proxy chooses the server by the statement, so only an INSERT can tell. The result is None
+        if the INSERT has failed for another reason. A refusal is remembered, and only a caller that
+        `insists` sends the INSERT again.
         """
         catalog, text = self.catalog, self.dialect.empty_insert((await self.facts()).schema(rule))
         if catalog.is_split or (text in catalog.refused and not insists):
@@ -118,7 +133,7 @@ class InternalStatements:
         return "committed" not in (level or "").lower()
 
     async def ask(self, query: str) -> Rows | None:
-        """See `Ask`."""
+        """Returns the rows of a query, or None if the query cannot run now or has failed."""
         try:
             dialect = self._link.dialect
             if not dialect.is_mysql and query != dialect.isolation:
@@ -128,7 +143,7 @@ class InternalStatements:
             return None
 
     async def ask_if_allowed(self, query: str) -> Rows | None:
-        """Does the same for a question that a server may refuse. It never repeats a refused one."""
+        """Works like `ask`, but never repeats a query that the server has refused to this user."""
         if query in self.catalog.refused:
             return None
         try:
@@ -141,7 +156,7 @@ class InternalStatements:
             return None
 
     async def find_markers(self, rule: Rule, branch_ids: Sequence[str]) -> Rows:
-        """Returns the markers that the connection sees. See `Dialect.marker_query`."""
+        """Returns a row for each visible marker, with the ids of its branch and of the backend."""
         await self._protect_snapshot()
         facts = await self.facts()
         rows: list[Sequence[str]] = []
@@ -159,7 +174,7 @@ class InternalStatements:
         return rows
 
     async def query(self, text: str) -> Rows:
-        """Does what `ask` does for a query of a table, but raises its error."""
+        """Returns the rows of a query. Raises if the query fails, or would fix the snapshot."""
         await self._protect_snapshot()
         return await self._run(text, "ROLLBACK")
 
@@ -168,11 +183,11 @@ class InternalStatements:
         await self._run(text, "COMMIT")
 
     async def would_fix_snapshot(self) -> bool:
-        """Returns whether a query of ours would fix what the transaction sees."""
+        """Returns whether an internal query would fix the application's snapshot too early."""
         return self._awaits_first_read() and await self.is_fixed()
 
     async def insert(self, writes: Sequence[Write | UnwrittenMarkers]) -> None:
-        """Writes markers in the open transaction. Commits them if it is empty, or none."""
+        """Inserts markers into the open transaction. If it is empty or absent, commits them."""
         facts = await self.facts()
         self.catalog.checkpoints.clear()  # None of them follows this write.
         by_schema: dict[str, list[str]] = {}
@@ -216,7 +231,7 @@ class InternalStatements:
         return True
 
     async def retry_later(self, writes: Sequence[Write], error: BaseException) -> None:
-        """Has markers that failed written on other connections, in the background."""
+        """Schedules failed markers to be inserted in the background, on new connections."""
         known = self.catalog.known_facts or DatabaseFacts()
         self.catalog.forget_facts()  # the table may be elsewhere, or the server another one
         try:
@@ -247,16 +262,17 @@ class InternalStatements:
         return (level or "").lower()
 
     async def _trial(self, facts: DatabaseFacts, schema: str) -> str:
-        """Returns a statement that fails wherever a marker would, and writes nothing. Empty: none.
+        """Returns a statement that fails wherever a marker would, but writes nothing.
 
         In PostgreSQL, a row that is written within a savepoint takes a second transaction id. So
-        only the trial gets one. It inserts a row that exists already. That checks the privileges,
-        constraints and row security, and keeps the table locked against changes.
+        only this trial runs in the savepoint, and the marker follows outside. The trial inserts a
+        row that exists already. That checks the privileges, constraints and row security, and keeps
+        the table locked against changes. The result is empty if no trial is needed or reliable.
         """
         state, note = self._state, self.catalog.permanent_notes.get(schema)
         if self.dialect.is_mysql or not (note and state.is_open) or facts.has_triggers:
             return ""
-        # At SERIALIZABLE, a new row can conflict with the looks of other transactions.
+        # At SERIALIZABLE, a new row can conflict with the marker checks of other transactions.
         is_safe = await self._isolation() not in {"", "serializable"}
         return self.dialect.add_note(schema, note) if is_safe else ""
 
@@ -265,11 +281,12 @@ class InternalStatements:
             raise RuntimeError("a query would fix the snapshot of the transaction too early")
 
     def _awaits_first_read(self) -> bool:
-        """Returns whether a transaction has not read yet, but has done too much to begin anew."""
+        """Returns whether a transaction has not read yet, but has done too much to be restarted."""
         state = self._state
         return state.is_open and not state.snapshot.is_taken and not state.is_pristine
 
     async def _run(self, text: str, verb: str, trial: str = "") -> Rows:
+        """Runs a statement as the module's table says. `verb` ends a separate transaction."""
         state = self._state
         if not self.is_free():
             raise RuntimeError("the connection is in a pipeline, has unread rows, or locks tables")
@@ -329,7 +346,11 @@ class InternalStatements:
 async def insert_elsewhere(
     reopen: Reopen, identity: str | None, write: Write | UnwrittenMarkers
 ) -> None:
-    """Commits markers on a new connection, to the server with this `DatabaseFacts.identity`. None: any."""
+    """Commits markers on a new connection.
+
+    Raises `RuntimeError` unless the server has this `DatabaseFacts.identity`, because a failover
+    may have lost the data. With None, any server will do.
+    """
     async with reopen() as link:
         internal = InternalStatements.apart(link)
         if identity == "" or identity not in {None, (await internal.facts()).identity}:

@@ -1,4 +1,8 @@
-"""What the model of a transaction needs from a driver. Each adapter has a subclass of `Link`."""
+"""Defines `Link`, the one interface through which this package uses all SQL drivers.
+
+Each driver's adapter has a subclass. A link wraps either a connection of the application, or a
+*primary connection*, which Rendezvous has opened for fallback reads and checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,8 @@ from rendezvous_raft.tracking.sources import SeenMarkers
 from rendezvous_raft.tracking.sync_async import resolved
 
 CONNECT_S_MAX = 5
-"""When the driver gives up connecting a twin. Its read may have given up earlier."""
+"""The driver's timeout for a login to a primary. The read may give up earlier. Without this limit,
+each login to an unreachable server would keep a thread and a socket."""
 NO_TRANSACTION = {"25P01", 1305}
 """The errors of PostgreSQL and MySQL for a savepoint outside of a transaction."""
 
@@ -41,19 +46,19 @@ class Status(Enum):
 
 
 LIBPQ_STATUS = (Status.IDLE, Status.BUSY, Status.OPEN, Status.FAILED, Status.LOST)
-"""By the result of `PQtransactionStatus`."""
+"""The status for each result of `PQtransactionStatus`."""
 
 
 class Address(NamedTuple):
-    """Where a connection goes."""
+    """The server and database of a connection, and the user who has logged in."""
 
     host: str
     port: int
     database: str
     role: str
-    """What else the answers depend on: the user, the options, and whether it is a standby.
+    """What else the server's answers depend on: the user, the options, and `in_hot_standby`.
 
-    The address of a twin has the options for encryption here, as the query of a URL.
+    The address of a primary to connect to has its encryption options here, as a URL's query.
     """
 
     @property
@@ -63,7 +68,7 @@ class Address(NamedTuple):
 
     @property
     def place(self) -> str:
-        """`host:port`, with one name for all ways to this machine. Its databases share limits."""
+        """`host:port`, with one name for the local machine. Connection limits apply per place."""
         is_local = self.host in {"", "127.0.0.1", "::1"} or self.host[0] == "/"
         return f"{'localhost' if is_local else self.host.lower()}:{self.port}"
 
@@ -74,26 +79,30 @@ class Address(NamedTuple):
 
 
 Reopen = Callable[[], AbstractAsyncContextManager["Link"]]
+"""Opens another connection to the same server, and closes it after the block."""
 Clone = Callable[[Address | None], AbstractAsyncContextManager["Link"]]
+"""Does so with the same login for any address. None stands for the original address."""
 
 
 @dataclass(eq=False, slots=True, weakref_slot=True)
 class PeerState:
-    """What a connection has said about its other end. It lasts as long as the socket."""
+    """What is known about the server session of a connection. It lasts as long as the socket."""
 
     seen: SeenMarkers = field(default_factory=lambda: SeenMarkers(is_direct=False, lasts=True))
     found_in: object = None
-    """Behind a pooler: the `TransactionState.snapshot` of the transaction in which the witness has looked."""
+    """Behind a pooler: the `TransactionState.snapshot` of the only transaction for which the
+    markers in `seen` count."""
     variables: frozenset[str] = frozenset()
     """The `Statement.variables` that the application has set."""
     reopen: Reopen | None = None
-    """For a marker that has to follow the end of the connection."""
+    """Opens a connection for a marker that readers still need after this connection has closed."""
     settings_version: int = 0
-    """Grows with each call that may have changed a setting or the role."""
+    """Grows with each call that may have changed a setting or the role. A fallback read then has to
+    copy the settings again."""
     _may_revert: bool = True
 
     def note_call(self, statement: Statement | None) -> None:
-        """Notes a call that has ended. Any query of a table may run a function."""
+        """Updates `settings_version` after a call. Any query of a table may run a function."""
         kind = statement.only_kind if statement else None
         if statement is None or kind in {Kind.COMMIT, Kind.ROLLBACK}:
             self.settings_version += self._may_revert  # as after SET LOCAL
@@ -104,12 +113,15 @@ class PeerState:
 
 
 class Link(ABC):
-    """A connection of the application during one call. Without asyncio, it never suspends."""
+    """Wraps one connection of a driver. With a synchronous driver, its coroutines never suspend.
+
+    The hooks create a new link for each call. `TrackedConnection` has the state between calls.
+    """
 
     dialect: Dialect
     is_async = False
     is_preparing = False
-    """Whether a statement of the application follows ours."""
+    """Whether the application's statement is about to follow the internal statements."""
     returns_rows = True
     """False: the call only prepares a query, and a later call is the read that counts."""
     has_own_errors = True
@@ -117,9 +129,10 @@ class Link(ABC):
     runs_prepared = False
     """Whether `run` returns the rows of an EXECUTE, also after other statements."""
     may_prepare = False
-    """Whether a twin may keep prepared statements: it has no pooler, and its first settings."""
+    """Whether a primary connection may keep prepared statements. That requires that it has no
+    pooler, and still has its first settings."""
     prepared: tuple[object, Any] | None = None
-    """Of a twin: the mapper that keeps such statements itself, and its cache."""
+    """On a primary connection of asyncpg: SQLAlchemy's dialect, and its cache of statements."""
 
     def __init__(self, connection: Any) -> None:
         self.connection = connection
@@ -145,39 +158,42 @@ class Link(ABC):
 
     @abstractmethod
     def cloner(self) -> Clone:
-        """Returns what repeats the call that has opened this connection. See `factories.py`.
+        """Returns a function that repeats the call that has opened this connection.
 
-        That function takes another address, or None. It also works after this one is closed.
+        The function takes another address, or None. It also works after this connection is closed.
         """
 
     def reopener(self) -> Reopen:
-        """Returns the same for this address. `factories.reopener` tries the factory first."""
+        """Returns a function that connects to the same server with the same arguments.
+
+        Most callers need `factories.reopener`, which also renews a password that has expired.
+        """
         return partial(self.cloner(), None)
 
     def of_driver(self) -> Link:
-        """Returns the link to the driver's own connection, if this one is that of a mapper."""
+        """Returns the link to the driver's connection, if this link wraps one of SQLAlchemy."""
         return self
 
-    async def use_autocommit(self) -> None:  # noqa: B027 - twins of MySQL need a statement anyway
-        """Keeps the driver of a factory's new connection from beginning transactions."""
+    async def use_autocommit(self) -> None:  # noqa: B027 - MySQL does it with a statement
+        """Turns autocommit on for a connection that Rendezvous has just opened."""
 
     async def close(self) -> None:
-        """Closes a connection of ours. It never suspends."""
+        """Closes a connection that Rendezvous has opened. It never suspends."""
         await resolved(self.connection.close())
 
     def startup(self) -> Hashable:
-        """Returns the driver, and those choices of its `connect` that `copy_conversions` cannot repeat."""
+        """Returns the driver and the options that only a login can set, for comparisons."""
         return self.options()
 
     def options(self) -> Hashable:
-        """Returns what two connections to one `Address` must have in common to share a twin."""
+        """Returns what readers at one `Address` need in common to share a primary connection."""
         return type(self), self.is_async
 
     async def copy_conversions(self, primary: Link) -> None:  # noqa: B027 - not every driver has such state
-        """Makes a twin convert parameters and rows as this connection does."""
+        """Makes a primary connection convert parameters and rows as this connection does."""
 
-    async def adopt_diagnostics(self, primary: Link) -> None:  # noqa: B027 - the same
-        """Takes the warnings of a twin's last query, as if this connection had run it."""
+    async def adopt_diagnostics(self, primary: Link) -> None:  # noqa: B027 - only MySQL has them
+        """Takes over the warnings of a fallback read, as if this connection had run the query."""
 
     def fileno(self) -> int:
         """Returns the descriptor of the socket."""
@@ -196,7 +212,7 @@ class Link(ABC):
         return None
 
     def shows_all_calls(self) -> bool:
-        """Returns whether every statement of the application passes our hooks."""
+        """Returns whether every statement of the application passes through the hooks."""
         return True
 
     def has_pipeline(self) -> bool:

@@ -1,7 +1,15 @@
-"""Reads and writes the notes in a table of markers, and deletes the markers behind the horizon.
+"""Maintains the marker table: reads and writes its notes, and deletes old markers.
 
-`protocol/horizon.py` has the format. A writer tidies on its own connection, right after a commit,
-and by one small step. So the work grows with the writes, and needs no thread, job or monitor.
+A *note* is a row that is not a marker (`protocol/horizon.py` has the format). The origin note
+identifies the data that a primary shares with its replicas. The horizon note holds a time: older
+writes count as visible without their markers.
+
+The invariant: the horizon is committed before the markers that it covers are deleted. For example,
+a writer at 12:00 stores the horizon 11:00, and then deletes a marker of 10:30. Each replica that
+has the write shows either the marker or the horizon, so a delayed message still finds its evidence.
+
+A writer deletes one small batch on its own connection, right after a commit. So the cleanup keeps
+pace with the writes, and needs no thread, job or monitor.
 """
 
 from __future__ import annotations
@@ -27,7 +35,7 @@ _log = Logger("rendezvous_raft.instrument.sql.notes")  # the released name
 
 
 async def origin_of_write(internal: InternalStatements, rule: Rule) -> str:
-    """Returns the origin that a context gives a write. The server is asked once a minute."""
+    """Returns the origin that the context stores with a write. The catalog caches it."""
     catalog, facts = internal.catalog, await internal.facts()
     if (schema := facts.schema(rule)) not in catalog.origins:
         if internal.dialect.is_mysql and await internal.would_fix_snapshot():
@@ -43,14 +51,22 @@ async def origin_of_write(internal: InternalStatements, rule: Rule) -> str:
 async def explain(
     internal: InternalStatements, rule: Rule, missing: Mapping[str, str]
 ) -> dict[str, AbsenceReason]:
-    """See `Source.explain`. Reads the notes in the snapshot of the look, or in a later one."""
+    """Returns why each marker is missing: the server lags, has deleted it, or holds other data.
+
+    `missing` has the origin of each branch. The notes are read in the snapshot of the marker check,
+    or in a later one.
+    """
     schema = (await internal.facts()).schema(rule)
     notes = [row[0] for row in await internal.query(internal.dialect.notes(schema))]
     return (await _origin(internal, schema, notes)).explain(missing, horizon.latest(notes))
 
 
 async def detached(internal: InternalStatements, missing: Mapping[str, str]) -> frozenset[str]:
-    """See `SeenMarkers.detached`. A physical replica has the name of its primary."""
+    """Returns the missing markers that come from a server that this one seems not to replicate.
+
+    A physical replica of PostgreSQL has the system identifier of its primary. So a server with
+    another identifier and no logical replication is probably a restored copy.
+    """
     here = await _origin(internal, "", ())
     others = frozenset(one for one in missing if here.is_detached_from(missing[one]))
     return others if others and await subscribes_to_nothing(internal) else frozenset()
@@ -63,7 +79,10 @@ async def subscribes_to_nothing(internal: InternalStatements) -> bool:
 
 
 async def tidy(internal: InternalStatements, rule: Rule) -> None:
-    """Does the next step for the table of a rule. The connection has no transaction."""
+    """Stores the origin note if it is missing, and deletes one batch of old markers.
+
+    The connection must have no transaction. Errors are logged, and never raised.
+    """
     catalog, facts = internal.catalog, internal.catalog.known_facts
     if facts is None or (schema := facts.schema(rule)) in catalog.tidy:
         return
@@ -109,6 +128,7 @@ async def _delete_some(internal: InternalStatements, schema: str, notes: Sequenc
 
 
 async def _remember(internal: InternalStatements, schema: str, notes: Sequence[str]) -> None:
+    """Caches the origin of a marker table, and the note that contains it."""
     internal.catalog.origins[schema] = (await _origin(internal, schema, notes)).text
     for note in notes:
         if note.startswith(horizon.ORIGIN) and is_plain(note):

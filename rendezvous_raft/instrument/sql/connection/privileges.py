@@ -1,9 +1,13 @@
 """Finds out that a statement has written nothing, for a role that cannot write markers.
 
-A routine, a temporary table or a refused INSERT counts as a write, because a marker too many does
-no harm. But a role that may only read never gets its marker, and its readers would wait in vain. So
-for such a role, we ask the server after the statement. Without evidence, the write stays: a routine
-can write with the privileges of its definer.
+A routine, a temporary table or a refused INSERT normally counts as a write, because a needless
+marker does no harm. But a read-only role can never insert that marker, and the request's reads
+would wait in vain. So for such a role, `PossibleWrite` asks the server after the statement.
+
+The invariant: a write is dropped only if the server shows that nothing was written. For example, a
+reporting user runs `SELECT monthly_total()` in a transaction. If PostgreSQL has assigned no
+transaction id afterwards, the function has only read. Without such evidence, the write stays in the
+context, because a routine can write with the privileges of its definer.
 """
 
 from __future__ import annotations
@@ -43,7 +47,7 @@ _MYSQL_COUNTERS = (
     "SHOW SESSION STATUS WHERE Variable_name REGEXP"
     " '^Com_(insert|update|delete|replace|load|truncate|create|alter|drop|rename|grant|revoke)'"
 )
-"""The server also counts the statements within routines."""
+"""Counts the session's writing statements, including those within routines."""
 _GRANT = re.compile(r"GRANT (.*?) ON ")
 _MYSQL_WRITES = re.compile(
     r"\b(?:ALL|INSERT|UPDATE|DELETE|CREATE(?! TEMPORARY)|ALTER|DROP|INDEX|TRIGGER|EVENT|SUPER)\b"
@@ -76,7 +80,7 @@ class PossibleWrite:
             self._counters = await internal.ask(_MYSQL_COUNTERS)
 
     async def is_refuted(self, internal: InternalStatements) -> bool:
-        """Returns whether the server shows that the statement has written no lasting data."""
+        """Returns whether the server shows that the statement has written no permanent data."""
         if not internal.dialect.is_mysql:
             return await self._is_refuted_by_postgres(internal)
         if self._runs_code:

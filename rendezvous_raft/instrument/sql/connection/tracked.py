@@ -1,4 +1,9 @@
-"""What outlasts a call of a SQL driver: the writes of a connection, and who keeps them."""
+"""Keeps the state of an application's connection between calls, above all its unfinished writes.
+
+A write is in `writes` while its transaction is open. It ends with the COMMIT if its marker was part
+of the transaction. Otherwise it waits in `due` until `call.py` can insert the marker. For example,
+an INSERT under MySQL's LOCK TABLES commits at once, but its marker is due until UNLOCK TABLES.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +31,7 @@ from rendezvous_raft.tracking.writes import UnwrittenMarkers, Write
 
 
 class OwningInstrumentor(Protocol):
-    """What a call needs of its instrumentor. `SqlInstrumentor` describes the members."""
+    """What the lower layers need of `SqlInstrumentor`, which describes these members."""
 
     # ruff: noqa: D102 - they are described there
     rules: tuple[Any, ...]
@@ -52,34 +57,38 @@ class OwningInstrumentor(Protocol):
 
 
 class TrackedConnection:
-    """What lasts from one call of a connection to the next. It does not keep that alive."""
+    """The state of one connection. It has no reference that would keep the connection alive."""
 
     def __init__(self, link: Link) -> None:
         self.state = TransactionState(is_mysql=link.dialect.is_mysql, was_used=link.was_used())
         self.address: Address = link.address()
         self.peer = link.peer()
         self.writes: dict[Session, Write] = {}
-        """The open transaction, for each request that has written in it."""
+        """The writes of the open transaction: one for each request that has written in it."""
         self.due: list[Write] = []
         """Writes that have ended without their markers."""
         self.prepared: PreparedTransaction | None = None
-        """The last transaction that has passed its first phase."""
+        """The last transaction that this connection has prepared for a two-phase commit."""
         self.possible_write: PossibleWrite | None = None
-        """The only statement behind the writes, if its role cannot write their markers."""
+        """Set if the role cannot write markers, and only one statement may have written."""
         self.has_changed = False
         """Whether one of the writes is more than the call of a routine, which may only read."""
         self.rules: Sequence[Rule] | None = None
-        """Those of its server, if all are for the whole database."""
+        """The rules of the server. None if they are not known yet, or if one has table patterns."""
         self.may_be_alias = True
-        """Whether `aliases.resolve` has yet to see it."""
+        """Whether `database_aliases.resolve` has yet to check the name of the database."""
         self.has_factory = False
         """Whether the adapter of Django has found it in `factories.made_by`."""
         self.is_in_call = False
+        """Whether a hook is running, so that the driver's nested calls pass unchanged."""
         self.lock: Any = asyncio.Lock() if link.is_async else threading.Lock()
-        """For drivers whose connections can be shared. A marker has to stay with its COMMIT."""
+        """Keeps another thread or task from running a statement between a marker and its COMMIT."""
 
     def is_settled(self, owner: OwningInstrumentor) -> bool:
-        """Returns whether no read on this connection has anything to wait for, or to count."""
+        """Returns whether the current request can read here without a check, a wait or a report.
+
+        This is the fast path of a healthy read. The answer is cached until the request changes.
+        """
         session = current_session()
         if session is None or session.unprotected:
             return False
@@ -88,7 +97,7 @@ class TrackedConnection:
         if last and last[1] == changes and last[0]() is session and not two_phase.pending:
             return True
         if owner.reader.is_idle(session):
-            if not session.is_lasting:  # whose needs also change with time
+            if not session.is_lasting:  # A script's required writes also change with time.
                 seen.settled_for = ref(session), changes
             return True
         rules = self.rules
@@ -130,7 +139,7 @@ class TrackedConnection:
             self.due += writes
 
     def roll_back(self, writes: Sequence[Write]) -> None:
-        """Ends writes without data. A reader that knows of one still needs its marker."""
+        """Ends writes that left no data. The marker is still due if a sent context lists it."""
         for write in writes:
             write.rolled_back()
         self.due += (write for write in writes if write.is_awaited)

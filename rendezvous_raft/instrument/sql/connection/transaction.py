@@ -1,6 +1,13 @@
-"""Follows the transaction of one connection from the calls that it sees. Sends nothing.
+"""Tracks the transaction of one connection from the application's calls. It has no I/O.
 
-Drivers of PostgreSQL know whether a transaction is open. For MySQL, the statements have to say it.
+`call.py` needs to know whether a transaction is open, whether it has taken its snapshot, and how it
+has ended. Most PostgreSQL drivers report whether a transaction is open. For MySQL, and within a
+pipeline, `TransactionState` infers that from the statements and their errors.
+
+The invariant: the outcome is `ROLLED_BACK` only if no part of the writes can have committed,
+because readers stop waiting for such writes. Any doubt gives `UNCLEAR`, which only costs a marker.
+For example, MySQL gets an INSERT, a DROP TABLE that fails, and a ROLLBACK. The DROP may have
+committed the INSERT before it failed, so the outcome is `UNCLEAR`.
 """
 
 from __future__ import annotations
@@ -14,6 +21,7 @@ from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.sources import Snapshot
 
 MYSQL_CLIENT_ERRORS = range(2000, 3000)
+"""Errors that the driver raises itself. The server may still have run the statement."""
 MYSQL_UNCLEAR_ERRORS = {0, 1020, 1053, 1180, 1205, 1206, 1317, 1927}
 """Errors that may end more than their statement, such as a timeout of a lock or a shutdown."""
 MYSQL_EARLY_ERRORS = {1064, 1142, 1146, 1792}
@@ -37,22 +45,28 @@ class WriteOutcome(Enum):
     COMMITTED = auto()
     ROLLED_BACK = auto()
     UNCLEAR = auto()
-    """Some may be committed. A marker that follows is right in any case."""
+    """Some writes may be committed. A marker that is inserted afterwards is safe in any case."""
 
 
 class TransactionState:
-    """The transaction of a connection."""
+    """What is known about the transaction of one connection.
+
+    Args:
+        is_mysql: Whether the server is MySQL or MariaDB.
+        was_used: Whether a transaction may have begun before the hooks first saw the connection.
+    """
 
     def __init__(self, *, is_mysql: bool, was_used: bool) -> None:
         self.is_open = was_used
         self.is_unsure = False
         """Whether only the server can tell if a transaction is open."""
         self.is_locked = False
-        """Whether LOCK TABLES of MySQL keeps the connection from the table of markers."""
+        """Whether MySQL's LOCK TABLES keeps the connection from using the marker table."""
         self.session_isolation: str | None = ""
-        """The level that a statement has set for the connection. None: an unknown one."""
+        """The level that a statement has set for the session. Empty: the default. None: unknown."""
         self.for_next: dict[str, str] = {}
-        """What SET TRANSACTION of MySQL has chosen. A statement of ours would use it up."""
+        """What MySQL's SET TRANSACTION has chosen for the next transaction. An internal statement
+        uses these characteristics up, and so has to set them again."""
         self._is_mysql = is_mysql
         self._reset()
         if was_used:
@@ -60,17 +74,19 @@ class TransactionState:
 
     def _reset(self) -> None:
         self.snapshot = Snapshot()
+        """A new object for each transaction, so it also identifies the transaction."""
         self.is_pristine = False
         """Whether BEGIN is all that the transaction has seen."""
         self.isolation = ""
         """The level that a statement has set for this transaction."""
         self.may_have_committed = False
+        """Whether a part of the writes may be committed, so that a rollback proves nothing."""
         self.has_commit_probe = False
-        """See `InternalStatements.set_commit_probe`."""
+        """Whether a savepoint was set before a MySQL procedure, to reveal a commit within it."""
         self._has_failed = False
 
     def observe(self, status: Status) -> WriteOutcome:
-        """Takes what the driver or the server says between calls."""
+        """Updates the state from a status between calls. Returns what became of the writes."""
         if status in {Status.BUSY, Status.READY}:
             return WriteOutcome.PENDING
         was_open, self.is_unsure = self.is_open, False
@@ -115,7 +131,11 @@ class TransactionState:
         had_autocommit: bool,
         has_autocommit: bool,
     ) -> WriteOutcome:
-        """Takes a call that has returned or raised, and the status after it."""
+        """Updates the state after a call has returned or raised. Returns what became of the writes.
+
+        `status` and `has_autocommit` describe the connection after the call, and `had_autocommit`
+        before it.
+        """
         was_open, kinds = self.is_open, statement.kinds
         is_chain = kinds[1:] == (Kind.BEGIN,) and kinds[0] in _ENDS
         kind = kinds[0] if is_chain else statement.only_kind
@@ -166,7 +186,7 @@ class TransactionState:
         *,
         has_autocommit: bool,
     ) -> bool:
-        """Does the work of a driver that has no status. Returns whether the transaction ends."""
+        """Infers the state where the driver reports none. Returns whether the transaction ends."""
         kinds, code = set(statement.kinds), error and error_code(error)
         ending, continuing = _ENDS, _WITHIN_TRANSACTION
         if self._is_mysql:
@@ -185,7 +205,7 @@ class TransactionState:
         if not kinds <= continuing or code in MYSQL_UNCLEAR_ERRORS:
             self.is_open = self.is_unsure = self.may_have_committed = True
         elif not (has_autocommit or self._has_no_table(statement)):
-            # A ROLLBACK of ours would undo a savepoint, or the settings for the next transaction.
+            # An internal ROLLBACK would undo a savepoint, or the settings for the next transaction.
             stays_open = "savepoint" in statement.words or _is_for_transaction(statement)
             self.is_open |= kinds != {Kind.SETTING} or stays_open or not self._is_mysql
         return not self.is_open
@@ -193,6 +213,7 @@ class TransactionState:
     def _note_details(
         self, statement: Statement, error: BaseException | None, *, is_new: bool
     ) -> None:
+        """Tracks the snapshot and the isolation level. `is_new`: no old transaction continues."""
         kinds = statement.kinds
         # In PostgreSQL, the statements before a BEGIN in one call join its transaction.
         is_first = self._is_mysql or len(kinds) == 1 or kinds[-2] in _ENDS
@@ -217,6 +238,7 @@ class TransactionState:
             self.session_isolation = None
 
     def _note_characteristics(self, statement: Statement, error: BaseException | None) -> None:
+        """Records MySQL's SET TRANSACTION in `for_next`, until a transaction has used it."""
         words, kind = statement.words, statement.only_kind
         if kind is Kind.SETTING and {"set", "transaction"} <= words and "global" not in words:
             for word, (setting, choice) in _CHARACTERISTICS.items() if error is None else ():

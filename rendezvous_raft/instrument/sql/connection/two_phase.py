@@ -1,7 +1,8 @@
-"""Follows a transaction between the two phases of its commit.
+"""Tracks a prepared transaction until the second phase of its commit.
 
-Its markers are inside it. Any connection of any process may commit it or roll it back, so only its
-server knows what has become of it. We ask there, on a connection of our own.
+The markers are normally inside the transaction. Any connection of any process may commit it or roll
+it back, so only the server knows the outcome. `PreparedTransaction` asks the server on a new
+connection: in the background, and before each read of the request that has written.
 
 | the server says | its own request | other readers |
 |---|---|---|
@@ -9,6 +10,10 @@ server knows what has become of it. We ask there, on a connection of our own.
 | it is committed | waits for the marker | wait for the marker |
 | it is rolled back | does not wait | get a marker without data |
 | nothing | waits | wait |
+
+For example, a service prepares an order and sends a message. A coordinator then rolls the order
+back, and the marker with it. The service notices that and commits the marker alone, so that the
+receiver of the message stops waiting.
 """
 
 from __future__ import annotations
@@ -35,7 +40,8 @@ from rendezvous_raft.tracking.marker_retries import retries
 from rendezvous_raft.tracking.writes import UnwrittenMarkers, Write
 
 WATCH_AFTER_S = 0.2
-"""With asyncio, a second phase that follows within this time needs no task."""
+"""With asyncio, a second phase within this time needs no background task. A program that ends right
+after its commit would cancel that task, and report a lost marker although none is lost."""
 
 _OWN_ID = "SELECT txid_current()::text"
 # The view has only the lower half of an id. The upper half is that of the nearest current one.
@@ -70,14 +76,14 @@ async def catch_up(session: Session | None, *, is_async: bool) -> None:
 
 
 class PreparedTransaction:
-    """A transaction that has passed its first phase.
+    """A transaction after PREPARE TRANSACTION or XA END, whose writes have not ended yet.
 
     Args:
         link: Its connection.
         writes: Its writes.
         identity: The `DatabaseFacts.identity` of its server.
         name: What the application calls it. Empty: not known.
-        number: See `transaction_id`.
+        number: Its transaction id in PostgreSQL. Empty: not known.
         is_marked: Whether it contains its markers. Otherwise, they follow its end.
         is_partial: Whether an earlier part of the writes may be committed already.
     """
@@ -145,6 +151,7 @@ class PreparedTransaction:
             retries.add(place, self._ids[0], None, self._require_end)
 
     async def _require_end(self) -> None:
+        """Raises while the transaction is prepared, so that the retry queue calls again."""
         if not self._is_over:
             await self._ask()
         if not self._is_over:

@@ -1,7 +1,11 @@
-"""Remembers what a database has said about itself, and finds the rules of a statement.
+"""Caches what a database says about itself, and finds the rules that cover a statement.
 
-A process asks once for each name, and forgets the answers after `FRESH_S`. Where it gets no answer,
-a statement counts as relevant to every rule.
+The text of a statement does not show all data that it touches. For example, a rule covers the table
+`pets`, and `DELETE FROM owners` cascades to that table. So the catalog asks the server once for
+each name whether it can reach other tables: through a view, a trigger, a foreign key or a function.
+
+The invariant: in doubt, a rule covers the statement. That includes every name for which the server
+has given no answer. A wrong guess then costs a marker or a wait, but never a stale read.
 """
 
 from __future__ import annotations
@@ -25,11 +29,13 @@ from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.writes import ServerClock
 
 FRESH_S = 60.0
-"""How long a change of the schema by another process can go unnoticed."""
+"""When a catalog expires. Until then, writes through a trigger or a function that another process
+has just created can go untracked. It also paces the deletion of old markers."""
 NAMES_MAX = 20_000
-"""Names of one database that a process remembers."""
+"""Bounds the memory for the names of one database."""
 ASKED_MAX = 1_000
-"""New names in one statement of the application. One with more counts as relevant."""
+"""The most new names of one statement that the server is asked about, so that catalog queries
+cannot stall a huge generated statement. With more names, all rules cover the statement."""
 
 Rows = Sequence[Sequence[str]]
 Ask = Callable[[str], Awaitable[Rows | None]]
@@ -41,10 +47,10 @@ class SqlRule(Rule):
     """A `Rule` for SQL. Its patterns are tables: `posts` or `blog.posts`."""
 
     schema: str = ""
-    """The schema, in MySQL the database, of the table of markers. Needed if there are several."""
+    """The marker table's schema, or its database in MySQL. Needed if there are several tables."""
     pairs: Sequence[Sequence[str]] = ()
-    """Which replica follows which primary, each as `["primary:port", "replica:port"]`. It lets late
-    reads move where the servers hide their replication."""
+    """Which replica follows which primary, each as `["primary:port", "replica:port"]`. It allows
+    primary fallback where the servers hide their replication."""
 
     def __post_init__(self) -> None:
         Rule.__post_init__(self)
@@ -63,16 +69,16 @@ class DatabaseFacts:
     """What a database says about itself. The defaults stand for no answer."""
 
     origin: str = ""
-    """See `Source.origin`."""
+    """PostgreSQL's `system identifier/database`, which physical replicas share. Empty in MySQL."""
     identity: str = ""
-    """Changes in a failover."""
+    """Identifies the server behind the address, so it changes in a failover."""
     isolation: str = ""
-    """The level of a new connection."""
+    """The isolation level of a new connection."""
     is_read_only: bool = False
     schemas: tuple[str, ...] = ()
-    """Those that have a table of markers."""
+    """The schemas that have a marker table."""
     with_horizon: tuple[str, ...] = ()
-    """Those whose table has `HORIZON_COMMENT`."""
+    """The schemas whose marker table has `HORIZON_COMMENT`, which allows deleting old markers."""
     is_subscriber: bool = False
     """Whether it is a logical replica."""
     is_galera: bool = False
@@ -85,7 +91,7 @@ class DatabaseFacts:
     may_mark: bool = True
     """Whether the role that has asked may write markers."""
     has_triggers: bool = True
-    """Whether a table of markers runs more code for a new row than for one that it has."""
+    """Whether a marker table has triggers, rules or partitions, which may refuse a new row."""
     clock: ServerClock = field(default_factory=ServerClock)
 
     @property
@@ -114,7 +120,7 @@ class DataAccess:
     read: Sequence[Rule]
     written: Sequence[Rule]
     tables: Sequence[str]
-    """What was compared with their patterns."""
+    """The names that were compared with the rules' patterns."""
 
 
 class Catalog:
@@ -126,21 +132,22 @@ class Catalog:
         self._dialect = dialect
         self.database = database
         self.origins: dict[str, str] = {}
-        """What contexts say of writes, by the schema of the markers."""
+        """The origin that contexts store with a write, by the schema of the marker table."""
         self.permanent_notes: dict[str, str] = {}
-        """A row that each table of markers has for good, by its schema."""
+        """By schema, a row of the marker table that is never deleted. A trial INSERT repeats it."""
         self.checkpoints: dict[tuple[str, str], tuple[str, int]] = {}
         """By schema and service, the last checkpoint, and how many in a row have been new."""
         self.refused: set[str] = set()
-        """The questions that the server does not answer to this user. They do not expire."""
+        """The statements that the server has refused to this user. The next catalog inherits
+        them."""
         self.is_split = False
         """Whether a proxy sends queries to a replica, and writes to a primary."""
         self.has_checked = False
-        """Whether the last look for markers has run without an error."""
+        """Whether the last marker check has run without an error."""
         self.tidy: set[str] = set()
-        """The schemas whose table of markers needs no work until these answers expire."""
+        """The schemas whose marker table needs no cleanup until this catalog expires."""
         self._names: dict[str, tuple[Sequence[str], str]] = {}
-        """For each word, the names of its tables and what it hides. See `Dialect.names`."""
+        """For each word, the tables of that name, and the letters that `Dialect.names` explains."""
         self._has_tables: dict[tuple[str, ...], bool] = {}
 
     async def facts(self, ask: Ask) -> DatabaseFacts:
@@ -217,6 +224,7 @@ class Catalog:
     async def _look_up(
         self, words: frozenset[str], ask: Ask
     ) -> dict[str, tuple[Sequence[str], str]]:
+        """Returns the entry of `_names` for each word. An unanswered word gets all letters."""
         if len(self._names) > NAMES_MAX:
             self.forget_names()
         known = self._names
@@ -235,7 +243,10 @@ class Catalog:
         return {word: known.get(word, ((), "rcwx")) for word in words}
 
     async def _is_here(self, rule: Rule, ask: Ask) -> bool:
-        """Returns whether the database has tables of a rule. Its monitors watch no other one."""
+        """Returns whether the database has any table of a rule.
+
+        Otherwise, no monitor of the rule watches this database, and a branch would stay open.
+        """
         known, patterns = self._has_tables, tuple(rule.patterns)
         if not rule.is_whole and patterns not in known:
             rows = await ask(self._dialect.tables)

@@ -1,7 +1,10 @@
-"""The statements that the instrumentation sends. All their columns are text, and never NULL.
+"""The texts of the internal statements that run on the application's connections.
 
-None of them may pin a connection in RDS Proxy. So they set no variable, prepare no statement, have
-no executable comment, and stay below 16 KB.
+There is one `Dialect` for PostgreSQL, and one for MySQL and MariaDB. All result columns are text
+and never NULL, so that every driver returns the same rows.
+
+No statement may pin a connection in RDS Proxy. So the statements set no variable, prepare nothing,
+have no executable comment, and stay below 16 KB.
 """
 # ruff: noqa: S608 - only constants, and values that `literals` has checked
 
@@ -16,7 +19,8 @@ from rendezvous_raft.protocol.limits import GENERATED_ID
 from rendezvous_raft.protocol.markers import HORIZON_COMMENT, MARKER_TABLE, MARKER_TTL_S
 
 BATCH_CHARACTERS_MAX = 4_000
-"""The length of a list of literals. A statement has it up to three times."""
+"""The length of a list of literals. A statement has the list up to three times, and must stay below
+the 16 KB at which RDS Proxy pins the application's connection."""
 SAVEPOINT = "SAVEPOINT rendezvous"
 READ_ONLY = {"25006", 1290, 1792, 1836}
 """The errors of a server or a transaction that accepts no writes."""
@@ -51,14 +55,15 @@ def batches(values: Iterable[str]) -> Iterator[list[str]]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dialect:
-    """How to talk to one kind of server."""
+    """The statements, and parts of statements, for one kind of server."""
 
     is_mysql: bool
     quote: str
     on_duplicate: str
-    """Writing a branch again has no effect (V10)."""
+    """The clause with which inserting a marker again has no effect (V10)."""
     facts: tuple[str, ...]
-    """The first of these that works returns the fields of `DatabaseFacts`, with a row for each schema."""
+    """Queries for `DatabaseFacts`, with a row for each marker table. The first that works is
+    used."""
     variables: str
     """Returns the settings whose names differ between servers, each with its name. Empty: none."""
     isolation: str
@@ -67,22 +72,25 @@ class Dialect:
     backend: str
     """An expression for the id of the connection, as the server knows it."""
     identify: str
-    """Returns `backend`, and the `SeenMarkers.identity` of a primary. It reads no catalog and calls no
-    volatile function, so that a proxy sends it where it sends the application's reads."""
+    """Returns `backend`, and the `SeenMarkers.identity` of a primary. The query reads no catalog
+    and calls no volatile function, so that a proxy sends it where it sends the application's
+    reads."""
     is_complete: str
     """A condition under which a marker proves that the server has everything before it."""
     oldest_transaction: str
-    """Returns the Unix time at which the oldest writing transaction began, as far as it may."""
+    """Returns the Unix time at which the oldest writing transaction that the user can see began."""
     from_unix_time: str
     matches: str
+    """The operator for regular expressions."""
     names: str
     """For each table or function among `{names}`: the word, its schema, its name if it is a table,
     and letters for what it hides. `r`: using it reads other tables. `c`: changing it changes other
     tables. `w`: calling it writes. `x`: calling it may run code with other privileges."""
     tables: str
+    """Returns the schema and the name of every table and view."""
 
     def table(self, schema: str) -> str:
-        """Returns the name of the table of markers. No schema: the connection's current one."""
+        """Returns the name of the marker table. An empty schema stands for the current one."""
         quoted = self.quote + schema.replace(self.quote, 2 * self.quote) + self.quote
         return f"{quoted}.{MARKER_TABLE}" if schema else MARKER_TABLE
 
@@ -111,7 +119,7 @@ class Dialect:
         return f"SELECT branch_id, {self.backend} FROM {self.table(schema)} WHERE {wanted}"
 
     def notes(self, schema: str) -> str:
-        """Returns the query for the notes. See `protocol/horizon.py`."""
+        """Returns the query for the notes: the rows that store the horizon and the origin."""
         wanted = f"branch_id > '{horizon.NOTE}' AND branch_id < '{horizon.AFTER_NOTES}'"
         return f"SELECT branch_id FROM {self.table(schema)} WHERE {wanted}"
 

@@ -1,4 +1,4 @@
-"""Answers questions to MySQL about the previous statement, if one of ours came in between.
+"""Preserves what MySQL remembers about the previous statement, across internal statements.
 
 | the server remembers | until | questions |
 |---|---|---|
@@ -6,8 +6,13 @@
 | found rows | the next SELECT | `FOUND_ROWS()` |
 | warnings and errors | the next statement; MariaDB: that uses a table | `SHOW WARNINGS` and more |
 
-No statement can set these values. So a link saves them before it sends anything, and a question of
-the application gets them as literals. Most values come from the driver, without a round trip.
+No statement can set these values. So `Diagnostics` saves them before an internal statement runs. If
+the application then asks for a value, its question is replaced with the saved answer. Most values
+come from the driver, without a round trip.
+
+For example, an UPDATE with autocommit changes 3 rows, and the marker's INSERT follows. The
+application's `SELECT ROW_COUNT()` would return 1. So the server gets `SELECT (3 + 0)` instead, with
+the original column name. No other statement of the application is ever rewritten.
 """
 
 from __future__ import annotations
@@ -31,17 +36,21 @@ class LastResult:
 
 
 class Diagnostics:
-    """What the server of one connection would remember without our statements."""
+    """What the server of one connection would remember without the internal statements.
+
+    The adapter calls `answer` before each statement of the application, `note` with the result of
+    that statement, and `save` before each internal statement.
+    """
 
     def __init__(self, *, is_mariadb: bool) -> None:
         self.is_displaced = False
-        """Whether the last statement of the connection is ours."""
+        """Whether the last statement on the connection was an internal one."""
         self.conditions: Rows | None = None
         """The rows of SHOW WARNINGS. None: the server has the right ones."""
         self.unseen: str | None = None
         """The statement of the application whose result `note` has yet to get."""
         self.latest = ""
-        """The same, also after `note`. A script or a procedure has several results."""
+        """The application's last statement, also after `note`, since it may have more results."""
         self.may_write = False
         """Whether that statement uses tables, although its text may only show a function."""
         self._is_mariadb = is_mariadb
@@ -73,7 +82,7 @@ class Diagnostics:
             self._has_conditions, self.conditions = False, None
 
     async def save(self, send: Callable[[str], Awaitable[Rows]]) -> None:
-        """Saves what the next statement of ours destroys."""
+        """Saves the values that the next internal statement will overwrite."""
         self.is_displaced = True
         if self.conditions is None:
             self.conditions = await send("SHOW WARNINGS") if self._has_conditions else ()
@@ -86,7 +95,7 @@ class Diagnostics:
             self._found_rows = rows
 
     def answer(self, text: str) -> str:
-        """Returns the next statement of the application. Only a question is changed."""
+        """Returns the application's next statement, with saved values in place of its questions."""
         was_displaced, self.is_displaced, self.unseen = self.is_displaced, False, text
         self.latest = text
         if self.conditions is None and self._found_rows is None and not was_displaced:
@@ -100,7 +109,7 @@ class Diagnostics:
             if self.conditions is None:
                 return text
             if shown := _SHOW.fullmatch(text):
-                if self._found_rows is None and self._query:  # our answer is a SELECT
+                if self._found_rows is None and self._query:  # the replacement is a SELECT
                     self._found_rows = self._query[1]
                 return _show(shown, self.conditions)
             return _get(text, self.conditions, self._row_count)

@@ -1,8 +1,10 @@
 """Tells from the text of SQL what it may do: read, write, or end a transaction.
 
-This is a scanner, not a parser. It removes comments and literals, and looks at the remaining words.
-A statement that it does not know may read and write anything. `catalog.py` knows what the names
-stand for.
+This is a scanner, not a parser. It removes comments and literals, and classifies the remaining
+words. A statement that the scanner does not know is `UNKNOWN`, and may read and write anything.
+
+For example, `SELECT total(id) FROM orders` is a `QUERY` that reads, with `total` among its `calls`.
+Only the server knows whether that function writes, so `catalog.py` asks there.
 """
 
 from __future__ import annotations
@@ -14,10 +16,12 @@ from functools import lru_cache
 from itertools import pairwise
 
 CACHED_MAX = 1_024
-"""Statements whose description is kept. Drivers with parameters send the same ones again."""
+"""Bounds the cache of descriptions. ORMs repeat their statements, and a scan costs far more than
+the rest of a healthy read's hooks."""
 CACHED_CHARACTERS_MAX = 4_096
+"""A longer statement is not cached, which bounds the memory of each entry."""
 HIDDEN = "?"
-"""Stands for state of a connection that has no name, or whose name we cannot see."""
+"""Stands for session state whose name the text does not show, so that no fallback can copy it."""
 
 
 class Kind(Enum):
@@ -76,7 +80,7 @@ class Statement:
 
     @property
     def only_kind(self) -> Kind | None:
-        """The step, or None for a script."""
+        """The kind of a single statement, or None for a script of several."""
         return self.kinds[0] if len(self.kinds) == 1 else None
 
 
@@ -91,7 +95,7 @@ UNKNOWN = Statement((Kind.UNKNOWN,), reads=True)
 
 
 def second_phase(end: Statement, xid: object) -> Statement:
-    """Returns COMMIT or ROLLBACK for a prepared transaction. None: that of the connection."""
+    """Returns COMMIT or ROLLBACK for the prepared transaction `xid`. None: the connection's own."""
     kind = Kind.COMMIT_PREPARED if end is COMMIT else Kind.ROLLBACK_PREPARED
     return Statement((kind,), subject="" if xid is None else f"'{xid}'")
 
@@ -108,7 +112,10 @@ def describe(text: str, *, is_mysql: bool) -> Statement:
 
 
 def skim(text: str, *, is_mysql: bool) -> Statement:
-    """Returns only what the text does to a transaction, which is quicker than `describe`."""
+    """Returns only what the text does to a transaction, which is enough outside of a request.
+
+    Unlike `describe`, it does not scan a plain statement, such as a long INSERT of a bulk load.
+    """
     is_simple = ";" not in text and "_isolation" not in text and "set_config" not in text
     is_simple &= not (is_mysql and (":=" in text or " @" in text))
     if is_simple and (plain := _PLAIN.match(text)):
@@ -182,7 +189,8 @@ _HARMLESS = _set(
     " date_trunc extract found_rows greatest last_insert_id least length lower max min now nullif"
     " pg_advisory_unlock_all round row_count row_number set_config substring sum trim upper version"
 )
-"""Common words before a parenthesis. The list only spares a question to the server."""
+"""Keywords and built-in functions that precede a parenthesis, and cannot write. A query that calls
+nothing else needs no catalog, and can take the fast path."""
 _HARMLESS_IN_MYSQL = _HARMLESS | _set(
     "concat_ws connection_id convert date_add date_format date_sub floor group_concat if ifnull"
     " isnull json_extract json_unquote left match against replace right unix_timestamp uuid"
@@ -305,6 +313,7 @@ def _names(tokens: set[str]) -> frozenset[str]:
 
 
 def _variables(text: str, words: set[str], *, is_mysql: bool) -> frozenset[str]:
+    """Returns the custom variables that a text may use, such as `app.tenant`, or `HIDDEN`."""
     if is_mysql:
         may_set = "@" in words or {"set", "timestamp"} <= words
         is_hidden = "temporary" in words or (may_set and _MYSQL_VARIABLE.search(text))
@@ -332,6 +341,7 @@ def _is_temporary(part: list[str]) -> bool:
 
 
 def _kind_of(part: list[str], *, is_mysql: bool) -> Kind:
+    """Classifies one statement, given as its words."""
     verb = next((word for word in part if word != "("), "")
     second = part[1] if len(part) > 1 else ""
     kind = _PHRASES.get((verb, second)) or _VERBS.get(verb, Kind.UNKNOWN)
