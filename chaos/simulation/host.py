@@ -162,7 +162,7 @@ class _Links(TcpLinks):
 
     def __init__(self, **parts: Any) -> None:
         super().__init__(**parts)
-        self.names = self.guest_names = _MachineNames(0)
+        self.names = self.non_member_names = _MachineNames(0)
         self._machines: dict[str, str] = {}
         """The machine of each caller, by the name in its handshake."""
 
@@ -798,7 +798,7 @@ def _without_comparisons(process: Process) -> None:
     raft, engine = process.raft, cast("Any", process.engine)
     adapter = raft._state._SyncObj__raftLog  # noqa: SLF001
     adapter._no_op = b""  # noqa: SLF001  # tidy: allow raft-state: imitates an old release
-    engine._checks.look = lambda: None  # noqa: SLF001
+    engine._checks.poll = lambda: None  # noqa: SLF001
     raft.log.store_commit_index = lambda _: None  # tidy: allow raft-state: imitates an old release
     store = engine._store  # noqa: SLF001
     save = store.save_snapshot

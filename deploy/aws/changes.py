@@ -130,7 +130,7 @@ def _plans(account: Account, outdated: dict[Machine, str]) -> dict[str, Plan]:
         refusal = f"cannot change {subject}, and nothing was changed"
         if stored_authorizations(account) - {cluster.authorization}:
             # Members refuse a new node whose protection is weaker than theirs.
-            raise Refused(f"{refusal}: change `authorization` with an `update` of its own.")
+            raise Refused(f"{refusal}: change `authorization` with a separate `update`.")
         try:
             plans[shard] = plan_members(
                 {node.name: node.votes for node in nodes},

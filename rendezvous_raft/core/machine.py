@@ -807,7 +807,7 @@ class StateMachine:
         if row.request_id not in state.requests:
             is_expired = row.request_id in state.expired_requests
             request = self._add_request(row.request_id, row.at_ms, is_expired=is_expired)
-            state.open_order[row.request_id] = request  # so that it is found as a twin
+            state.open_order[row.request_id] = request  # for the search for duplicates below
             if not row.is_continued:  # otherwise its first branches have expired here
                 request.is_revived, request.doubt = row.is_revived, row.doubt
         else:
@@ -818,10 +818,10 @@ class StateMachine:
             if new.branch_id in state.branches or new.branch_id in state.expired_branches:
                 # Callers have chosen the same id in two shards, and the state has room for one.
                 request.doubt = evidence.Doubt.FORGOTTEN.value
-                if (twin := state.branches.get(new.branch_id)) and twin.open_mask:
+                if (duplicate := state.branches.get(new.branch_id)) and duplicate.open_mask:
                     # Nothing shows any more that a close may be meant for the other branch.
-                    self._before_change(state.requests[twin.request_id], None)
-                    state.requests[twin.request_id].doubt = request.doubt
+                    self._before_change(state.requests[duplicate.request_id], None)
+                    state.requests[duplicate.request_id].doubt = request.doubt
                 continue
             has_names = state.version >= WRITERS_VERSION  # an older member does not read them
             opened = self._add_branch(

@@ -241,7 +241,7 @@ def _is_known_among(branches: list[Branch], scope: Scope) -> bool:
 def may_block(request: Request, scope: Scope) -> bool:
     """Returns False if no branch can be in the scope, because none ever used a name of it.
 
-    This saves a look at each branch, for each of many waits.
+    This saves checking each branch, for each of many waits.
     """
     if request.is_revived and scope.wait_dependencies:
         return True

@@ -107,7 +107,7 @@ class Shards:
             for one in branch_ids
         ]
 
-    def has_twins(self, branch_id: BranchId) -> bool:
+    def is_duplicated(self, branch_id: BranchId) -> bool:
         """Returns whether a hand-over has left both a branch and a tombstone with this id."""
         state = self._replicator.machine.state
         return branch_id in state.branches and branch_id in state.expired_branches

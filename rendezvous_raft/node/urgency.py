@@ -3,7 +3,8 @@
 A background registration, and a close of a monitor that follows a change feed, may wait for the
 next log entry. That must not delay a reader. The usual reader is not delayed: the monitor on its
 own node releases it early (R6), whatever the log has. Every other blocked call depends on the log,
-and so does a reader without a context. Their node asks all members to hurry.
+and so does a reader without a context. Their node asks all members to *hurry*: to commit at once
+instead of batching.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from rendezvous_raft.settings.addresses import Address
 
 OWN_DESCRIPTORS = 512
-"""For everything except gRPC connections: files (30), links to members and guests (60), callers of
+"""For everything except gRPC connections: files (30), Raft links to other nodes (60), callers of
 the Raft port that have sent no handshake (64), HTTP (96), host names that are looked up (100), gRPC
 and the event loop (50). The rest is a margin."""
 DESCRIPTORS_MAX = 16_384

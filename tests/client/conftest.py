@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 from balancer import Balancer
+from either_client import EitherClient, OpenClient, close
 from fake_node import FakeNode
-from twins import OpenClient, Twin, close
 
 from rendezvous_raft.client import AsyncClient, Client, RetryPolicy
 
@@ -51,11 +51,11 @@ async def open_client(
 ) -> AsyncIterator[OpenClient]:
     async with AsyncExitStack() as stack:
 
-        def open_one(*nodes: FakeNode, **options: Any) -> Twin:
+        def open_one(*nodes: FakeNode, **options: Any) -> EitherClient:
             options.setdefault("retry", brisk)
             kind, pipeline = request.param
             options.setdefault("pipeline", pipeline)
-            client: Twin = kind([node.address for node in nodes], **options)
+            client: EitherClient = kind([node.address for node in nodes], **options)
             stack.push_async_callback(close, client)
             return client
 

@@ -12,8 +12,8 @@ from contextvars import ContextVar, copy_context
 from dataclasses import replace
 
 import pytest
+from either_client import close
 from support.waiting import until
-from twins import close
 
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.client import Client, background, batches, evidence, queue_budget, reports

@@ -7,8 +7,8 @@ import sys
 from typing import Any
 
 import pytest
+from either_client import OpenClient, call, collect
 from fake_node import FakeNode
-from twins import OpenClient, call, collect
 
 from rendezvous_raft.client import CloseSpec
 from rendezvous_raft.errors import InvalidArgument

@@ -6,8 +6,8 @@ import asyncio
 from typing import Any
 
 import pytest
+from either_client import OpenClient, call
 from fake_node import FakeNode, Hang, Refuse
-from twins import OpenClient, call
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types

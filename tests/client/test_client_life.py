@@ -7,8 +7,8 @@ from typing import Any
 
 import grpc
 import pytest
+from either_client import EitherClient, OpenClient, call, close, collect
 from fake_node import ChannelFault, FakeNode, Hang
-from twins import OpenClient, Twin, call, close, collect
 
 from rendezvous_raft.client import (
     AttemptEnded,
@@ -82,7 +82,7 @@ class ClosingHooks(Hooks):
     """Another task or thread closes the client about its second attempt."""
 
     def __init__(self, *, before: bool) -> None:
-        self.client: Twin | None = None
+        self.client: EitherClient | None = None
         self._before = before
 
     def attempt_started(self, fact: AttemptStarted) -> None:

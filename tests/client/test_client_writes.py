@@ -7,8 +7,8 @@ from typing import Any
 
 import grpc
 import pytest
+from either_client import OpenClient, StartNode, call, collect
 from fake_node import ChannelFault, Die, FakeNode, Hang
-from twins import OpenClient, StartNode, call, collect
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client import (

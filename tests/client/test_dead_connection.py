@@ -12,8 +12,8 @@ from unittest.mock import Mock
 import grpc
 import pytest
 from balancer import Balancer
+from either_client import OpenClient, call, collect
 from fake_node import ChannelFault, FakeNode, Hang
-from twins import OpenClient, call, collect
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client import AsyncClient, RetryPolicy, _connections, transport

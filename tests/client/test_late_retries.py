@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import grpc
 import pytest
+from either_client import call
 from fake_node import ChannelFault
-from twins import call
 
 from rendezvous_raft.client import RetryPolicy, _calls
 from rendezvous_raft.errors import Disconnected, NoLeader

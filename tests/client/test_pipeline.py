@@ -136,7 +136,7 @@ def register(rig, request_id, service="post", **options):
     return rig.start(kind=(_messages.REGISTER_BRANCH, draft), **{"timeout_s": 1e4, **options})[0]
 
 
-def greet(rig, *, takes_series=True):
+def shake_hands(rig, *, takes_series=True):
     """Lets the node answer call 1."""
     (item,) = rig.start(timeout_s=1e4)
     rig.stream.take()
@@ -153,7 +153,7 @@ def groups(rig):
     ("takes_series", "expected"), [(True, [[2, 4, 6, 8], [3, 5, 7, 9]]), (False, [*range(2, 10)])]
 )
 def test_similar_registrations_form_a_series_if_the_node_allows_it(rig, takes_series, expected):
-    greet(rig, takes_series=takes_series)
+    shake_hands(rig, takes_series=takes_series)
     for number in range(8):
         register(rig, f"r{number}", ("post", "like")[number % 2])
     assert groups(rig) == expected
@@ -169,7 +169,7 @@ def test_similar_registrations_form_a_series_if_the_node_allows_it(rig, takes_se
     ids=["a close", "its own request", "another timeout"],
 )
 def test_a_registration_joins_no_series_across(rig, between):
-    greet(rig)
+    shake_hands(rig)
     for name in "abcd":
         register(rig, name)
     between(rig)
@@ -178,7 +178,7 @@ def test_a_registration_joins_no_series_across(rig, between):
 
 
 def test_each_call_of_a_series_gets_its_ids_and_revision_although_the_first_has_left(rig):
-    greet(rig)
+    shake_hands(rig)
     first, *others = (register(rig, name) for name in "abcd")
     (sequences,) = groups(rig)
     first.cancel()
@@ -228,7 +228,7 @@ def test_an_earlier_registration_does_not_make_a_wrong_type_pass():
 
 
 def test_registrations_that_form_no_series_keep_their_order(rig):
-    greet(rig)
+    shake_hands(rig)
     for name, service in zip("abc", ("post", "like", "post"), strict=True):
         register(rig, name, service)
     assert groups(rig) == [2, 3, 4]

@@ -13,8 +13,8 @@ from dataclasses import replace
 
 import grpc
 import pytest
+from either_client import call, close
 from fake_node import Hang
-from twins import call, close
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client import (

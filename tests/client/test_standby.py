@@ -6,8 +6,8 @@ import asyncio
 import sys
 
 import pytest
+from either_client import OpenClient, StartNode, call
 from fake_node import FakeNode, Hang
-from twins import OpenClient, StartNode, call
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client import AsyncClient, Client, RetryPolicy, checks

@@ -8,8 +8,8 @@ import uuid
 from dataclasses import fields, replace
 
 import pytest
+from either_client import call, collect
 from fake_node import Hang
-from twins import call, collect
 
 from rendezvous_raft.client import AsyncClient, BranchSpec, Client, CloseSpec, Hooks, MemberSpec
 from rendezvous_raft.client.results import ScopeDescription

@@ -277,13 +277,13 @@ def test_only_the_first_row_of_a_request_brings_its_history(
 
 
 @pytest.mark.parametrize(
-    ("twin", "doubts"), [("open", ["forgotten"]), ("closed", [""]), ("expired", [])]
+    ("duplicate", "doubts"), [("open", ["forgotten"]), ("closed", [""]), ("expired", [])]
 )
-def test_a_branch_id_that_both_shards_have_used_leaves_doubt(home, twin, doubts):
+def test_a_branch_id_that_both_shards_have_used_leaves_doubt(home, duplicate, doubts):
     home.add(branch("b"))
-    if twin != "open":
+    if duplicate != "open":
         home.close("b")
-    if twin == "expired":
+    if duplicate == "expired":
         home.expire()
     capture, before = snapshot.Capture(home.machine), list(snapshot.rows(home.state))
     other = [["c", *BRANCH[0][1:]], *BRANCH[1:]]

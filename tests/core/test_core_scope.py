@@ -266,7 +266,7 @@ def test_services_and_tags_of_branches(log: Log) -> None:
 
 
 def test_a_long_request_finds_the_same_branches_as_a_short_one() -> None:
-    """Names that a long request never used are found without a look at its branches."""
+    """Names that a long request never used are found without a scan of its branches."""
     # semantics: S1, S2, S3, S3.1, R4
     log = Log()
     log.add(*(branch(f"f{number}", "eu", service="filler") for number in range(250)))

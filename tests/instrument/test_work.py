@@ -126,13 +126,13 @@ def site(store):
     site.post("/", endpoint="publish")(lambda: send(INDEX))
     site.post("/other", endpoint="other")(lambda: send(FEED))
 
-    def look(_, branch_ids):
+    def find_markers(_, branch_ids):
         flask.g.looked_for += branch_ids
         return branch_ids
 
     @site.get("/<kind>")
     def search(kind):
-        flask.g.looked_for, replica = [], Source("replica", look)
+        flask.g.looked_for, replica = [], Source("replica", find_markers)
         store.before_read([VIEWS], replica)
         with {"patient": INDEX, "hasty": HASTY}[kind].awaited() as is_current:
             store.before_read([VIEWS], replica)

@@ -104,7 +104,7 @@ def main():
         patch = vars(owner)[name]
         assert patch is not function
         if inspect.isfunction(function):
-            found = [view for view, look in VIEWS.items() if look(patch) != look(function)]
+            found = [view for view, show in VIEWS.items() if show(patch) != show(function)]
             found += refused_calls(function, hook)
             differences += [f"{owner.__name__}.{name}: {one}" for one in found]
     adapter, cursor = (
@@ -113,7 +113,7 @@ def main():
     )
     ours = adapter._extend(cursor, adapter._Cursor).execute  # This adapter derives classes.
     differences += [
-        f"DictCursor: {view}" for view, look in VIEWS.items() if look(ours) != look(cursor.execute)
+        f"DictCursor: {view}" for view, show in VIEWS.items() if show(ours) != show(cursor.execute)
     ]
     json.dump({"patches": len(patches), "differences": differences}, sys.stdout, indent=1)
 

@@ -208,7 +208,7 @@ async def test_refused_requests_change_nothing(replica):
         post + b"Rendezvous-Index: -1\r\n\r\n": 400,
         post + b"No colon\r\n\r\n": 400,
         post + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\nab": 400,
-        b"\x16\x03\x01 a greeting of TLS\r\n\r\n": 400,
+        b"\x16\x03\x01 a TLS handshake\r\n\r\n": 400,
     }
     for message, status in refused.items():
         reply = await send(replica.address, message)

@@ -13,7 +13,7 @@ from rendezvous_raft.monitor import monitor
 @pytest.mark.parametrize(("probes_per_s", "commit_s"), [(2_000, 0.0), (1_000_000, 0.3)])
 @in_virtual_time
 async def test_a_new_write_waits_for_neither_probes_nor_closes(age_s, probes_per_s, commit_s):
-    """M6.1."""
+    """A backlog must not delay new writes (M6.1)."""
     bench = Bench(rate=probes_per_s)
     bench.service.close_takes_s = commit_s
     bench.probe.visible |= {bench.register(f"old{number}", ago_s=age_s) for number in range(7_000)}
@@ -29,7 +29,7 @@ async def test_a_new_write_waits_for_neither_probes_nor_closes(age_s, probes_per
 
 @in_virtual_time
 async def test_a_monitor_that_is_full_of_old_branches_takes_new_ones(monkeypatch):
-    """M6.1."""
+    """A backlog must not delay new writes (M6.1)."""
     monkeypatch.setattr(monitor, "PENDING_MAX", 100)
     bench = Bench()
     for number in range(100):
@@ -42,7 +42,7 @@ async def test_a_monitor_that_is_full_of_old_branches_takes_new_ones(monkeypatch
 
 @in_virtual_time
 async def test_a_slow_node_gets_a_backlog_in_small_parts():
-    """M6.1."""
+    """A backlog must not delay new writes (M6.1)."""
     bench = Bench()
     bench.service.close_takes_s = 1.0
     bench.probe.visible |= {bench.register(f"old{number}", ago_s=3_600) for number in range(2_000)}

@@ -200,4 +200,4 @@ async def test_a_branch_and_a_tombstone_with_one_id_are_two_uses(bench):
     bench.engine.machine.state.expired_branches.add(["both", "gone"], 0)
     shards, ids = bench.node.shards, ["live", "both", "gone", "new"]
     assert await shards.count_uses(ids, deadline_s=bench.deadline_s) == [1, 2, 1, 0]
-    assert list(filter(shards.has_twins, ids)) == ["both"]
+    assert list(filter(shards.is_duplicated, ids)) == ["both"]

@@ -65,27 +65,27 @@ def test_a_close_at_any_turn_wakes(freshness: Freshness, *, early: bool) -> None
 async def test_whoever_waits_looks_once_at_all_that_a_turn_brought_about(
     bench: NodeBench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A look may cost as much as is open; one for each close would hold the node up for seconds."""
+    """An evaluation may visit all open branches, so one for each close would stall the node."""
     # semantics: R5, R6
     bench.opened(*(branch(f"b{i}", "eu", "us") for i in range(20)))
     waits = [await bench.blocked(bench.wait(scope(region="eu"))) for _ in range(3)]
-    looks = Counter[str]()
+    evaluations = Counter[str]()
     open_in_scope = queries.open_in_scope
 
     def counted(
         state: State, request: Request, in_scope: Scope, *, since: int = 0
     ) -> Iterator[Branch]:
-        looks["from the begin"] += 1
+        evaluations["from the begin"] += 1
         return open_in_scope(state, request, in_scope, since=since)
 
     monkeypatch.setattr(queries, "open_in_scope", counted)
     bench.elsewhere(bench.closing(*(close(f"b{i}", "eu") for i in range(1, 10))))
-    assert not looks, "what held them at first still does"
+    assert not evaluations, "what held them at first still does"
     bench.elsewhere(bench.closing(*(close(f"b{i}", "eu") for i in (0, 10, 11))))
-    assert looks == {"from the begin": 1}, "equal waits share it"
-    looks.clear()
+    assert evaluations == {"from the begin": 1}, "equal waits share it"
+    evaluations.clear()
     await bench.close_all(*(close(f"b{i}", "eu") for i in range(12, 20)))
-    assert looks == {"from the begin": 1}, "when they came; then nobody waited any more"
+    assert evaluations == {"from the begin": 1}, "when they came; then nobody waited any more"
     for call in waits:
         assert (await call).outcome is WaitOutcome.BLOCKED
 
@@ -211,7 +211,7 @@ async def test_a_global_branch_wakes_every_region(bench: NodeBench) -> None:
 async def test_a_branch_opened_between_wake_up_and_answer_does_not_undo_the_release(
     bench: NodeBench,
 ) -> None:
-    """The answer is as of the look that released: at that revision nothing was open."""
+    """The answer is as of the revision that released the wait, at which nothing was open."""
     # semantics: R2, R5
     bench.opened(branch("b1", "eu"))
     call = await bench.blocked(bench.wait(scope(region="eu")))
@@ -287,7 +287,7 @@ async def test_the_time_to_become_fresh_counts(bench: NodeBench) -> None:
     assert now_s() == pytest.approx(1_020)
 
 
-async def test_after_the_first_look_only_the_local_replica_is_asked(bench: NodeBench) -> None:
+async def test_after_the_first_evaluation_only_the_local_replica_is_asked(bench: NodeBench) -> None:
     # semantics: R5
     bench.opened(branch("b1", "eu"))
     call = await bench.blocked(bench.wait(scope(region="eu"), freshness=LINEARIZABLE))

@@ -210,7 +210,7 @@ async def test_a_change_behind_which_the_log_begins_was_made_if_its_leader_still
 
 
 def test_one_change_at_a_time(bench: RaftBench) -> None:
-    """F11."""
+    """A leader refuses a membership change until the previous one is committed (F11)."""
     bench.cut("a")
     leader = bench["a"].raft
     leader.propose_membership(leader.membership.with_member(newcomer("d")))

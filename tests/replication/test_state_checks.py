@@ -57,9 +57,9 @@ class Member:
     def close(self):
         self.closed += 1
 
-    def look(self, after_s=0):
+    def poll(self, after_s=0):
         self.now_s += after_s
-        self.checks.look()
+        self.checks.poll()
 
     def hear(self, digests, own=OWN):
         """Takes digests for the last check. 0: it is being computed. None: it has not begun."""
@@ -68,7 +68,7 @@ class Member:
         self.state_report = {"checked": index, "digest": own}
         for peer, digest in zip(self.peers, digests, strict=True):
             self.progress[peer] = SimpleNamespace(checked=index - (digest is None), digest=digest)
-        self.look()
+        self.poll()
 
     async def digest(self, rows):
         self.rows = lambda: rows
@@ -95,9 +95,9 @@ def pauses(monkeypatch):
 
 def test_the_leader_checks_one_part_in_each_interval(member):
     for count in range(4):
-        member.look(INTERVAL_S - 1)
+        member.poll(INTERVAL_S - 1)
         assert len(member.notes) == member.state_checks == count
-        member.look(1)
+        member.poll(1)
         member.hear([OWN] * 3)
     assert member.notes == [Check(1, part, 3) for part in (0, 1, 2, 0)]
 
@@ -116,9 +116,9 @@ def test_a_check_waits_for_a_settled_leader(member, monkeypatch, obstacle):
     with monkeypatch.context() as patch:
         for name, value in obstacle.items():
             patch.setattr(member, name, value)
-        member.look(INTERVAL_S)
+        member.poll(INTERVAL_S)
     assert not member.notes
-    member.look(INTERVAL_S)
+    member.poll(INTERVAL_S)
     assert len(member.notes) == 1
 
 
@@ -133,7 +133,7 @@ def test_a_check_waits_for_a_settled_leader(member, monkeypatch, obstacle):
     ],
 )
 def test_the_voters_decide_after_a_second_difference(member, digests, verdicts):
-    member.look(INTERVAL_S)
+    member.poll(INTERVAL_S)
     member.hear([OWN, 8, OWN])
     member.hear(digests)
     assert member.notes == [Check(1, 0, 3)] * 2 + verdicts
@@ -153,13 +153,13 @@ def test_only_a_member_that_computes_is_awaited_beyond_the_interval(
     member, digests, own, is_linked, counted
 ):
     member.is_linked = is_linked
-    member.look(INTERVAL_S)
+    member.poll(INTERVAL_S)
     member.hear(digests, own)
     assert member.state_checks == 0
-    member.look(INTERVAL_S)
+    member.poll(INTERVAL_S)
     assert (member.state_checks, len(member.notes)) == (counted, 1)
     member.term += 1
-    member.look()
+    member.poll()
     assert len(member.notes) == 2
 
 
@@ -199,33 +199,33 @@ async def test_a_digest_rests_after_each_slice_and_survives_a_failed_read(member
 
     assert await member.digest(rows()) is None
     assert pauses[1:] == pytest.approx([0.04, 0.08, 0.5])
-    member.look()
+    member.poll()
     assert member.notes == member.halts == []
 
 
-def test_a_part_that_was_equal_at_the_second_look_starts_with_a_clean_record(member):
-    member.look(INTERVAL_S)
+def test_a_part_that_was_equal_at_the_second_check_starts_with_a_clean_record(member):
+    member.poll(INTERVAL_S)
     member.hear([OWN, 8, OWN])
     member.hear([OWN] * 3)
-    member.look(INTERVAL_S)
+    member.poll(INTERVAL_S)
     member.hear([OWN, 8, OWN])
     assert member.notes == [Check(1, part, 3) for part in (0, 0, 1, 1)]
 
 
 def test_a_member_that_could_not_finish_its_digest_does_not_differ(member):
     member.is_linked = False
-    member.look(INTERVAL_S)
+    member.poll(INTERVAL_S)
     member.hear([OWN, 8, OWN])
     member.hear([8, 0, 0])
-    member.look(INTERVAL_S)
+    member.poll(INTERVAL_S)
     assert member.notes[2:] == [Verdict(2, OWN, 0)]
 
 
 def test_the_leader_judges_only_with_its_own_digest_for_the_same_check(member):
-    member.look(INTERVAL_S)
+    member.poll(INTERVAL_S)
     member.hear([OWN] * 3, own=0)
     member.state_report = {"checked": 0, "digest": 8}
-    member.look()
+    member.poll()
     assert (member.state_checks, len(member.notes)) == (0, 1)
 
 
@@ -238,7 +238,7 @@ async def test_a_new_check_replaces_the_digest_in_progress(member, pauses):
 async def test_the_interval_begins_when_the_digest_is_done(member, pauses):
     member.now_s = 5
     await member.digest([])
-    member.look(INTERVAL_S - 1)
+    member.poll(INTERVAL_S - 1)
     assert member.notes == []
-    member.look(1)
+    member.poll(1)
     assert member.notes == [Check(1, 0, 3)]

@@ -45,7 +45,6 @@ NEW_MEMBER = {
 
 
 async def test_a_branch_arrives_with_its_regions_as_a_set(front: FrontEnd) -> None:
-    """W2."""
     # semantics: W2, W2.1, W2.6
     spec = pb.BranchSpec(
         branch_id="b1",
@@ -112,7 +111,6 @@ async def test_a_branch_without_regions_is_global_and_monitored(front: FrontEnd)
 
 
 async def test_closes_arrive_as_meant(front: FrontEnd) -> None:
-    """W4."""
     # semantics: W4, W4.5, W4.6
     specs = [
         pb.CloseSpec(branch_id="a", region="eu"),
@@ -163,7 +161,6 @@ async def test_a_scope_arrives_whole(front: FrontEnd) -> None:
 async def test_the_time_out_of_a_wait_is_capped(
     front: FrontEnd, timeout: Duration | None, expected_s: float
 ) -> None:
-    """R3."""
     # semantics: R3
     for look_once in (False, True):
         await front.stub.WaitRequest(
@@ -203,7 +200,6 @@ async def test_consistency(
 
 
 async def test_a_wait_that_timed_out_tells_why(front: FrontEnd) -> None:
-    """R2."""
     # semantics: R2.1, G3
     still = OpenBranch("b", "post", "t", "/0", ("eu",), 1.25, registered=True)
     front.node.answers["wait"] = WaitAnswer(WaitOutcome.TIMED_OUT, 2.5, 43, (still,), known=False)
@@ -234,7 +230,6 @@ async def test_a_released_wait_has_prevented_an_inconsistency(front: FrontEnd) -
 
 
 async def test_a_detailed_check(front: FrontEnd) -> None:
-    """C1."""
     # semantics: C1, C1.1
     front.node.answers["check"] = CheckAnswer(
         Status.UNKNOWN, {"t": Status.OPEN}, {"eu": Status.CLOSED}, 43
@@ -247,7 +242,6 @@ async def test_a_detailed_check(front: FrontEnd) -> None:
 
 
 async def test_regions_and_dependencies(front: FrontEnd) -> None:
-    """C2, D1."""
     # semantics: C2, D1, 5.8
     by_regions = pb.CheckRequestByRegionsRequest(request_id="r", services=["a", "b", "a"])
     response = await front.stub.CheckRequestByRegions(by_regions)
@@ -292,7 +286,6 @@ async def test_a_page_shrinks_to_what_a_message_may_hold(front: FrontEnd) -> Non
 
 @pytest.mark.parametrize(("batches", "lengths"), [(True, [2, 1]), (False, [1, 1, 1])])
 async def test_subscription_events(front: FrontEnd, batches: bool, lengths: list[int]) -> None:
-    """U1."""
     # semantics: U1, U1.1, U1.2, U1.3, W2.6
     opened = BranchIsOpen("b", "r", "t", b"key", 1_500, is_global=True, revision=40)
     closed = BranchIsClosed("b", "r", is_global=False, revision=42)

@@ -71,7 +71,6 @@ def description(branches: int) -> RequestDescription:
 
 
 async def test_a_description(front: FrontEnd) -> None:
-    """Q1."""
     # semantics: Q1
     front.node.answers["describe"] = description(1)
     response = await front.stub.DescribeRequest(pb.DescribeRequestRequest(request_id="r"))

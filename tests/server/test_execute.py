@@ -317,7 +317,6 @@ async def test_a_client_that_has_finished_still_gets_its_results(front: FrontEnd
 
 
 async def test_a_client_that_goes_away_leaves_nothing_behind(front: FrontEnd) -> None:
-    """G7."""
     # semantics: G7
     gates = [Gate() for _ in range(3)]
     pending = iter(gates)

@@ -174,7 +174,6 @@ async def test_closing_twice_is_fine(front: FrontEnd) -> None:
 
 
 async def test_a_subscription_that_overflows_says_so(front: FrontEnd) -> None:
-    """U3."""
     # semantics: U3
     front.node.subscription_batches = [errors.SubscriptionOverflow("too slow")]
     call = front.stub.Subscribe(pb.SubscribeRequest(service="s", region="eu"))
@@ -184,7 +183,6 @@ async def test_a_subscription_that_overflows_says_so(front: FrontEnd) -> None:
 
 
 async def test_a_cancelled_call_cancels_its_use_case(front: FrontEnd) -> None:
-    """G7."""
     # semantics: G7
     gate = front.node.answers["wait"] = Gate()
     with capture_logs() as logs:

@@ -111,8 +111,8 @@ def single_breaches() -> Iterator[tuple[str, Message, str]]:
     yield "RegisterBranch", register(locator=b"x" * 513), "branch.locator"
     yield "RegisterBranches", register_all(), "branches"
     yield "RegisterBranches", register_all(*[spec] * 1_001), "branches"
-    twin = pb.BranchSpec(service="s", branch_id="same")
-    yield "RegisterBranches", register_all(twin, spec, twin), "branches[2].branch_id"
+    duplicate = pb.BranchSpec(service="s", branch_id="same")
+    yield "RegisterBranches", register_all(duplicate, spec, duplicate), "branches[2].branch_id"
     yield "CloseBranch", pb.CloseBranchRequest(), "close"
     yield "CloseBranch", close(branch_id=""), "close.branch_id"
     yield "CloseBranch", close(region="eu", all_regions=True), "close.region"
@@ -250,7 +250,6 @@ async def test_too_many_regions_is_a_limit_of_the_state(front: FrontEnd) -> None
 
 
 async def test_one_faulty_close_does_not_fail_the_others(front: FrontEnd) -> None:
-    """W5."""
     # semantics: W5
     specs = [
         pb.CloseSpec(branch_id="b0", region="eu"),

@@ -74,7 +74,7 @@ class PreferredLeader:
         """The obstacles that the log has for this term."""
         self._office = (0, False)
         """The term, and whether this node leads in it."""
-        self._look_due_s = self._mark_due_s = self._room_due_s = -math.inf
+        self._poll_due_s = self._mark_due_s = self._room_due_s = -math.inf
         self._marks = (0, 0)
         """Two recent log indexes, the older first. Whoever lacks the older one is behind."""
         self._has_room = True
@@ -90,7 +90,7 @@ class PreferredLeader:
         """What is wrong with the setting, and why the leader is not in a better region."""
         return (*([self._mistake] if self._mistake else []), *self._obstacles)
 
-    def look(self, raft: Raft, transfer: Transfer) -> None:
+    def poll(self, raft: Raft, transfer: Transfer) -> None:
         """Starts a transfer if one is due. It is called in every turn, and mostly does nothing."""
         now_s = raft.clock()
         if raft.leader is not None and raft.leader != self._leader:
@@ -99,10 +99,10 @@ class PreferredLeader:
             self._office = (raft.term, raft.is_leader)
             self._obstacles, self._logged, self._able_since_s = [], set(), {}
             # A new leader knows nothing about its followers until they have answered.
-            self._look_due_s = now_s + (raft.timers.election_min_s if raft.is_leader else 0.0)
-        if now_s < self._look_due_s or self._is_moving():
+            self._poll_due_s = now_s + (raft.timers.election_min_s if raft.is_leader else 0.0)
+        if now_s < self._poll_due_s or self._is_moving():
             return
-        self._look_due_s = now_s + raft.timers.heartbeat_s / 2
+        self._poll_due_s = now_s + raft.timers.heartbeat_s / 2
         if now_s >= self._mark_due_s:
             self._mark_due_s = now_s + raft.timers.election_min_s / 2
             newest = raft.log.last_index() if raft.is_leader else raft.commit_index

@@ -54,7 +54,7 @@ class SlowDisk:
         self._pause_s = 0.0
         self._moving: asyncio.Task[None] | None = None
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Starts a transfer if slow entries add up to two election timeouts. Call it each turn."""
         raft = self._raft
         if not raft.is_leader or len(raft.voters) < raft.quorum:

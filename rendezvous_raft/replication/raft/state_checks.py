@@ -120,7 +120,7 @@ class StateChecks:
 
     # The leader
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Begins or judges a check. It is called in every turn, and mostly does nothing."""
         raft = self._raft
         if not raft.is_leader or raft.successor is not None:

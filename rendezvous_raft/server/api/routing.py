@@ -135,7 +135,7 @@ class Routing:
         if shard == ANY and name.startswith("Close") and len(self._names()) == 1:
             closes = request.closes if name == "CloseBranches" else [request.close]
             chosen = (one.branch_id for one in closes if not is_generated(one.branch_id))
-            shard = ANY if any(map(self.shards.has_twins, chosen)) else HOME
+            shard = ANY if any(map(self.shards.is_duplicated, chosen)) else HOME
         if shard != ANY:
             response = await self._at(shard, name, request, call)
         elif name == "CloseBranch":

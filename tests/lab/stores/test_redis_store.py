@@ -67,7 +67,7 @@ async def test_a_post_is_there_at_once_and_in_the_replica_later(pair: RedisStore
 
 
 async def test_post_and_marker_are_written_as_one(pair: RedisStore) -> None:
-    """B1."""
+    """One transaction has both, so no replica shows the marker without the post (B1)."""
     for number in range(3):
         await pair.write(f"p{number}", b"x", f"branch-{number}")
     async with aclosing(connect(pair.server("eu").port)) as primary:
@@ -79,7 +79,7 @@ async def test_post_and_marker_are_written_as_one(pair: RedisStore) -> None:
 async def test_markers_are_absent_before_the_replication_and_visible_after(
     pair: RedisStore,
 ) -> None:
-    """V21."""
+    """A probe reports only the markers that the server of its region has (V21)."""
     near, far = pair.make_probe("eu"), pair.make_probe("us")
     assert await far.check() == ()
     pair.link.cut()
@@ -307,7 +307,7 @@ async def test_no_branch_stays_open_when_the_feed_fails(
 
 
 async def test_a_monitor_that_finds_a_primary_says_so(tmp_path: Path) -> None:
-    """B14."""
+    """A probe warns that its server is a primary, unless its settings expect one (B14)."""
     server = RedisServer(tmp_path)
 
     async def check(**settings: bool) -> tuple[str, ...]:
@@ -332,7 +332,7 @@ async def test_a_monitor_that_finds_a_primary_says_so(tmp_path: Path) -> None:
 
 
 async def test_a_server_that_evicts_markers_is_warned_of_or_refused(tmp_path: Path) -> None:
-    """B3."""
+    """An eviction policy that can drop markers is a warning, and with `strict` an error (B3)."""
     server = RedisServer(tmp_path, options=("--maxmemory-policy", "allkeys-lru"))
     async with asyncio.timeout(SECONDS):
         await server.start()
@@ -349,7 +349,7 @@ async def test_a_server_that_evicts_markers_is_warned_of_or_refused(tmp_path: Pa
 
 
 async def test_a_cluster_is_refused(tmp_path: Path) -> None:
-    """B4."""
+    """The probe for single servers refuses a server in cluster mode (B4)."""
     (bus,) = free_ports(1)  # by default it is 10,000 above the other, which may be too high
     options = ("--cluster-enabled", "yes", "--cluster-port", str(bus))
     server = RedisServer(tmp_path, options=options)

@@ -54,7 +54,7 @@ async def test_a_new_peer_is_linked_both_ways(
         await until(lambda: set(a.links._links) == {"b", "c"}, "the new link")
         await until(lambda: a.links.is_open(NodeName("c")), "the new link")
         await until(lambda: {"a", "b"} <= set(c.connected), "the links of the new one")
-        assert a.links._guests == {}
+        assert a.links._non_members == {}
         assert a.links._links["b"] is before  # who stays keeps its connection
         a.send("c", read_id=1)
         c.send("a", read_id=2)
@@ -71,11 +71,11 @@ async def test_one_that_is_no_peer_is_heard_and_answered_where_it_says(
     a, b = member("a", ports, keyring), member("b", ports, keyring, "a")
     async with opened(a):
         async with opened(b):
-            await until(lambda: a.links.is_open(NodeName("b")), "a link to the guest")
+            await until(lambda: a.links.is_open(NodeName("b")), "a link to the non-member")
             b.send("a")
             a.send("b")
             await until(lambda: bool(a.received and b.received), "messages")
-        await until(lambda: not a.links._guests, "the end of the visit")
+        await until(lambda: not a.links._non_members, "the end of the visit")
         a.send("b")  # dropped
         assert not a.links.has_room(NodeName("b"))
         assert not a.links.is_open(NodeName("b"))
@@ -91,8 +91,8 @@ async def test_two_who_do_not_count_each_other_as_members_part(ports: dict[str, 
 
 
 @on_both_loops
-async def test_guests_are_few(ports: dict[str, int], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tcp, "GUESTS_MAX", 1)
+async def test_non_members_are_few(ports: dict[str, int], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tcp, "NON_MEMBERS_MAX", 1)
     a = member("a", ports, None)
     async with opened(a):
         first, second = await Stranger.connect(ports), await Stranger.connect(ports)
@@ -132,7 +132,9 @@ async def test_a_peer_that_is_removed_and_does_not_speak_is_parted_with(
         a.send("b")
         await until(lambda: bool(b.received), "a message")
         await until(lambda: not a.links._dropped_links, "the end of the link")
-        await until(lambda: not a.links._guests and not c.links._guests, "the end of visits")
+        await until(
+            lambda: not a.links._non_members and not c.links._non_members, "the end of visits"
+        )
     assert c.received == []
 
 

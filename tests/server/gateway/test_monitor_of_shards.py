@@ -114,12 +114,12 @@ async def test_the_marker_of_one_request_closes_no_branch_of_another(world):
     await watched.follows("home", "s2")
     watched.monitor.closed = closed = Mock(wraps=watched.monitor.closed)
     await watched.replicate(await watched.write("s2", "chosen"))
-    # A later report of this close would make the monitor drop the twin without a look.
+    # A later report of this close would make the monitor drop the duplicate without a probe.
     await until(lambda: closed.called and watched.monitor.statistics().closing == 0)
     with capture_logs() as logs:
-        twin = await watched.write("home", "chosen")
+        duplicate = await watched.write("home", "chosen")
         await until(lambda: any(one["event"] == "close_refused" for one in logs))
-    assert (await watched.client.wait_request(twin.request_id, timeout=0)).timed_out
+    assert (await watched.client.wait_request(duplicate.request_id, timeout=0)).timed_out
 
 
 async def test_the_list_of_one_shard_removes_no_branch_of_another(world):

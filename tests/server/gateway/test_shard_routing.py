@@ -168,7 +168,7 @@ async def is_open(client, context):
 async def test_a_close_without_a_request_never_closes_two_with_the_same_branch_id(world):
     nodes = await world.shards("s2", "s3")
     client = world.sdk(nodes[0])
-    twins = [(await post(client, id_in(name), branch_id="b"))[0] for name in ("home", "s3")]
+    duplicates = [(await post(client, id_in(name), branch_id="b"))[0] for name in ("home", "s3")]
     for entry in (*nodes, await world.gateway(nodes[0])):
         close = pb.CloseBranchRequest(close={"branch_id": "b", "region": "eu"})
         _, message, metadata = await failure_of(world.stub(entry).CloseBranch(close))
@@ -177,14 +177,14 @@ async def test_a_close_without_a_request_never_closes_two_with_the_same_branch_i
     ids = [(await post(client, id_in("s2"), branch_id=one))[1] for one in ("c", None)]
     answer = await client.close_branches([CloseSpec(one, "eu") for one in ("b", *ids, "?!")])
     assert [one.closed for one in answer.results] == [False, True, True, False]
-    assert [await is_open(client, one) for one in twins] == [True, True]
-    await client.close_branch("b", "eu", request_id=twins[1].request_id)
+    assert [await is_open(client, one) for one in duplicates] == [True, True]
+    await client.close_branch("b", "eu", request_id=duplicates[1].request_id)
     with pytest.raises(InvalidArgument, match="must name one"):  # it may be a retry of that close
         await client.close_branch("b", "eu")
-    assert [await is_open(client, one) for one in twins] == [True, False]
+    assert [await is_open(client, one) for one in duplicates] == [True, False]
 
 
-async def test_an_expired_twin_counts_after_the_last_shard_has_retired(world):
+async def test_an_expired_duplicate_counts_after_the_last_shard_has_retired(world):
     home, s2 = await world.shards("s2")
     client, state = world.sdk(home), s2.node.replicator.machine.state
     context, _ = await post(client, "at-home", branch_id="b")

@@ -40,7 +40,7 @@ def worse_phases(old, new):
             return True
         protects_more = new[rules, "stuck"].stale_pages < old[rules, "stuck"].stale_pages
         total_max = before.on_both + protects_more * ADDED_STATEMENTS_MAX * after.requests
-        if protects_more and replica == "stuck":  # Reads move, after looks whose number varies.
+        if protects_more and replica == "stuck":  # The number of marker checks varies.
             return after.on_primary > total_max
         return after.on_primary > before.on_primary or after.on_both > total_max
 

@@ -433,17 +433,17 @@ def test_up_waits_for_a_late_route_table(aws: Faults, monkeypatch: pytest.Monkey
 
 def test_plan_refuses_what_aws_would(aws: Faults) -> None:
     ec2 = aws.client("ec2", US)
-    one, twin, wide = (
+    one, equal, wide = (
         ec2.create_vpc(CidrBlock=block)["Vpc"]["VpcId"]
         for block in ("10.8.0.0/16", "10.8.0.0/24", "10.0.0.0/16")
     )
-    table = ec2.create_route_table(VpcId=twin)["RouteTable"]["RouteTableId"]
+    table = ec2.create_route_table(VpcId=equal)["RouteTable"]["RouteTableId"]
     gateway = ec2.create_internet_gateway()["InternetGateway"]["InternetGatewayId"]
     ec2.create_route(RouteTableId=table, DestinationCidrBlock="10.0.1.0/25", GatewayId=gateway)
     for text, reason in {
         IN_EU + connected(wide): f"10.0.0.0/16 of {wide} overlaps with 10.0.1.0/24",
-        IN_EU + connected(one) + connected(twin): f"overlaps with 10.8.0.0/16 of {one}",
-        IN_EU + connected(twin): f"{table} of {twin} has a route to 10.0.1.0/25",
+        IN_EU + connected(one) + connected(equal): f"overlaps with 10.8.0.0/16 of {one}",
+        IN_EU + connected(equal): f"{table} of {equal} has a route to 10.0.1.0/25",
         IN_EU + connected("vpc-00000000"): "owns no vpc-00000000",
         IN_EU + connected(one, 'route_tables = ["rtb-1"]'): "has no route table rtb-1",
         IN_EU + "nodes = 0\nnon_voters = 1": "at least one node must vote",

@@ -65,7 +65,7 @@ def test_the_blog_misses_its_posts_only_without_rendezvous(visits, tmp_path, mon
 
 @pytest.mark.long
 def test_observing_finds_as_many_stale_reads_as_the_visitor(tmp_path, monkeypatch):
-    monkeypatch.setenv("LAG", "2")  # no write arrives between a look and its read
+    monkeypatch.setenv("LAG", "2")  # no write arrives between a marker check and its read
     (_, missed), log = follow({1, 3, 4}, 2, tmp_path, monkeypatch)
     places = dict(reversed(row) for row in re.findall(r"(\d+)  blog  (blog/\w+.py)", log))
     assert [places["blog/views.py"], places["blog/tasks.py"]] == re.findall(r"(\d+) of 200", missed)

@@ -1,4 +1,4 @@
-"""The scenarios of the fault sweep, and their checks. Each run needs a process of its own."""
+"""The scenarios of the fault sweep, and their checks. Each run needs a separate process."""
 
 from __future__ import annotations
 

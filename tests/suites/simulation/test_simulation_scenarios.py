@@ -90,9 +90,9 @@ def _acknowledge_late(world: World) -> tuple[Host, Host]:
     follower that acknowledges.
     """
     first = world.leader()
-    witness, *rest = followers(world)
-    # Only the witness receives the new entries, and its answers are delayed.
-    world.network.cut(witness.name, first.name)
+    receiver, *rest = followers(world)
+    # Only this follower receives the new entries, and its answers are delayed.
+    world.network.cut(receiver.name, first.name)
     for host in rest:
         world.network.cut(first.name, host.name)
     write(world, first, 12)
@@ -100,7 +100,7 @@ def _acknowledge_late(world: World) -> tuple[Host, Host]:
     isolate(world, first)
     world.advance(3.0)
     (second,) = [host for host in rest if host.is_leader]
-    isolate(world, witness)
+    isolate(world, receiver)
     for host in rest:
         world.network.restore(first.name, host.name)
         world.network.restore(host.name, first.name)
@@ -112,15 +112,15 @@ def _acknowledge_late(world: World) -> tuple[Host, Host]:
     world.advance(2.0)
     assert first.is_leader
     assert term(first) > 2
-    return first, witness
+    return first, receiver
 
 
 def test_f3_an_acknowledgement_of_an_earlier_term_counts_for_nothing() -> None:
     with cluster(nodes=5) as world:
-        first, witness = _acknowledge_late(world)
+        first, receiver = _acknowledge_late(world)
         held = world.network.counts.held
         assert held > 0
-        world.network.restore(witness.name, first.name)
+        world.network.restore(receiver.name, first.name)
         world.advance(0.02)
         write(world, first, 3)
         world.advance(1.0)
@@ -129,8 +129,8 @@ def test_f3_an_acknowledgement_of_an_earlier_term_counts_for_nothing() -> None:
 def test_f3_is_found_when_it_is_planted(monkeypatch: pytest.MonkeyPatch) -> None:
     acks_of_earlier_terms_count(monkeypatch)
     with cluster(nodes=5, ends_well=False) as world:
-        first, witness = _acknowledge_late(world)
-        world.network.restore(witness.name, first.name)
+        first, receiver = _acknowledge_late(world)
+        world.network.restore(receiver.name, first.name)
         world.advance(0.02)
         (found,) = world.judge.violations
         assert found.invariant == "leaders count only real acknowledgements"
@@ -159,8 +159,8 @@ def test_f5_a_death_while_a_snapshot_is_written_keeps_the_log(power: bool) -> No
 
 def _send_a_snapshot_that_the_log_holds(world: World) -> None:
     """Makes a leader answer a log conflict of a restarted node with a snapshot."""
-    old, witness, *others = world.leader(), *followers(world)
-    witness.running.raft.log.store_commit_index = lambda _index: None  # a power loss can drop it
+    old, receiver, *others = world.leader(), *followers(world)
+    receiver.running.raft.log.store_commit_index = lambda _index: None  # a power loss can drop it
     append(old, 30)
     world.advance(1.0)
     for host in others:
@@ -169,7 +169,7 @@ def _send_a_snapshot_that_the_log_holds(world: World) -> None:
     append(old, 10)
     world.advance(1.0)
     for host in others:
-        for apart in (old, witness):
+        for apart in (old, receiver):
             world.network.cut(host.name, apart.name)
             world.network.cut(apart.name, host.name)
     append(old, 1)
@@ -177,10 +177,10 @@ def _send_a_snapshot_that_the_log_holds(world: World) -> None:
     (new,) = [host for host in others if host.is_leader]
     append(new, 5)
     old.kill(power=False)
-    witness.kill(power=False)
-    assert witness.disk.log.last > world.judge.last_committed - 7
-    witness.start()
-    reconnect(world, witness)
+    receiver.kill(power=False)
+    assert receiver.disk.log.last > world.judge.last_committed - 7
+    receiver.start()
+    reconnect(world, receiver)
     world.advance(3.0)
 
 
