@@ -25,21 +25,14 @@ from inspect import signature
 from typing import Any
 from urllib.parse import urlsplit
 
-from rendezvous_raft.context import (
-    use_context,
-)
+from rendezvous_raft.context import use_context
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import tasks
-from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library, LibraryPatcher
-from rendezvous_raft.instrument.patching.versions import OLDEST
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks, Library, LibraryPatcher
 from rendezvous_raft.instrument.request import holds
 from rendezvous_raft.instrument.request.cluster_client import is_standalone
 from rendezvous_raft.instrument.transports import http_clients, kafka, threads
-from rendezvous_raft.propagation import (
-    context_fields,
-    context_headers,
-    message_attributes,
-)
+from rendezvous_raft.propagation import context_fields, context_headers, message_attributes
 from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async
 
 Pattern = re.Pattern[str]
@@ -133,7 +126,8 @@ class ContextInstrumentor(LibraryPatcher):
 
     def _bound(self, name: str) -> Library:
         if name not in HTTP_CLIENTS:
-            return CLIENTS[name].bind(self._trusted)
+            subscriptions = threads.SUBSCRIPTIONS if name == "threads" else {}
+            return Library("", CLIENTS[name], subscriptions).bind(self._trusted)
         held = [
             holds.HeldPaths([one.lower() for one in rule.hold_hosts or "*"], rule.hold_timeout)
             for rule in self.rules
@@ -205,27 +199,21 @@ def _match_target(trusted: Pattern, arguments: Mapping[str, Any]) -> re.Match[st
     return None if is_for_rendezvous else trusted.match(urlsplit(f"//{address}").hostname or "")
 
 
-CLIENTS: dict[str, Library] = {
+CLIENTS: dict[str, Hooks] = {
     **http_clients.SENDERS,
-    "grpcio": Library(
-        OLDEST["grpcio"],
-        {
-            "grpc:insecure_channel": Always(_connect),
-            "grpc:secure_channel": Always(_connect),
-            "grpc.aio:insecure_channel": Always(_connect_async),
-            "grpc.aio:secure_channel": Always(_connect_async),
-        },
-    ),
-    "boto3": Library(OLDEST["boto3"], {"botocore.client:BaseClient._make_api_call": _call_aws}),
-    "aio-pika": Library(OLDEST["aio-pika"], {"aio_pika:Exchange.publish": _publish}),
-    "stomp.py": Library(
-        OLDEST["stomp.py"],
-        {
-            "stomp.protocol:Protocol10.send": _send,
-            "stomp.protocol:Protocol11.send": _send,  # also for version 1.2
-        },
-    ),
-    "threads": threads.THREADS,
+    "grpcio": {
+        "grpc:insecure_channel": Always(_connect),
+        "grpc:secure_channel": Always(_connect),
+        "grpc.aio:insecure_channel": Always(_connect_async),
+        "grpc.aio:secure_channel": Always(_connect_async),
+    },
+    "boto3": {"botocore.client:BaseClient._make_api_call": _call_aws},
+    "aio-pika": {"aio_pika:Exchange.publish": _publish},
+    "stomp.py": {
+        "stomp.protocol:Protocol10.send": _send,
+        "stomp.protocol:Protocol11.send": _send,  # also for version 1.2
+    },
+    "threads": threads.HOOKS,
     **tasks.SENDERS,
     **kafka.SENDERS,
 }

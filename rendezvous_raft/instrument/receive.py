@@ -17,14 +17,7 @@ finished one of them. So the application needs a block for each: `receiving(mess
 from __future__ import annotations
 
 import os
-from collections.abc import (
-    AsyncGenerator,
-    Awaitable,
-    Callable,
-    Iterable,
-    Mapping,
-    Sequence,
-)
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial, wraps
@@ -37,8 +30,7 @@ from rendezvous_raft.client.checks import check_policy, check_timeout
 from rendezvous_raft.context import CONTEXT_HEADER, entered_session, serving
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import tasks
-from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library, LibraryPatcher
-from rendezvous_raft.instrument.patching.versions import OLDEST
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks, Library, LibraryPatcher
 from rendezvous_raft.instrument.request import holds
 from rendezvous_raft.instrument.request.cluster_client import is_standalone
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
@@ -177,7 +169,7 @@ class ReceiverInstrumentor(LibraryPatcher):
             policies[name] = replace(policies[name], start_requests=False)
         if "confluent-kafka" in policies:
             kafka.make_patchable()
-        return {name: RECEIVERS[name].bind(policy) for name, policy in policies.items()}
+        return {name: Library("", RECEIVERS[name]).bind(one) for name, one in policies.items()}
 
     def _patch(self, original: Hook, hook: Hook, patches: Sequence[object]) -> Hook:
         patch = super()._patch(original, hook, patches)
@@ -270,38 +262,23 @@ def _ask_for_context(
     return original(store, operation, options)
 
 
-RECEIVERS: dict[str, Library] = {
-    "flask": Library(OLDEST["flask"], {"flask:Flask.__call__": Always(_serve_wsgi)}),
-    "django": Library(
-        OLDEST["django"],
-        {
-            "django.core.handlers.wsgi:WSGIHandler.__call__": Always(_serve_wsgi),
-            "django.core.handlers.asgi:ASGIHandler.__call__": Always(_serve_asgi),
-        },
-    ),
-    "starlette": Library(
-        OLDEST["starlette"], {"starlette.applications:Starlette.__call__": Always(_serve_asgi)}
-    ),
-    "grpcio": Library(
-        OLDEST["grpcio"],
-        {
-            "grpc:server": Always(_create_server),
-            "grpc.aio:server": Always(_create_aio_server),
-        },
-    ),
-    "aio-pika": Library(
-        OLDEST["aio-pika"],
-        {
-            "aio_pika:Queue.consume": Always(_consume),
-            "aio_pika:IncomingMessage.process": Always(_process),
-        },
-    ),
-    "stomp.py": Library(
-        OLDEST["stomp.py"], {"stomp.transport:BaseTransport.notify": Always(_notify)}
-    ),
-    "boto3": Library(
-        OLDEST["boto3"], {"botocore.client:BaseClient._make_api_call": Always(_ask_for_context)}
-    ),
+RECEIVERS: dict[str, Hooks] = {
+    "flask": {"flask:Flask.__call__": Always(_serve_wsgi)},
+    "django": {
+        "django.core.handlers.wsgi:WSGIHandler.__call__": Always(_serve_wsgi),
+        "django.core.handlers.asgi:ASGIHandler.__call__": Always(_serve_asgi),
+    },
+    "starlette": {"starlette.applications:Starlette.__call__": Always(_serve_asgi)},
+    "grpcio": {
+        "grpc:server": Always(_create_server),
+        "grpc.aio:server": Always(_create_aio_server),
+    },
+    "aio-pika": {
+        "aio_pika:Queue.consume": Always(_consume),
+        "aio_pika:IncomingMessage.process": Always(_process),
+    },
+    "stomp.py": {"stomp.transport:BaseTransport.notify": Always(_notify)},
+    "boto3": {"botocore.client:BaseClient._make_api_call": Always(_ask_for_context)},
     **tasks.RECEIVERS,
     **kafka.RECEIVERS,
 }

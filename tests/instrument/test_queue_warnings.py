@@ -66,11 +66,10 @@ def test_the_light_tables_match_the_hooks():
         place.partition(":")[0]
         for table in (tasks.SENDERS, tasks.RECEIVERS)
         for name in table.keys() - {"celery"}
-        for place in table[name].hooks
+        for place in table[name]
     }
-    assert hooked - {"redis.client"} == set(
-        unsupported_queues.MODULES
-    )  # RQ imports that one before its own
+    # RQ imports `redis.client` before its own modules.
+    assert hooked - {"redis.client"} == set(unsupported_queues.MODULES)
 
 
 def test_other_drivers_and_frameworks_warn_too(tmp_path):

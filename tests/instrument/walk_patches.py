@@ -64,7 +64,7 @@ def instrument_everything():
             kind([kind.rule_type(service=table, regions=["eu"], **fields)], **clients).instrument()
     settings.configure(INSTALLED_APPS=["django_tasks_db"] if django.VERSION >= (5, 2) else [])
     django.setup()
-    places = [place for one in (*CLIENTS.values(), *RECEIVERS.values()) for place in one.hooks]
+    places = [place for one in (*CLIENTS.values(), *RECEIVERS.values()) for place in one]
     for place in places:
         patcher._can_import(place.partition(":")[0])
     for module in filter(find_spec, ADAPTERS):

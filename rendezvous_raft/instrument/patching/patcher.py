@@ -8,10 +8,7 @@ from __future__ import annotations
 import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import (
-    AbstractContextManager,
-    ExitStack,
-)
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from importlib import import_module
@@ -35,6 +32,8 @@ Hook: TypeAlias = Callable[..., Any]
 """Runs instead of a function: `hook(original, *arguments, **options)`. For a method, the first of
 the arguments is its instance. Required arguments come by position, even if the caller has named
 them. All others come as the caller has passed them."""
+Hooks: TypeAlias = Mapping[str, Hook]
+"""Hooks by the functions that they replace, for example `flask:Flask.__call__`."""
 
 
 class Always(partial[Any]):
@@ -209,9 +208,8 @@ class Library:
     """What a `LibraryPatcher` replaces in a library."""
 
     version_min: str
-    """The oldest version that the hooks support."""
-    hooks: Mapping[str, Hook]
-    """The hooks by the functions that they replace, for example `flask:Flask.__call__`."""
+    """The oldest version that the hooks support. Empty: the one in `versions.OLDEST`."""
+    hooks: Hooks
     subscriptions: Mapping[str, Callable[[], AbstractContextManager[None]]] = field(
         default_factory=dict
     )

@@ -10,11 +10,7 @@ without Rendezvous ignores it. `../warnings/unsupported_queues.py` names the que
 
 from __future__ import annotations
 
-from rendezvous_raft.instrument.patching.patcher import Library
 from rendezvous_raft.instrument.tasks import arq, celery, django, dramatiq, huey, rq
-from rendezvous_raft.instrument.tasks.jobs import RESULT_DELAY_S_MAX
-
-__all__ = ["RECEIVERS", "RESULT_DELAY_S_MAX", "SENDERS"]
 
 _QUEUES = {
     "celery": celery,
@@ -24,7 +20,7 @@ _QUEUES = {
     "arq": arq,
     "django-tasks": django,
 }
-SENDERS: dict[str, Library] = {name: queue.SENDER for name, queue in _QUEUES.items()}
+SENDERS = {name: queue.SENDER for name, queue in _QUEUES.items()}
 """The hooks that send tasks and read results, for `[[propagate]]`."""
-RECEIVERS: dict[str, Library] = {name: queue.RECEIVER for name, queue in _QUEUES.items()}
+RECEIVERS = {name: queue.RECEIVER for name, queue in _QUEUES.items()}
 """The hooks that run tasks and store results, for `[[receive]]`."""

@@ -13,8 +13,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
 
-from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
-from rendezvous_raft.instrument.patching.versions import OLDEST
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.instrument.warnings.unsupported_queues import warn_not_covered
@@ -141,21 +140,15 @@ async def _get_status(_: object, original: Hook, job: Any) -> Any:
     return status
 
 
-SENDER = Library(
-    OLDEST["arq"],
-    {
-        "arq.connections:ArqRedis.enqueue_job": _enqueue,
-        "arq.connections:serialize_job": _dump_job,
-        "arq.jobs:deserialize_result": _load_result,
-        "arq.jobs:Job.status": _get_status,
-    },
-)
-RECEIVER = Library(
-    OLDEST["arq"],
-    {
-        "arq.worker:Worker.run_job": Always(_run_job),
-        "arq.worker:deserialize_job_raw": Always(_load_job),
-        "arq.worker:serialize_result": _dump_result,
-        "arq.worker:Worker.finish_job": _finish_job,
-    },
-)
+SENDER: Hooks = {
+    "arq.connections:ArqRedis.enqueue_job": _enqueue,
+    "arq.connections:serialize_job": _dump_job,
+    "arq.jobs:deserialize_result": _load_result,
+    "arq.jobs:Job.status": _get_status,
+}
+RECEIVER: Hooks = {
+    "arq.worker:Worker.run_job": Always(_run_job),
+    "arq.worker:deserialize_job_raw": Always(_load_job),
+    "arq.worker:serialize_result": _dump_result,
+    "arq.worker:Worker.finish_job": _finish_job,
+}

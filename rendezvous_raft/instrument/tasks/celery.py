@@ -13,8 +13,7 @@ from inspect import signature
 from typing import Any
 
 from rendezvous_raft.context import entered_session
-from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
-from rendezvous_raft.instrument.patching.versions import OLDEST
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 
@@ -130,27 +129,21 @@ def _report_failure(
         return original(*arguments, **options)
 
 
-SENDER = Library(
-    OLDEST["celery"],
-    {
-        "kombu.messaging:Producer.publish": _publish,
-        "celery.result:AsyncResult.get": _get_result,
-        "celery.result:AsyncResult.wait": _get_result,
-        "celery.result:AsyncResult._get_task_meta": _get_result,
-        "celery.result:ResultSet.iter_native": _get_results,
-        "celery.backends.redis:RedisBackend._unpack_chord_result": _get_part_of_chord,
-        "celery.backends.base:Backend.chord_error_from_stack": _fail_chord,
-    },
-)
-RECEIVER = Library(
-    OLDEST["celery"],
-    {
-        "celery.app.trace:build_tracer": Always(_build_tracer),
-        "celery.backends.base:Backend.mark_as_done": _report_end,
-        "celery.backends.base:Backend.mark_as_failure": Always(_report_failure),
-        "celery.backends.base:Backend.mark_as_revoked": Always(_report_failure),
-        "celery.backends.base:Backend.store_result": jobs.as_bookkeeping,
-        "celery.backends.base:Backend._call_task_errbacks": jobs.as_application,
-        "celery.backends.base:Backend._get_result_meta": _describe_result,
-    },
-)
+SENDER: Hooks = {
+    "kombu.messaging:Producer.publish": _publish,
+    "celery.result:AsyncResult.get": _get_result,
+    "celery.result:AsyncResult.wait": _get_result,
+    "celery.result:AsyncResult._get_task_meta": _get_result,
+    "celery.result:ResultSet.iter_native": _get_results,
+    "celery.backends.redis:RedisBackend._unpack_chord_result": _get_part_of_chord,
+    "celery.backends.base:Backend.chord_error_from_stack": _fail_chord,
+}
+RECEIVER: Hooks = {
+    "celery.app.trace:build_tracer": Always(_build_tracer),
+    "celery.backends.base:Backend.mark_as_done": _report_end,
+    "celery.backends.base:Backend.mark_as_failure": Always(_report_failure),
+    "celery.backends.base:Backend.mark_as_revoked": Always(_report_failure),
+    "celery.backends.base:Backend.store_result": jobs.as_bookkeeping,
+    "celery.backends.base:Backend._call_task_errbacks": jobs.as_application,
+    "celery.backends.base:Backend._get_result_meta": _describe_result,
+}

@@ -15,8 +15,7 @@ from importlib import import_module
 from typing import Any
 
 from rendezvous_raft.context import current_session
-from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
-from rendezvous_raft.instrument.patching.versions import OLDEST
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.instrument.warnings.unsupported_queues import warn_not_covered
@@ -137,24 +136,18 @@ async def _get_result_async(_: object, original: Hook, *arguments: Any, **option
     return _learn(await original(*arguments, **options))
 
 
-SENDER = Library(
-    OLDEST["django-tasks"],
-    {
-        "django.tasks.base:Task.enqueue": _enqueue,
-        "django.tasks.base:Task.aenqueue": _enqueue_async,
-        "django_tasks.base:Task.enqueue": _enqueue,
-        "django_tasks.base:Task.aenqueue": _enqueue_async,
-        "django_tasks_db.backend:DatabaseBackend.enqueue": _insert,
-        "django_tasks_db.backend:DatabaseBackend.aenqueue": _insert_async,
-        "django_tasks_db.backend:DatabaseBackend.get_result": _get_result,
-        "django_tasks_db.backend:DatabaseBackend.aget_result": _get_result_async,
-    },
-)
-RECEIVER = Library(
-    OLDEST["django-tasks"],
-    {
-        "django_tasks_db.management.commands.db_worker:Worker.run_task": Always(_run_task),
-        "django_tasks_db.models:DBTaskResult.set_successful": _report_end,
-        "django_tasks_db.models:DBTaskResult.set_failed": _report_end,
-    },
-)
+SENDER: Hooks = {
+    "django.tasks.base:Task.enqueue": _enqueue,
+    "django.tasks.base:Task.aenqueue": _enqueue_async,
+    "django_tasks.base:Task.enqueue": _enqueue,
+    "django_tasks.base:Task.aenqueue": _enqueue_async,
+    "django_tasks_db.backend:DatabaseBackend.enqueue": _insert,
+    "django_tasks_db.backend:DatabaseBackend.aenqueue": _insert_async,
+    "django_tasks_db.backend:DatabaseBackend.get_result": _get_result,
+    "django_tasks_db.backend:DatabaseBackend.aget_result": _get_result_async,
+}
+RECEIVER: Hooks = {
+    "django_tasks_db.management.commands.db_worker:Worker.run_task": Always(_run_task),
+    "django_tasks_db.models:DBTaskResult.set_successful": _report_end,
+    "django_tasks_db.models:DBTaskResult.set_failed": _report_end,
+}

@@ -15,8 +15,7 @@ from typing import Any
 from uuid import NAMESPACE_URL, uuid5
 
 from rendezvous_raft.context import entered_session
-from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
-from rendezvous_raft.instrument.patching.versions import OLDEST
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 
@@ -159,23 +158,17 @@ def _ends_at(barrier: Any, key: str) -> list[object]:
         return [None]
 
 
-SENDER = Library(
-    OLDEST["dramatiq"],
-    {
-        "dramatiq.message:Message.encode": _encode,
-        "dramatiq.message:Message.get_result": _get_own_result,
-        "dramatiq.results.backend:ResultBackend.get_result": _get_result,
-        "dramatiq.results.backends.redis:RedisBackend.get_result": _get_result,
-        "dramatiq.rate_limits.barrier:Barrier.wait": _wait_at_barrier,
-    },
-)
-RECEIVER = Library(
-    OLDEST["dramatiq"],
-    {
-        "dramatiq.broker:Broker.emit_before": Always(_before),
-        "dramatiq.broker:Broker.emit_after": Always(_after),
-        "dramatiq.brokers.redis:RedisBroker.enqueue": jobs.as_bookkeeping,
-        "dramatiq.results.backend:ResultBackend.store_result": _store,
-        "dramatiq.results.backend:ResultBackend.store_exception": _store,
-    },
-)
+SENDER: Hooks = {
+    "dramatiq.message:Message.encode": _encode,
+    "dramatiq.message:Message.get_result": _get_own_result,
+    "dramatiq.results.backend:ResultBackend.get_result": _get_result,
+    "dramatiq.results.backends.redis:RedisBackend.get_result": _get_result,
+    "dramatiq.rate_limits.barrier:Barrier.wait": _wait_at_barrier,
+}
+RECEIVER: Hooks = {
+    "dramatiq.broker:Broker.emit_before": Always(_before),
+    "dramatiq.broker:Broker.emit_after": Always(_after),
+    "dramatiq.brokers.redis:RedisBroker.enqueue": jobs.as_bookkeeping,
+    "dramatiq.results.backend:ResultBackend.store_result": _store,
+    "dramatiq.results.backend:ResultBackend.store_exception": _store,
+}

@@ -14,8 +14,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
-from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
-from rendezvous_raft.instrument.patching.versions import OLDEST
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.instrument.warnings.unsupported_queues import warn_not_covered
@@ -124,28 +123,22 @@ def _get(_: object, original: Hook, huey: object, key: object, *rest: Any, **opt
     return value
 
 
-_SERIALIZER: dict[str, Hook] = {
+_SERIALIZER: Hooks = {
     "huey.serializer:Serializer._serialize": Always(_serialize),
     "huey.serializer:Serializer._deserialize": Always(_deserialize),
     "huey.api:Huey.deserialize_task": Always(_load_task),
 }
-SENDER = Library(
-    OLDEST["huey"],
-    {
-        **_SERIALIZER,
-        "huey.api:Huey.serialize_task": Always(_dump_task),
-        "huey.api:Huey.get": _get,
-        "huey.api:Result._get": Always(_get_result),
-    },
-)
-RECEIVER = Library(
-    OLDEST["huey"],
-    {
-        **_SERIALIZER,
-        "huey.api:Huey.execute": Always(_execute),
-        "huey.api:Huey.put_result": _put_result,
-        "huey.api:Huey._run_pre_execute": Always(jobs.as_application),
-        "huey.api:Huey._run_post_execute": Always(jobs.as_application),
-        "huey.signals:Signal.send": Always(jobs.as_application),
-    },
-)
+SENDER: Hooks = {
+    **_SERIALIZER,
+    "huey.api:Huey.serialize_task": Always(_dump_task),
+    "huey.api:Huey.get": _get,
+    "huey.api:Result._get": Always(_get_result),
+}
+RECEIVER: Hooks = {
+    **_SERIALIZER,
+    "huey.api:Huey.execute": Always(_execute),
+    "huey.api:Huey.put_result": _put_result,
+    "huey.api:Huey._run_pre_execute": Always(jobs.as_application),
+    "huey.api:Huey._run_post_execute": Always(jobs.as_application),
+    "huey.signals:Signal.send": Always(jobs.as_application),
+}

@@ -13,8 +13,7 @@ from itertools import chain
 from typing import Any
 
 from rendezvous_raft.context import current_session, use_session
-from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
-from rendezvous_raft.instrument.patching.versions import OLDEST
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 
@@ -170,25 +169,19 @@ def _place_of_callbacks() -> str:
 
 
 _CALLBACKS = _place_of_callbacks()
-SENDER = Library(
-    OLDEST["rq"],
-    {
-        "rq.job:Job.to_dict": _dump_job,
-        "redis.client:Pipeline.execute": _execute,
-        "rq.job:Job.restore": Always(_restore_job),
-        "rq.job:Job.get_status": _ask_for_end(lambda status: status in _ENDED),
-        "rq.job:Job.latest_result": _ask_for_end(lambda result: result is not None),
-        "rq.job:Job.results": _ask_for_end(bool),
-    },
-)
-RECEIVER = Library(
-    OLDEST["rq"],
-    {
-        "rq.job:Job.restore": Always(_restore_job),
-        "rq.job:Job.perform": Always(_perform),
-        f"{_CALLBACKS}execute_success_callback": Always(_call_back),
-        f"{_CALLBACKS}execute_failure_callback": Always(_call_back),
-        f"{_CALLBACKS}execute_stopped_callback": Always(_call_back),
-        "rq.worker.base:BaseWorker.handle_exception": Always(_call_handlers),
-    },
-)
+SENDER: Hooks = {
+    "rq.job:Job.to_dict": _dump_job,
+    "redis.client:Pipeline.execute": _execute,
+    "rq.job:Job.restore": Always(_restore_job),
+    "rq.job:Job.get_status": _ask_for_end(lambda status: status in _ENDED),
+    "rq.job:Job.latest_result": _ask_for_end(lambda result: result is not None),
+    "rq.job:Job.results": _ask_for_end(bool),
+}
+RECEIVER: Hooks = {
+    "rq.job:Job.restore": Always(_restore_job),
+    "rq.job:Job.perform": Always(_perform),
+    f"{_CALLBACKS}execute_success_callback": Always(_call_back),
+    f"{_CALLBACKS}execute_failure_callback": Always(_call_back),
+    f"{_CALLBACKS}execute_stopped_callback": Always(_call_back),
+    "rq.worker.base:BaseWorker.handle_exception": Always(_call_handlers),
+}

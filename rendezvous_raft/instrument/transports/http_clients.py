@@ -15,15 +15,14 @@ from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from copy import copy
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from math import inf
 from typing import Any
 from urllib.parse import urlsplit
 from weakref import WeakSet
 
 from rendezvous_raft.context import CONTEXT_HEADER, RendezvousContext, current_session
-from rendezvous_raft.instrument.patching.patcher import Hook, Library
-from rendezvous_raft.instrument.patching.versions import OLDEST
+from rendezvous_raft.instrument.patching.patcher import Hook, Hooks, Library
 from rendezvous_raft.instrument.request.holds import HeldPaths, Hold
 from rendezvous_raft.propagation import baggage, update_context
 from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async
@@ -43,10 +42,8 @@ _awaited_responses: WeakSet[Any] = WeakSet()
 
 def library_of(name: str, trusted: re.Pattern[str], held: Sequence[HeldPaths]) -> Library:
     """Returns the hooks of a client for the hosts that get the context, and those that are held."""
-    library = SENDERS[name]
-    if held:
-        library = replace(library, hooks={**library.hooks, **_HOLDS.get(name, {})})
-    return library.bind(_Hosts(trusted, held))
+    hooks = {**SENDERS[name], **_HOLDS.get(name, {})} if held else SENDERS[name]
+    return Library("", hooks).bind(_Hosts(trusted, held))
 
 
 @dataclass(frozen=True, slots=True)
@@ -295,30 +292,21 @@ def _text(value: object) -> str:
     return value.decode("latin-1") if isinstance(value, bytes) else str(value)
 
 
-SENDERS = {
-    "requests": Library(OLDEST["requests"], {"requests.adapters:HTTPAdapter.send": _send}),
-    "httpx": Library(
-        OLDEST["httpx"],
-        {
-            "httpx:HTTPTransport.handle_request": _send,
-            "httpx:AsyncHTTPTransport.handle_async_request": _send_async,
-        },
-    ),
-    "aiohttp": Library(
-        OLDEST["aiohttp"],
-        {
-            "aiohttp:ClientRequest.send": _send_aiohttp,
-            "aiohttp:ClientResponse.start": _receive_aiohttp,
-        },
-    ),
-    "urllib": Library("0", {"urllib.request:AbstractHTTPHandler.do_open": _send_urllib}),
-    "urllib3": Library(
-        OLDEST["urllib3"],
-        {"urllib3.connectionpool:HTTPConnectionPool._make_request": _send_urllib3},
-    ),
+SENDERS: dict[str, Hooks] = {
+    "requests": {"requests.adapters:HTTPAdapter.send": _send},
+    "httpx": {
+        "httpx:HTTPTransport.handle_request": _send,
+        "httpx:AsyncHTTPTransport.handle_async_request": _send_async,
+    },
+    "aiohttp": {
+        "aiohttp:ClientRequest.send": _send_aiohttp,
+        "aiohttp:ClientResponse.start": _receive_aiohttp,
+    },
+    "urllib": {"urllib.request:AbstractHTTPHandler.do_open": _send_urllib},
+    "urllib3": {"urllib3.connectionpool:HTTPConnectionPool._make_request": _send_urllib3},
 }
 """The methods with which each client sends one call, and their hooks. See `library_of`."""
-_HOLDS: dict[str, dict[str, Hook]] = {
+_HOLDS: dict[str, Hooks] = {
     "aiohttp": {
         "aiohttp:ClientSession._request": _hold_aiohttp,
         "aiohttp:BaseConnector.connect": _hold_redirect,

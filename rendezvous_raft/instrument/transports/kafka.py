@@ -22,9 +22,9 @@ from rendezvous_raft.context import (
     use_session,
 )
 from rendezvous_raft.instrument.patching.imports import after_import
-from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks
 from rendezvous_raft.instrument.patching.signatures import FunctionProxy
-from rendezvous_raft.instrument.patching.versions import OLDEST, check_version, warn_once
+from rendezvous_raft.instrument.patching.versions import check_version, warn_once
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy, new_request_id
 from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async
 from rendezvous_raft.tracking.unprotected import ContextlessSession
@@ -200,34 +200,23 @@ async def _get_many(
     return partitions
 
 
-SENDERS = {
-    "confluent-kafka": Library(
-        OLDEST["confluent-kafka"], {f"{EXTENSION}:Producer.produce": _produce}
-    ),
-    "aiokafka": Library(
-        OLDEST["aiokafka"],
-        {
-            "aiokafka:AIOKafkaProducer.send": _send,
-            "aiokafka.producer.message_accumulator:BatchBuilder.append": _append,
-        },
-    ),
+SENDERS: dict[str, Hooks] = {
+    "confluent-kafka": {f"{EXTENSION}:Producer.produce": _produce},
+    "aiokafka": {
+        "aiokafka:AIOKafkaProducer.send": _send,
+        "aiokafka.producer.message_accumulator:BatchBuilder.append": _append,
+    },
 }
-RECEIVERS = {
-    "confluent-kafka": Library(
-        OLDEST["confluent-kafka"],
-        {
-            f"{EXTENSION}:Consumer.poll": Always(_poll),
-            f"{EXTENSION}:Consumer.consume": Always(_consume),
-            f"{EXTENSION}:Consumer.close": _close,
-        },
-    ),
-    "aiokafka": Library(
-        OLDEST["aiokafka"],
-        {
-            "aiokafka:AIOKafkaConsumer.getone": Always(_get_one),
-            "aiokafka:AIOKafkaConsumer.getmany": Always(_get_many),
-            "aiokafka:AIOKafkaConsumer.__anext__": Always(_get_next),
-            "aiokafka:AIOKafkaConsumer.stop": _close,
-        },
-    ),
+RECEIVERS: dict[str, Hooks] = {
+    "confluent-kafka": {
+        f"{EXTENSION}:Consumer.poll": Always(_poll),
+        f"{EXTENSION}:Consumer.consume": Always(_consume),
+        f"{EXTENSION}:Consumer.close": _close,
+    },
+    "aiokafka": {
+        "aiokafka:AIOKafkaConsumer.getone": Always(_get_one),
+        "aiokafka:AIOKafkaConsumer.getmany": Always(_get_many),
+        "aiokafka:AIOKafkaConsumer.__anext__": Always(_get_next),
+        "aiokafka:AIOKafkaConsumer.stop": _close,
+    },
 }

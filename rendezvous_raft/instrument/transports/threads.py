@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from rendezvous_raft.context import bind_context, current_session, use_session, variables_of
-from rendezvous_raft.instrument.patching.patcher import Hook, Library
+from rendezvous_raft.instrument.patching.patcher import Hook, Hooks
 
 
 def _submit(
@@ -43,7 +43,7 @@ def _pass_on(greenlet: Any) -> None:
 
 
 @contextmanager
-def _following_gevent() -> Generator[None]:
+def _watching_gevent() -> Generator[None]:
     kind = sys.modules["gevent.greenlet"].Greenlet  # It is compiled, so it cannot be patched.
     kind.add_spawn_callback(_pass_on)
     try:
@@ -65,13 +65,10 @@ def _spawn_bare_greenlet(_: object, original: Hook, *arguments: Any) -> Any:
     return timer, greenlet
 
 
-THREADS = Library(
-    "0",
-    {
-        "concurrent.futures.thread:ThreadPoolExecutor.submit": _submit,
-        "gevent.threadpool:ThreadPool.spawn": _spawn_in_thread,
-        "eventlet.greenthread:GreenThread.__init__": _create_green_thread,
-        "eventlet.greenthread:_spawn_n": _spawn_bare_greenlet,
-    },
-    {"gevent.greenlet": _following_gevent},
-)
+HOOKS: Hooks = {
+    "concurrent.futures.thread:ThreadPoolExecutor.submit": _submit,
+    "gevent.threadpool:ThreadPool.spawn": _spawn_in_thread,
+    "eventlet.greenthread:GreenThread.__init__": _create_green_thread,
+    "eventlet.greenthread:_spawn_n": _spawn_bare_greenlet,
+}
+SUBSCRIPTIONS = {"gevent.greenlet": _watching_gevent}
