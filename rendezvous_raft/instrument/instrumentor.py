@@ -101,10 +101,8 @@ class Instrumentor(Patcher):
         if not standalone:
             from rendezvous_raft.client import AsyncClient, Client  # noqa: PLC0415 - loads gRPC
 
-            client, async_client = (
-                client or Client.from_env(),
-                async_client or AsyncClient.from_env(),
-            )
+            client = client or Client.from_env()
+            async_client = async_client or AsyncClient.from_env()
             use_shards_of(client, async_client)
             use_clients(client, async_client)
         self._client: Any = None if standalone else client

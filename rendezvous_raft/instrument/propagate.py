@@ -31,6 +31,7 @@ from rendezvous_raft.instrument import tasks
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks, Library, LibraryPatcher
 from rendezvous_raft.instrument.request import holds
 from rendezvous_raft.instrument.request.cluster_client import is_standalone
+from rendezvous_raft.instrument.rule import check_switches
 from rendezvous_raft.instrument.transports import http_clients, kafka, threads
 from rendezvous_raft.propagation import context_fields, context_headers, message_attributes
 from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async
@@ -71,8 +72,7 @@ class Propagation:
                 raise InvalidArgument.for_field(name, "must be a list of names")
         if not self.clients or set(self.clients) - CLIENTS.keys():
             raise InvalidArgument.for_field("clients", f"must be among {', '.join(CLIENTS)}")
-        if not isinstance(self.baggage, bool):
-            raise InvalidArgument.for_field("baggage", "must be true or false")
+        check_switches(self, "baggage", "hold")
         if self.baggage and not self.hosts:
             raise InvalidArgument.for_field("baggage", "needs hosts, to whose calls it applies")
         holds.check_fields(self.hold, "hold_hosts", self.hold_hosts, self.hold_timeout)

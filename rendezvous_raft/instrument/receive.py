@@ -34,6 +34,7 @@ from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks, Lib
 from rendezvous_raft.instrument.request import holds
 from rendezvous_raft.instrument.request.cluster_client import is_standalone
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
+from rendezvous_raft.instrument.rule import check_switches
 from rendezvous_raft.instrument.transports import kafka
 from rendezvous_raft.propagation import asgi, wsgi
 from rendezvous_raft.propagation.cookie import BrowserCookie
@@ -84,9 +85,7 @@ class Reception:
     """How many seconds a response waits before it leaves anyway, and is counted."""
 
     def __post_init__(self) -> None:
-        for name in ("start_requests", "cookie"):
-            if not isinstance(getattr(self, name), bool):
-                raise InvalidArgument.for_field(name, "must be true or false")
+        check_switches(self, "start_requests", "cookie", "hold")
         check_policy("on_missing", self.on_missing)
         check_policy("on_timeout", self.on_timeout)
         if self.contexts_from not in get_args(Callers):
@@ -191,23 +190,12 @@ def _serve_asgi(
 
 
 def _create_server(
-    incoming: IncomingPolicy, original: Hook, *arguments: Any, **options: Any
+    kind: str, incoming: IncomingPolicy, original: Hook, *arguments: Any, **options: Any
 ) -> Any:
-    from rendezvous_raft.propagation.grpc import ServerInterceptor  # noqa: PLC0415 - loads gRPC
-
-    return _intercept(ServerInterceptor(admission=incoming), original, *arguments, **options)
-
-
-def _create_aio_server(
-    incoming: IncomingPolicy, original: Hook, *arguments: Any, **options: Any
-) -> Any:
-    from rendezvous_raft.propagation.grpc import AioServerInterceptor  # noqa: PLC0415 - loads gRPC
-
-    return _intercept(AioServerInterceptor(admission=incoming), original, *arguments, **options)
-
-
-def _intercept(interceptor: object, original: Hook, *arguments: Any, **options: Any) -> Any:
     """Creates a server of gRPC with one more interceptor, unless it has one of this kind."""
+    from rendezvous_raft.propagation import grpc  # noqa: PLC0415 - loads gRPC
+
+    interceptor = getattr(grpc, kind)(admission=incoming)
     call = signature(original).bind(*arguments, **options)
     own = call.arguments.get("interceptors") or ()
     if not any(isinstance(one, type(interceptor)) for one in own):
@@ -270,8 +258,8 @@ RECEIVERS: dict[str, Hooks] = {
     },
     "starlette": {"starlette.applications:Starlette.__call__": Always(_serve_asgi)},
     "grpcio": {
-        "grpc:server": Always(_create_server),
-        "grpc.aio:server": Always(_create_aio_server),
+        "grpc:server": Always(_create_server, "ServerInterceptor"),
+        "grpc.aio:server": Always(_create_server, "AioServerInterceptor"),
     },
     "aio-pika": {
         "aio_pika:Queue.consume": Always(_consume),

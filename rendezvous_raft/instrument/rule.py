@@ -68,17 +68,14 @@ class Rule:
 
     def __post_init__(self) -> None:
         for name in ("patterns", "servers", "regions"):
-            names = getattr(self, name)
-            is_list = isinstance(names, list | tuple) and all(isinstance(n, str) for n in names)
-            if not is_list or not names:
+            if not is_name_list(names := getattr(self, name)) or not names:
                 raise InvalidArgument.for_field(name, "must be a list of one or more names")
         if any("://" in server or "@" in server for server in self.servers):
             # It would match no server, and so turn the rule off.
             raise InvalidArgument.for_field(
                 "servers", "must be host:port or host:port/database, without a scheme or a user"
             )
-        if type(self.trust_connection) is not bool:
-            raise InvalidArgument.for_field("trust_connection", "must be true or false")
+        check_switches(self, "trust_connection", "fresh")
         kinds = {"service": str, "tag": str, "timeout": int | float, "primary_after": int | float}
         for name, kind in kinds.items():
             if not isinstance(getattr(self, name), kind):
@@ -136,12 +133,10 @@ class Rule:
         return WaitBeforeRead((self.service,), self.on_timeout, region=region)
 
     def _check_freshness(self) -> None:
-        if type(self.fresh) is not bool:
-            raise InvalidArgument.for_field("fresh", "must be true or false")
         for name in ("fresh_paths", "fresh_tasks"):
             if (names := getattr(self, name)) is None:
                 continue
-            if not (isinstance(names, list | tuple) and all(isinstance(n, str) for n in names)):
+            if not is_name_list(names):
                 raise InvalidArgument.for_field(name, "must be a list of names")
             if not self.fresh:
                 raise InvalidArgument.for_field(name, "needs fresh = true")
@@ -158,3 +153,15 @@ class Rule:
             raise InvalidArgument.for_field(
                 "primary", "must be host:port, without a scheme, a user or a database"
             )
+
+
+def check_switches(rule: object, *names: str) -> None:
+    """Raises `InvalidArgument` if one of these fields of a rule is not a boolean."""
+    for name in names:
+        if not isinstance(getattr(rule, name), bool):
+            raise InvalidArgument.for_field(name, "must be true or false")
+
+
+def is_name_list(value: object) -> bool:
+    """Returns whether the value of a field is a list or tuple of strings."""
+    return isinstance(value, list | tuple) and all(isinstance(one, str) for one in value)

@@ -19,6 +19,7 @@ from rendezvous_raft.context.lineage import CUT_OFF, UNREPORTED
 from rendezvous_raft.context.session import EarlierRequests
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.instrument.request import cluster_client
+from rendezvous_raft.instrument.rule import is_name_list
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.blocks import is_tracked
@@ -65,14 +66,11 @@ def _of_request(timeout: float) -> Hold:
 
 
 def check_fields(is_on: object, field: str, patterns: object, timeout: float) -> None:
-    """Raises `InvalidArgument` for a mistake in `hold`, its patterns or `hold_timeout`."""
-    if not isinstance(is_on, bool):
-        raise InvalidArgument.for_field("hold", "must be true or false")
+    """Raises `InvalidArgument` for a mistake in the patterns of a hold or in `hold_timeout`."""
     check_timeout("hold_timeout", timeout)
     if patterns is None:
         return
-    is_list = isinstance(patterns, list | tuple) and all(isinstance(one, str) for one in patterns)
-    if not (is_list and patterns):
+    if not (is_name_list(patterns) and patterns):
         raise InvalidArgument.for_field(field, "must be a list of one or more patterns")
     if not is_on:
         raise InvalidArgument.for_field(field, "needs hold = true")

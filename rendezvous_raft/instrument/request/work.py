@@ -167,9 +167,8 @@ class Work:
             return
         branch_id = _ids.branch_id(self.name)
         spec = BranchSpec(self.name, branch_id=branch_id, monitored=False)
-        job = Registration(
-            cluster_client.close_waiter(is_async=False).client, session, spec, is_urgent=False
-        )
+        client = cluster_client.close_waiter(is_async=False).client
+        job = Registration(client, session, spec, is_urgent=False)
         session.note_shared()  # A worker in a thread gets no context, and may write after the end.
         jobs = [*(one for one in _jobs_in(session) if not self._is_own(one)), branch_id]
         while len(",".join(jobs)) > NAME_BYTES_MAX:
@@ -202,9 +201,8 @@ class Work:
         else:
             wait([report], REPORT_S)
         if not report.done():
-            await waiter.outage.check(
-                cluster_client.close_waiter(is_async=is_async).client, session
-            )
+            client = cluster_client.close_waiter(is_async=is_async).client
+            await waiter.outage.check(client, session)
         elif error := report.exception():
             _log.error("Readers wait for %s until they time out: %s", jobs[0], error)
 
@@ -233,10 +231,8 @@ class Work:
 
     async def _wait(self, session: Session, *, is_async: bool) -> bool:
         shared = read_state_of(session)
-        budget, began_s = (
-            shared.other_budgets.setdefault(self.name, WaitBudget()),
-            clock.monotonic(),
-        )
+        budget = shared.other_budgets.setdefault(self.name, WaitBudget())
+        began_s = clock.monotonic()
         deadline_s = began_s + self._timeout_s - budget.spent_s(began_s)
         try:
             problem = await self._first_problem(session, deadline_s, is_async=is_async)

@@ -11,6 +11,7 @@ import sys
 from contextlib import ExitStack
 from contextvars import ContextVar
 from dataclasses import replace
+from functools import partial
 from typing import Any
 from uuid import NAMESPACE_URL, uuid5
 
@@ -93,15 +94,11 @@ def _store(
 
 
 def _get_result(_: object, original: Hook, backend: Any, message: Any, **options: Any) -> Any:
-    return _get(lambda one, **given: original(backend, one, **given), message, options)
+    return _get(_, partial(original, backend), message, **options)
 
 
-def _get_own_result(_: object, original: Hook, message: Any, **options: Any) -> Any:
-    """Covers the backends of other packages."""
-    return _get(original, message, options)
-
-
-def _get(get: Hook, message: Any, options: dict[str, Any]) -> Any:
+def _get(_: object, get: Hook, message: Any, **options: Any) -> Any:
+    """Reads a result and its final context. On `Message`, it covers other packages' backends."""
     if _is_nested.get():
         return get(message, **options)
     token, has_ended = _is_nested.set(True), False
@@ -160,7 +157,7 @@ def _ends_at(barrier: Any, key: str) -> list[object]:
 
 SENDER: Hooks = {
     "dramatiq.message:Message.encode": _encode,
-    "dramatiq.message:Message.get_result": _get_own_result,
+    "dramatiq.message:Message.get_result": _get,
     "dramatiq.results.backend:ResultBackend.get_result": _get_result,
     "dramatiq.results.backends.redis:RedisBackend.get_result": _get_result,
     "dramatiq.rate_limits.barrier:Barrier.wait": _wait_at_barrier,
