@@ -121,12 +121,9 @@ class OrderedInstrumentor(Instrumentor):
     def _select_by_names(self, server: str, names: Iterable[str] | None) -> list[Rule]:
         if self._served_by is not self.rules or len(self._served) >= SERVERS_MAX:
             self._served, self._whole, self._served_by = {}, {}, self.rules
-        if (served := self._served.get(server)) is None:
-            served = self._served[server] = self.rules_of(server)
-        spellings = [self.real_names.get(server, server)]
-        if served:  # `init` names this machine in both ways
-            spellings += (_LOOPBACK.sub(name, server) for name in ("localhost:", "127.0.0.1:"))
-        self._unmatched_servers.note([*spellings, *(one.rpartition("/")[0] for one in spellings)])
+        if (served := self._served.get(server)) is None or self._unmatched_servers.is_watching:
+            served = self._served[server] = self.rules_of(server) if served is None else served
+            self._note_server(server, served)
         is_watching = self._unmatched.is_watching or self._unmatched_servers.is_watching
         if not is_watching and all(one.is_whole for one in served):
             self._whole[server] = served
@@ -136,6 +133,15 @@ class OrderedInstrumentor(Instrumentor):
             for rule in served
             if (named is None or rule.is_whole or rule in named) and not is_tracked(rule.service)
         ]
+
+    def _note_server(self, server: str, served: list[Rule]) -> None:
+        """Notes a call to a server with these rules, for the warning of misspelled `servers`."""
+        spellings = [self.real_names.get(server, server)]
+        if served:  # `init` names this machine in both ways
+            spellings += (_LOOPBACK.sub(name, server) for name in ("localhost:", "127.0.0.1:"))
+        spellings += [one.rpartition("/")[0] for one in spellings]
+        is_covered = len(served) == len(self.rules) or any(one.is_whole for one in served)
+        self._unmatched_servers.note(spellings, is_covered=is_covered)
 
     def begin_write(
         self,

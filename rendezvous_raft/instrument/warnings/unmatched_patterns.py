@@ -1,4 +1,9 @@
-"""Reports the patterns of rules that match nothing. A misspelled one leaves data unprotected."""
+"""Warns of entries in a rule's `patterns` or `servers` that match nothing.
+
+A misspelled entry leaves data unprotected. But a correct entry can stay unused too: a process that
+only reads never calls its primary. So an entry of `servers` is reported only if the process also
+calls a server that the rules do not cover, which is the effect of a misspelling.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,8 @@ from rendezvous_raft.context import entered_session
 from rendezvous_raft.system import Logger, clock
 
 PATIENCE_S = 60.0
-"""How long after the first call a pattern may stay without a match."""
+"""How long after the first call a pattern may stay without a match. Without the delay, the first
+call would report the patterns of all other data."""
 UNMATCHED = (
     "%r in the %s of the service %r has matched none of the %d calls of this process so far. If it"
     " is misspelled, its data is not protected"
@@ -22,7 +28,7 @@ _log = Logger("rendezvous_raft.instrument.unmatched")  # the released name
 
 
 class UnmatchedPatterns:
-    """Logs one warning for each idle pattern, after a minute of use or when the process exits.
+    """Logs one warning for each unmatched pattern, after a minute of use or at the process's exit.
 
     Args:
         rules: The rules.
@@ -31,7 +37,7 @@ class UnmatchedPatterns:
 
     def __init__(self, rules: Iterable[Any], setting: str) -> None:
         self._setting = setting
-        self._idle = {
+        self._unmatched = {
             (rule.service, pattern): True
             for rule in rules
             for pattern in getattr(rule, setting)
@@ -39,31 +45,36 @@ class UnmatchedPatterns:
         }
         self._calls = 0
         self._due_s = 0.0
+        self._is_all_covered, self._is_due = True, False
         _all.add(self)
 
     @property
     def is_watching(self) -> bool:
-        """Whether a pattern has neither matched nor been reported."""
-        return bool(self._idle)
+        """Whether `note` needs every call, because a pattern is unmatched and its time is not up."""
+        return bool(self._unmatched) and not self._is_due
 
-    def note(self, names: Sequence[str]) -> None:
-        """Takes the names that a call uses."""
-        if not self._idle or not names:
+    def note(self, names: Sequence[str], *, is_covered: bool = False) -> None:
+        """Notes the names in a call. `is_covered`: no misspelling can have left it unprotected."""
+        if not self._unmatched or not names:
             return
-        for service, pattern in self._idle.copy():
+        self._is_all_covered &= is_covered
+        for service, pattern in self._unmatched.copy():
             if any(fnmatchcase(name, pattern) for name in names):
-                self._idle.pop((service, pattern), None)
+                self._unmatched.pop((service, pattern), None)
         if entered_session() is None:  # A script or a test runner may need none of the data.
             return
         self._calls += 1
         self._due_s = self._due_s or clock.monotonic() + PATIENCE_S
         if clock.monotonic() >= self._due_s:
+            self._is_due = True
             self.report()
 
     def report(self) -> None:
-        """Logs the warnings now, unless the process has made no call."""
-        for service, pattern in self._idle.copy():
-            if self._calls and self._idle.pop((service, pattern), False):
+        """Logs the warnings now, unless no request has made a call or the rules cover all calls."""
+        if not self._calls or self._is_all_covered:
+            return
+        for service, pattern in self._unmatched.copy():
+            if self._unmatched.pop((service, pattern), False):
                 _log.warning(UNMATCHED, pattern, self._setting, service, self._calls)
 
 
