@@ -1,10 +1,10 @@
 """Instruments libraries, so that applications need not call Rendezvous themselves.
 
-Within a request, a write to configured data is tracked as a branch, and a read of such data waits
-until the writes of the request are visible. Outside of a request, nothing happens. `DESIGN.md`
-describes the package, and `docs/instrumentation.md` shows how to use it.
+Within a request, a write to configured data gets a marker, and a read of such data waits until the
+writes of the request are visible. Code outside of requests is tracked only with `outside_requests`.
+`DESIGN.md` describes the package, and `docs/instrumentation.md` shows how to use it.
 
-Importing this package loads nothing else, because `rendezvous run` does it in every process.
+Importing this package loads nothing else, because `rendezvous run` imports it in every process.
 """
 
 from __future__ import annotations

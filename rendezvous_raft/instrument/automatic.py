@@ -1,4 +1,4 @@
-"""Instruments a process by a file of rules, without a change to its code.
+"""Instruments a process as a rules file says, without a change to its code.
 
 `import rendezvous_raft` calls `instrument_process` if the variable `RENDEZVOUS_AUTO` is true. The
 command `rendezvous run` checks the file, sets the variables, and lets Python import this package at
@@ -41,11 +41,11 @@ if TYPE_CHECKING:  # it loads the client, which most processes do not need
 GROUP = "rendezvous_instrumentor"
 """The group of entry points that name the instrumentors of other packages."""
 RULES_VARIABLE = "RENDEZVOUS_AUTO_RULES"
-"""The variable that names the file of rules."""
+"""The variable that names the rules file."""
 RULES_FILE = "rendezvous-rules.toml"
-"""The file of rules without this variable, in the current directory."""
+"""The default rules file, in the current directory."""
 DEFAULTS: dict[str, Any] = {"receive": [{}]}
-"""The tables that a file has unless it has others of their names."""
+"""The tables that apply if the rules file has no table of the same name."""
 # Not "celery": its command imports that before it lets gevent or eventlet patch the process.
 _QUEUES = ("aiokafka", "confluent_kafka.cimpl", "kombu", *unsupported_queues.MODULES)
 INSTRUMENTORS = {
@@ -73,8 +73,8 @@ INSTRUMENTORS = {
     ),
     "sqlalchemy": ("rendezvous_raft.instrument.sqlalchemy:SqlAlchemyInstrumentor", ["sqlalchemy"]),
 }
-"""The instrumentor for each table, and the modules that it is for. It loads after the first import
-of one of them. Those of other packages load at once."""
+"""For each table, its instrumentor and the modules of its libraries. The instrumentor loads after
+the first import of one of these modules. Instrumentors of other packages load at once."""
 _DRIVERS = {
     "dynamodb": "botocore",
     "mongodb": "pymongo",
@@ -84,7 +84,7 @@ _DRIVERS = {
 }
 """The tables whose instrumentors import a library, each with its name on PyPI."""
 SWITCHES = ("outside_requests", "register_all", "standalone", "strict_names")
-"""The settings before the first table. Each is the default of its variable."""
+"""The settings before the first table. An environment variable overrides each of them."""
 _NO_SERVICE = (
     "%s: rule %d of [[%s]] has an empty `service`, whose writes no cluster accepts. Give it the"
     " same name in the rules of all its writers and readers"
@@ -130,12 +130,12 @@ def check_adapters(rules_file: Path) -> list[versions.AdapterCheck]:
 
 
 def instrument_process(environ: Mapping[str, str] = os.environ) -> None:
-    """Instruments the libraries that the file of rules names, each after its import.
+    """Instruments the libraries that the rules file names, each after its import.
 
     If an adapter cannot load, a warning says so, and its library stays as it is.
 
     Raises:
-        InvalidArgument: The file of rules cannot be read. Other mistakes in it, and in the settings
+        InvalidArgument: The rules file cannot be read. Other mistakes in it, and in the settings
             of `Client.from_env`, make the import of the library fail.
     """
     file = Path(environ.get(RULES_VARIABLE) or RULES_FILE)
@@ -158,6 +158,7 @@ def instrument_process(environ: Mapping[str, str] = os.environ) -> None:
 
 
 def _track_outside() -> None:
+    """Turns `outside_requests` on. It runs only in a process that has loaded an instrumentor."""
     resolve_name("rendezvous_raft.instrument.outside_requests:OutsideInstrumentor")(()).instrument()
 
 
@@ -213,6 +214,7 @@ def _read(file: Path) -> tuple[dict[str, bool], dict[str, Any]]:
 def _load_table(
     file: Path, name: str, entries: Any, environ: Mapping[str, str]
 ) -> tuple[type[Patcher], list[Any]]:
+    """Imports the instrumentor of a table, and returns it with the table's checked rules."""
     others = {entry.name: entry.value for entry in entry_points(group=GROUP)}
     places = others | {known: place for known, (place, _) in INSTRUMENTORS.items()}
     place = f"{file}: {name}"

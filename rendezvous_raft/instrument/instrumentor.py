@@ -82,7 +82,7 @@ class Instrumentor(Patcher):
     """
 
     works_standalone: ClassVar[bool] = False
-    """Whether readers can look for markers themselves."""
+    """Whether readers can check for markers on their own connection, and so need no cluster."""
     _counts_missing_contexts = _needs_request = True
 
     def __init__(
@@ -108,10 +108,11 @@ class Instrumentor(Patcher):
         self._client: Any = None if standalone else client
         self._async_client: Any = None if standalone else async_client
         self.reader = Reader(self._client, self._async_client, self.rules)
-        """Lets reads wait."""
+        """Delays each read until there is evidence that it will see the request's writes."""
         self._unmatched = UnmatchedPatterns(self.rules, "patterns")
 
     def _patch(self, original: Hook, hook: Hook, patches: Sequence[object]) -> Hook:
+        """Returns the replacement of a function. Under `--observe`, no hook refuses a call."""
         if self.reader.observes:
             hook = (Always if isinstance(hook, Always) else partial)(_without_refusals, hook)
         return super()._patch(original, hook, patches)
@@ -131,12 +132,12 @@ class Instrumentor(Patcher):
             raise InvalidArgument.for_field("trust_connection = false", NEEDS_CLUSTER.format(cause))
 
     def uninstrument(self) -> None:
-        """See `Patcher.uninstrument`. Reports the patterns that have matched nothing."""
+        """Restores the driver's functions, and reports the patterns that have matched nothing."""
         super().uninstrument()
         self._unmatched.report()
 
     def matching(self, names: Iterable[str]) -> list[Rule]:
-        """Returns the rules for data with one of these names. See `active_rules`."""
+        """Returns those of `active_rules` whose patterns match one of these names."""
         names = tuple(names)
         self._unmatched.note(names)
         if self.reader.observes and names and not self.works_standalone:
@@ -180,7 +181,7 @@ class Instrumentor(Patcher):
         run_now(self.reader.wait(rules, None, is_async=False))
 
     async def wait_async(self, rules: Iterable[Rule]) -> None:
-        """See `wait`."""
+        """Does the same as `wait`, without blocking the event loop."""
         unprotected.note_read(rules := list(rules), is_replica=True, has_source=False)
         await self.reader.wait(rules, None, is_async=True)
 
@@ -192,7 +193,7 @@ class Instrumentor(Patcher):
 
         Args:
             rules: The rules for the data.
-            is_rejected: See `IsRejected`.
+            is_rejected: Says whether an error of the driver proves that nothing was written.
             locator: Where the data is, for the monitor.
 
         Raises:
@@ -216,7 +217,7 @@ class Instrumentor(Patcher):
     async def track_async(
         self, rules: Sequence[Rule], is_rejected: IsRejected
     ) -> AsyncGenerator[list[str]]:
-        """See `track`."""
+        """Does the same as `track`, for asyncio."""
         from rendezvous_raft.shims.tracking import AsyncWriteTracker  # noqa: PLC0415 - loads gRPC
 
         async with AsyncExitStack() as branches:
@@ -233,6 +234,7 @@ class Instrumentor(Patcher):
 
 
 def _without_refusals(hook: Hook, original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    """Runs a hook. If the hook refuses the call, records that and makes the call untracked."""
     try:
         return hook(original, *arguments, **options)
     except NotSupported:

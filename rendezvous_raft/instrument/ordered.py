@@ -1,7 +1,10 @@
-"""The base for datastores whose replicas apply changes in order: SQL, Redis and MongoDB.
+"""The base class for datastores whose replicas apply changes in order: SQL, Redis and MongoDB.
 
-There, a marker that follows a call proves that the call has arrived, whatever the call was. So the
-hooks never change a call. `tracking/writes.py` follows a write, and `tracking/reads.py` a read.
+A replica that has a marker also has every write that preceded the marker. So the hooks add a marker
+after a write, and never change the application's call.
+
+A hook first asks `select` for the rules of its call. It then calls `begin_write` for a write
+(`tracking/writes.py`), or `before_read` for a read (`tracking/reads.py`).
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ __all__ = [
 ]
 
 SERVERS_MAX = 1_000
-"""Servers whose rules an instrumentor remembers."""
+"""For how many servers an instrumentor caches the rules. This bounds its memory."""
 
 _LOOPBACK = re.compile(r"^(localhost|127\.0\.0\.1):")
 _instrumented: dict[OrderedInstrumentor, None] = {}
@@ -64,7 +67,7 @@ async def checkpoint_async(connection: object) -> None:
 
 
 class OrderedInstrumentor(Instrumentor):
-    """Puts markers beside the calls of a driver. See `Instrumentor`.
+    """An `Instrumentor` that writes a marker after each write, and checks for it before a read.
 
     A server is the text `host:port/database`. Where all databases at an address are on one server,
     writes and reads can name it as `host:port`.
@@ -79,19 +82,19 @@ class OrderedInstrumentor(Instrumentor):
         """The rules of each server."""
         self._served_by = self.rules
         self._whole: dict[str, list[Rule]] = {}
-        """The same for servers whose rules do not depend on the names of the data."""
+        """The fast path of `select`: the rules of each server whose rules have no `patterns`."""
         self._unmatched_servers = UnmatchedPatterns(self.rules, "servers")
         self.real_names: dict[str, str] = {}
         """For each server that was asked, the same text with the real name of its database."""
 
     def instrument(self) -> Self:
-        """See `Patcher.instrument`."""
+        """Replaces the driver's functions, and lets `checkpoint()` find this instrumentor."""
         super().instrument()
         _instrumented[self] = None
         return self
 
     def uninstrument(self) -> None:
-        """See `Instrumentor.uninstrument`."""
+        """Restores the driver's functions, and reports the patterns that have matched nothing."""
         _instrumented.pop(self, None)
         super().uninstrument()
         self._unmatched_servers.report()
@@ -106,7 +109,7 @@ class OrderedInstrumentor(Instrumentor):
         return [rule for rule in self.rules if rule.serves(real)]
 
     def note_real_name(self, server: str, real: str) -> None:
-        """Notes what a server without a rule has said about itself."""
+        """Notes the real name of a database that a pooler may offer under an alias."""
         if len(self.real_names) >= SERVERS_MAX:  # The aliases stay, because connections use them.
             self.real_names = {k: v for k, v in self.real_names.copy().items() if k != v}
         self.real_names[server] = real
@@ -157,9 +160,9 @@ class OrderedInstrumentor(Instrumentor):
         Args:
             rules: The rules for the data. `Write.add` takes more.
             server: The server that executes it.
-            origin: See `Source.origin`.
+            origin: The id of the database, which a primary and its replicas share.
             is_async: Whether the driver is one for asyncio.
-            details: See `Write`.
+            details: Further arguments of `Write`.
         """
         session = current_session()
         assert session is not None  # noqa: S101 - hooks run only within a request
@@ -179,5 +182,5 @@ class OrderedInstrumentor(Instrumentor):
         run_now(self.reader.wait(rules, source, is_async=False))
 
     async def before_read_async(self, rules: Iterable[Rule], source: Source) -> None:
-        """See `before_read`."""
+        """Does the same as `before_read`, without blocking the event loop."""
         await self.reader.wait(rules, source, is_async=True)

@@ -1,6 +1,6 @@
 """Gives a session to code outside of requests, and to the threads and processes that code starts.
 
-`outside_requests = true` in the file of rules turns this on.
+`outside_requests = true` in the rules file turns this on.
 
 | the code | its session |
 |---|---|
@@ -10,7 +10,11 @@
 | a function in a pool of processes | the same, of the code that has submitted it |
 
 Nobody can tell a thread that sends one mail from a worker that will serve all users. So neither
-keeps the request, and the reads of both are counted once it has ended.
+keeps the request, and once it has ended, their reads of replicas count as reads without evidence.
+
+A session is the object that collects the markers of some code. For example, a script inserts a row
+and then calls `subprocess.run`. The child gets the row's marker in an environment variable, so its
+reads of a replica wait for that row.
 """
 
 from __future__ import annotations
@@ -42,18 +46,19 @@ VARIABLE = "RENDEZVOUS_PARENT_MARKERS"
 MARKERS_BYTES_MAX = 30_000
 """Linux refuses to start a process with a variable of more than 128 KiB."""
 DAEMON_S = 60.0
-"""How long a daemon thread shares a request that lasts, such as a websocket."""
+"""How long a daemon thread shares a long request, such as a websocket. The thread may be a worker
+for all users, whose possibly stale reads would otherwise never show in the metric."""
 _INHERITED = "_rendezvous_markers"
 """The attribute of a `multiprocessing.Process` that does the same as `VARIABLE`."""
 
 
 class OutsideInstrumentor(LibraryPatcher):
-    """Tracks code outside of requests. See `LibraryPatcher`."""
+    """Hooks the places where the standard library starts threads, processes and servers."""
 
     is_suppressible = False  # `suppress` only affects datastores
 
     def libraries(self) -> Mapping[str, Library]:
-        """See `LibraryPatcher.libraries`."""
+        """Returns the hooks for the standard library."""
         pool = "multiprocessing.pool:Pool"
         hooks: dict[str, Hook] = {
             "socketserver:TCPServer.server_activate": _listen,
@@ -69,7 +74,7 @@ class OutsideInstrumentor(LibraryPatcher):
         return {"threads": Library("0", hooks)}
 
     def instrument(self) -> Self:
-        """See `LibraryPatcher.instrument`."""
+        """Creates the process's session from its parent's markers, and installs the hooks."""
         if not self._additions:
             text = os.environ.pop(VARIABLE, "")
             # A spawned process may load this module only when it runs its function.
@@ -79,7 +84,7 @@ class OutsideInstrumentor(LibraryPatcher):
         return super().instrument()
 
     def uninstrument(self) -> None:
-        """See `Patcher.uninstrument`."""
+        """Removes the process's session and the hooks."""
         context.set_outside(None)
         super().uninstrument()
 
@@ -90,10 +95,12 @@ def _listen(original: Hook, /, *arguments: Any, **options: Any) -> Any:
 
 
 def _serves_others() -> bool:
+    """Returns whether this process is a server or a worker, and not a script."""
     return incoming.has_received() or unsupported_libraries.has_server()
 
 
 def _requests_behind(session: Session | None) -> tuple[Session, ...]:
+    """Returns a session and the earlier requests that it must see, such as those in a cookie."""
     if session is None:
         return ()
     return (*session.earlier.sessions, session) if session.earlier else (session,)
@@ -103,7 +110,11 @@ def _requests_behind(session: Session | None) -> tuple[Session, ...]:
 
 
 class _ThreadSession:
-    """Returns the session of a thread that a request has started."""
+    """Provides the session of a thread that a request has started.
+
+    That is the request's session until the request ends, and then a script session with the
+    request's committed markers.
+    """
 
     def __init__(self, request: Session, *, is_daemon: bool) -> None:
         self._session, self._is_over = request, context.watch_block()
@@ -121,11 +132,12 @@ class _ThreadSession:
 
 
 def _start_thread(original: Hook, thread: Any) -> Any:
+    """Lets a new thread share the current request, by wrapping its `run` until it starts."""
     session = current_session()
-    is_ours = getattr(thread, "_name", "rendezvous").startswith("rendezvous")
-    if session is None or session is context.outside_session() or is_ours:
+    is_internal = getattr(thread, "_name", "rendezvous").startswith("rendezvous")
+    if session is None or session is context.outside_session() or is_internal:
         return original(thread)
-    loan, run = _ThreadSession(session, is_daemon=thread.daemon), thread.run
+    find_session, run = _ThreadSession(session, is_daemon=thread.daemon), thread.run
     had_own = "run" in vars(thread)
 
     def restore() -> None:
@@ -134,13 +146,13 @@ def _start_thread(original: Hook, thread: Any) -> Any:
             if had_own:
                 thread.run = run
 
-    def run_with_loan(*_: object) -> Any:  # Sentry's wrapper passes the thread
+    def run_in_request(*_: object) -> Any:  # Sentry's wrapper passes the thread
         restore()
-        context.borrow(loan)
+        context.borrow(find_session)
         return run()
 
-    thread.run = run_with_loan
-    installed: Callable[[], object] = ref(run_with_loan)  # a cycle would keep the thread alive
+    thread.run = run_in_request
+    installed: Callable[[], object] = ref(run_in_request)  # a cycle would keep the thread alive
     try:
         return original(thread)
     except RuntimeError:  # it has not started
@@ -152,7 +164,11 @@ def _start_thread(original: Hook, thread: Any) -> Any:
 
 
 def _encoded(*others: Session | None) -> str:
-    """Returns the markers for a child. Its parent may wait for it within an open transaction."""
+    """Returns the markers for a child process as text.
+
+    Uncommitted markers are left out. The parent may wait for the child within an open transaction,
+    and the child would wait for that commit in turn.
+    """
     sessions = [one for one in (*others, current_session()) if one is not None]
     markers = tuple(committed_markers(chain(*map(_requests_behind, sessions))).items())
     scripts = [one for one in sessions if isinstance(one, ScriptSession)]
@@ -164,6 +180,7 @@ def _encoded(*others: Session | None) -> str:
 
 
 def _decoded(text: str, *, is_in_pool: bool = False) -> ScriptSession:
+    """Returns the session of a child process, from the result of `_encoded` in its parent."""
     lineage = Lineage.decode(text) or Lineage()
     markers, new_id = dict(lineage.markers), incoming.new_request_id
     if is_in_pool:
@@ -216,7 +233,11 @@ def _enter_process(original: Hook, process: object, /, *arguments: Any, **option
 
 @dataclass(frozen=True, slots=True)
 class _SubmittedFunction:
-    """A function for a pool. It gets its markers when it leaves, because `map` may write first."""
+    """A function for a process pool, which takes its submitter's markers to the worker.
+
+    The markers are collected when the pool pickles the function, because the iterable of a `map`
+    may write after the submission.
+    """
 
     function: Hook
     session: Session | None

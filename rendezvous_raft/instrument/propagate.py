@@ -2,15 +2,16 @@
 
 | client | sends it with |
 |---|---|
-| those in `transports/http_clients.py`, `grpcio` | calls to the rule's hosts. Responses update the context |
+| HTTP clients, `grpcio` | calls to the rule's hosts. Responses update the context |
 | `boto3` | messages to SNS and SQS |
 | `aio-pika` | messages to RabbitMQ |
 | `stomp.py` | messages to ActiveMQ and others |
 | task queues | tasks. See `tasks/` |
 | `confluent-kafka`, `aiokafka` | messages to Kafka |
-| `threads` | functions that a `ThreadPoolExecutor` runs, and greenlets. See `transports/threads.py` |
+| `threads` | functions that a `ThreadPoolExecutor` runs, and greenlets |
 
-The channels of gRPC get the interceptors of `propagation/grpc.py`.
+This is the `[[propagate]]` table of the rules file. `transports/` has the hooks for HTTP, Kafka and
+threads. gRPC channels get the interceptors of `propagation/grpc.py`.
 """
 # ruff: noqa: PLC0415 - only an application that uses gRPC loads it
 
@@ -46,7 +47,7 @@ BATCHES = {"PublishBatch": "PublishBatchRequestEntries", "SendMessageBatch": "En
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Propagation:
-    """Says which clients send the context, and where to.
+    """A `[[propagate]]` rule: which client libraries send the context, and to which hosts.
 
     Raises:
         InvalidArgument: A client is unknown, or hosts are missing.
@@ -64,7 +65,7 @@ class Propagation:
     hold_hosts: Sequence[str] | None = None
     """The other hosts to which `hold` applies, with `*` and `?`. None: all."""
     hold_timeout: float = holds.TIMEOUT_S
-    """How many seconds the calls of a request wait before they leave anyway, and are counted."""
+    """How many seconds the calls of a request wait before they leave without evidence."""
 
     def __post_init__(self) -> None:
         for name in ("clients", "hosts"):
@@ -90,7 +91,7 @@ class Propagation:
 
 
 class ContextInstrumentor(LibraryPatcher):
-    """Lets clients send the context of the current request. See `LibraryPatcher`.
+    """Patches client libraries so that they send the context of the current request.
 
     Example:
         ```python
@@ -113,12 +114,12 @@ class ContextInstrumentor(LibraryPatcher):
 
     @classmethod
     def check_rule(cls, rule: Propagation, *, standalone: bool) -> None:
-        """See `Instrumentor.check_rule`."""
+        """Raises `InvalidArgument` for `hold` in a process without a cluster."""
         if standalone and rule.hold:
             raise InvalidArgument.for_field("hold", holds.NEEDS_CLUSTER)
 
     def libraries(self) -> Mapping[str, Library]:
-        """See `LibraryPatcher.libraries`."""
+        """Returns the hooks of the clients that the rules name, bound to the trusted hosts."""
         names = dict.fromkeys(client for rule in self.rules for client in rule.clients)
         if "confluent-kafka" in names:
             kafka.make_patchable()
@@ -137,6 +138,7 @@ class ContextInstrumentor(LibraryPatcher):
 
 
 def _call_aws(_: Pattern, original: Hook, store: Any, operation: str, options: Any) -> Any:
+    """Adds the context to the attributes of messages for SNS and SQS."""
     is_sent = operation in SENDS or operation in BATCHES
     if is_sent and store.meta.service_model.service_name in {"sns", "sqs"}:
         with use_context(context_to_send()):
@@ -151,6 +153,7 @@ def _call_aws(_: Pattern, original: Hook, store: Any, operation: str, options: A
 async def _publish(
     _: Pattern, original: Hook, exchange: Any, message: Any, *arguments: Any, **options: Any
 ) -> Any:
+    """Adds the context to the headers of an aio-pika message."""
     message = copy(message)  # the application may send it again, in another request
     with use_context(await context_to_send_async()):
         message.headers = {**message.headers, **context_headers()}
@@ -158,6 +161,7 @@ async def _publish(
 
 
 def _send(_: Pattern, original: Hook, connection: Any, /, *arguments: Any, **options: Any) -> Any:
+    """Adds the context to the headers of a STOMP message."""
     with use_context(context_to_send()):
         options |= context_fields()
     return original(connection, *arguments, **options)
@@ -168,6 +172,7 @@ def _with_attributes(message: dict[str, Any]) -> dict[str, Any]:
 
 
 def _connect(trusted: Pattern, original: Hook, *arguments: Any, **options: Any) -> Any:
+    """Creates a gRPC channel, which sends the context if its host is trusted."""
     import grpc
 
     from rendezvous_raft.propagation.grpc import ClientInterceptor
@@ -184,8 +189,8 @@ def _connect_async(trusted: Pattern, original: Hook, *arguments: Any, **options:
     call = signature(original).bind(*arguments, **options)
     if match := _match_target(trusted, call.arguments):
         own = call.arguments.get("interceptors") or ()
-        ours = aio_client_interceptors(baggage=bool(match["baggage"]))
-        call.arguments["interceptors"] = [*ours, *own]
+        added = aio_client_interceptors(baggage=bool(match["baggage"]))
+        call.arguments["interceptors"] = [*added, *own]
     return original(*call.args, **call.kwargs)
 
 

@@ -48,7 +48,7 @@ ALL_ATTRIBUTES = {"All", ".*"}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reception:
-    """Says which libraries receive the context.
+    """A `[[receive]]` rule: which libraries receive the context, and how requests begin.
 
     Raises:
         InvalidArgument: A library is unknown, or a field has another type.
@@ -57,8 +57,8 @@ class Reception:
     libraries: Sequence[str] | None = None
     """The libraries, by their names on PyPI. None: all that the application uses."""
     start_requests: bool = False
-    """Whether calls, tasks and messages of Kafka without a context start a request. For services
-    that users call directly. Behind another one, waits would miss what that one has written."""
+    """Whether calls, tasks and Kafka messages without a context start a request. Use it in services
+    that users call directly. Behind another service, reads would miss that service's writes."""
     on_missing: OnMissing = "proceed"
     """What to do without a context, except in calls that start a request. See `receiving`."""
     contexts_from: Callers = "anybody"
@@ -75,14 +75,14 @@ class Reception:
     cookie_fallback_secret: str = field(default="", repr=False)
     """What signs the cookie if the variable is not set either. `rendezvous init` writes one."""
     on_timeout: OnTimeout = "raise"
-    """What the reads of HTTP requests and gRPC calls do without evidence. `"proceed"`: they read
-    what is there, and are counted. `"raise"`: they follow their rule, as tasks and messages do."""
+    """What the reads of HTTP requests and gRPC calls do without evidence. `"proceed"`: they may
+    return stale data. `"raise"`: they follow their rule, as tasks and messages do."""
     hold: bool = False
     """Whether a response leaves only when the writes of its call are visible in all regions."""
     hold_paths: Sequence[str] | None = None
     """The paths or methods of gRPC to which `hold` applies, with `*` and `?`. None: all."""
     hold_timeout: float = holds.TIMEOUT_S
-    """How many seconds a response waits before it leaves anyway, and is counted."""
+    """How many seconds a response waits before it leaves without evidence."""
 
     def __post_init__(self) -> None:
         check_switches(self, "start_requests", "cookie", "hold")
@@ -124,7 +124,7 @@ class Reception:
 
 
 class ReceiverInstrumentor(LibraryPatcher):
-    """Lets servers and consumers receive the context. See `LibraryPatcher`.
+    """Patches servers and consumers so that each call or message runs in its sender's request.
 
     Example:
         ```python
@@ -143,12 +143,12 @@ class ReceiverInstrumentor(LibraryPatcher):
 
     @classmethod
     def check_rule(cls, rule: Reception, *, standalone: bool) -> None:
-        """See `Instrumentor.check_rule`."""
+        """Raises `InvalidArgument` for `hold` in a process without a cluster."""
         if standalone and rule.hold:
             raise InvalidArgument.for_field("hold", holds.NEEDS_CLUSTER)
 
     def libraries(self) -> Mapping[str, Library]:
-        """See `LibraryPatcher.libraries`."""
+        """Returns the hooks of each library, bound to the merged rules that name the library."""
         policies: dict[str, IncomingPolicy] = {}
         for rule in self.rules:
             held = holds.HeldPaths(rule.hold_paths or ["*"], rule.hold_timeout)
@@ -192,7 +192,7 @@ def _serve_asgi(
 def _create_server(
     kind: str, incoming: IncomingPolicy, original: Hook, *arguments: Any, **options: Any
 ) -> Any:
-    """Creates a server of gRPC with one more interceptor, unless it has one of this kind."""
+    """Creates a gRPC server with the interceptor class named `kind`, unless it has one already."""
     from rendezvous_raft.propagation import grpc  # noqa: PLC0415 - loads gRPC
 
     interceptor = getattr(grpc, kind)(admission=incoming)
@@ -211,6 +211,8 @@ def _consume(
     *rest: Any,
     **options: Any,
 ) -> Any:
+    """Runs the callback of an aio-pika consumer in the request of each message."""
+
     @wraps(callback)
     async def receive(message: Any) -> Any:
         with serving(incoming.of_message(message.headers)):
@@ -224,6 +226,7 @@ def _consume(
 async def _process(
     incoming: IncomingPolicy, original: Hook, message: Any, *arguments: Any, **options: Any
 ) -> AsyncGenerator[Any]:
+    """Runs the `process()` block of an aio-pika message in the request of that message."""
     with serving(incoming.of_message(message.headers) or entered_session()):
         async with original(message, *arguments, **options) as processed:
             yield processed
@@ -232,6 +235,7 @@ async def _process(
 def _notify(
     incoming: IncomingPolicy, original: Hook, transport: object, kind: str, frame: Any = None
 ) -> None:
+    """Runs the listeners of stomp.py in the request of each message."""
     if kind == "message":
         with serving(incoming.of_message(frame.headers)):
             original(transport, kind, frame)

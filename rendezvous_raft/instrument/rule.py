@@ -1,4 +1,7 @@
-"""A rule: which data belongs to a service, and what a read does while that data is late."""
+"""Defines a datastore's rule: which data it protects, and what a read does if a replica lags.
+
+Each `[[postgres]]`, `[[redis]]` or similar entry of the rules file becomes one `Rule`.
+"""
 
 from __future__ import annotations
 
@@ -48,13 +51,13 @@ class Rule:
     timeout: float = 5.0
     """How many seconds all reads of a request wait together."""
     on_timeout: OnTimeout = "raise"
-    """What to do if the data is not visible in time. `"raise"`: the read fails. `"proceed"`: read
-    what is there, and count it. Together with `when_late = "primary"`, no read ever fails."""
+    """What to do if the data is not visible in time. `"raise"`: the read fails. `"proceed"`: it may
+    return stale data, which a metric shows. With `when_late = "primary"`, no read ever fails."""
     when_late: WhenLate = "wait"
     """What a read does while its replica lacks a write. `"primary"`: with Django, SQLAlchemy and
-    pymongo, it goes to the primary. `"wait"`, and with other libraries: it waits."""
+    pymongo, it falls back to the primary. `"wait"`, and with other libraries: it waits."""
     primary_after: float = 0.0
-    """How many seconds a request waits before its reads go to the primary."""
+    """How many seconds a request waits before its reads fall back to the primary."""
     fresh: bool = False
     """SQL, Redis, MongoDB: whether a request or task sees all that was committed before it began,
     whoever wrote it. Each one that reads a replica then costs a checkpoint on the primary."""
@@ -105,7 +108,10 @@ class Rule:
         return any(fnmatchcase(name, pattern) for pattern in self.servers for name in names)
 
     def is_fresh_for(self, session: Session) -> bool:
-        """Returns whether `fresh` applies to a request. For commands, see `tracking/startup_reads.py`."""
+        """Returns whether `fresh` applies to a request.
+
+        It never applies to a script's session, for which `tracking/startup_reads.py` decides.
+        """
         if not self.fresh or session.is_lasting:
             return False
         if self.fresh_paths is None and self.fresh_tasks is None:

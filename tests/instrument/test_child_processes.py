@@ -45,7 +45,7 @@ with multiprocessing.Pool(1) as pool, ProcessPoolExecutor(1) as executor:
     assert output_of(code) == ["True"] * 8
 
 
-def test_a_child_says_that_its_parent_had_no_room_for_all_markers():
+def test_a_child_says_that_its_parent_had_no_space_for_all_markers():
     code = """
 def is_incomplete():
     return bool(current_session().context.lineage.unnamed)

@@ -183,7 +183,7 @@ def test_a_page_without_evidence_is_served_and_counted(fault, site, rendezvous_s
     assert (REGISTRY.get_sample_value(*metric) or 0) - late == (fault != "down")
 
 
-def test_a_job_that_the_cookie_had_no_room_for_is_not_taken_for_finished(site):
+def test_a_job_that_the_cookie_had_no_space_for_is_not_taken_for_finished(site):
     browser = site.test_client()
     browser.post("/")
     for _ in range(cookie.REQUESTS_MAX):

@@ -46,7 +46,7 @@ class _Loader:
         return getattr(object.__getattribute__(self, "_loader"), name)
 
     def exec_module(self, module: ModuleType) -> None:
-        """See `importlib.abc.Loader`."""
+        """Puts the real loader back, and runs the module and then its callbacks."""
         if module.__spec__ is not None and cast("object", module.__spec__.loader) is self:
             module.__spec__.loader = self._loader
         if cast("object", module.__loader__) is self:
@@ -67,7 +67,7 @@ class _Watcher(MetaPathFinder):
         self.repeated: dict[str, list[Callback]] = {}
         """What to call after each import of a module, also after a second one."""
         self.packages: tuple[str, ...] = (OWN,)
-        """What the names of the modules begin with whose imports are always noticed."""
+        """The prefixes of the modules whose imports are always watched."""
         self._thread = _Thread()
 
     def go_first(self) -> None:
@@ -82,7 +82,7 @@ class _Watcher(MetaPathFinder):
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """See `MetaPathFinder`. Returns None for modules that do not matter."""
+        """Asks the other finders for a watched module, and wraps its loader. Ignores the rest."""
         self.go_first()
         if not (name in self.callbacks or name in self.repeated or name.startswith(self.packages)):
             return None

@@ -1,6 +1,14 @@
 """Replaces functions of libraries with hooks, and restores them.
 
 `Patcher` does so at once. `LibraryPatcher` waits until the application imports the library.
+
+A *hook* is a function of Rendezvous that receives the library's function and a call's arguments. A
+*patch* stands in the place of the library's function, and decides for each call whether the hook
+runs. An *adapter* is all patches of one library. Hooks rely on each other, so a library has either
+all of its patches or none.
+
+For example, the patch of `HTTPAdapter.send` calls the original directly outside of a request.
+Within a request it calls `hook(original, *arguments)`, which adds the context header.
 """
 
 from __future__ import annotations
@@ -62,13 +70,13 @@ class Patcher(ABC):
     is_suppressible: ClassVar[bool] = True
     """Whether `suppress` turns the hooks off."""
     _counts_missing_contexts: ClassVar[bool] = False
-    """Whether a call is counted if it belongs to work that has arrived without a context."""
+    """Whether a call in work that has arrived without a context is a read without evidence."""
     _needs_request: ClassVar[bool] = False
     """Whether the hooks ignore the session of code outside of a request."""
     _runs_without_session: ClassVar[bool] = False
     """Whether only `suppress` turns the hooks off."""
     _buried: ClassVar[dict[Hook, Hook]] = {}
-    """Removed patches that a later patch of another library still calls, and what they replaced."""
+    """Removed patches that another library's later patch still calls, with their originals."""
 
     def __init__(self, rules: Iterable[Any]) -> None:
         self.rules: tuple[Any, ...] = tuple(rules)
@@ -213,7 +221,7 @@ class Library:
     subscriptions: Mapping[str, Callable[[], AbstractContextManager[None]]] = field(
         default_factory=dict
     )
-    """For modules that offer callbacks, a block in which ours are registered."""
+    """For modules that offer callbacks, a block during which Rendezvous's are registered."""
 
     def bind(self, setting: object) -> Library:
         """Returns the same library with a setting as the first argument of each hook."""
@@ -241,7 +249,7 @@ class LibraryPatcher(Patcher):
         """Returns the libraries to instrument, by their names on PyPI."""
 
     def hooks(self) -> Iterable[tuple[Any, str, Hook]]:
-        """See `Patcher.hooks`. Imports all libraries."""
+        """Yields the functions to replace in all libraries, and imports these libraries."""
         for library in self.libraries().values():
             for place, hook in library.hooks.items():
                 yield _resolve(place, hook)
@@ -260,7 +268,7 @@ class LibraryPatcher(Patcher):
         return self
 
     def uninstrument(self) -> None:
-        """See `Patcher.uninstrument`."""
+        """Stops waiting for imports, and restores the functions of all libraries."""
         for addition in self._additions:
             forget(addition)
         self._additions.clear()
@@ -279,6 +287,7 @@ class LibraryPatcher(Patcher):
         ]
 
     def _add(self, name: str, library: Library, module: str, adapter: _Adapter) -> None:
+        """Patches one module of a library, which the application has just imported."""
         versions.check_version(name, library.version_min)
         places = [place for place in library.hooks if place.partition(":")[0] == module]
         hooks = [_resolve(place, library.hooks[place]) for place in places]
@@ -331,6 +340,7 @@ def _obstacle(owner: Any, name: str, hook: Hook) -> str:
 
 
 def _resolve(place: str, hook: Hook) -> tuple[Any, str, Hook]:
+    """Returns the class or module and the function's name for `module:Class.name`, and the hook."""
     module, _, path = place.partition(":")
     owner, _, name = path.rpartition(".")
     found = resolve_name(f"{module}:{owner}")

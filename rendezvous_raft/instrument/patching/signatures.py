@@ -94,7 +94,7 @@ def by_position(
 
 
 def accepts_calls(hook: Callable[..., Any], function: Callable[..., Any]) -> bool:
-    """Returns whether a hook has room for the arguments that each call of a function has."""
+    """Returns whether a hook accepts the required arguments of a function."""
     names = required_names(function)
     try:
         inspect.signature(hook).bind_partial(function, *names)

@@ -1,1 +1,1 @@
-"""What a request does apart from any datastore: its start, holds, work and fresh blocks."""
+"""The parts of a request that need no driver: its start, `hold()`, `Work` and `fresh()`."""

@@ -1,4 +1,8 @@
-"""The connection to the cluster for what belongs to no datastore: holds and work."""
+"""Provides the cluster client for `hold()` and `Work`, and says whether there is a cluster.
+
+Each datastore's instrumentor has a client. Holds and jobs belong to no datastore, so they use the
+client of the latest instrumentor.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ NEEDS_CLUSTER = (
 )
 
 _waiters: dict[bool, CloseWaiter] = {}
-"""By whether the client is one for asyncio."""
+"""The waiter for asyncio under True, and the synchronous one under False."""
 
 
 def is_standalone() -> bool:
@@ -28,14 +32,16 @@ def is_standalone() -> bool:
 
 
 def use_clients(client: Client, async_client: AsyncClient) -> None:
-    """Shares the clients of an instrumentor. Those of the latest one count."""
+    """Lets holds and jobs use an instrumentor's clients, and applies `register_all`."""
     _waiters.update({False: CloseWaiter(client), True: CloseWaiter(async_client)})
     if inputs.is_switched_on(REGISTER_ALL_VARIABLE, os.environ):
         onlookers.add(REGISTER_ALL_VARIABLE)
 
 
 def close_waiter(*, is_async: bool) -> CloseWaiter:
-    """Returns a shared client. Without an instrumentor, it has the settings of `Client.from_env`.
+    """Returns the shared object that waits until branches are closed.
+
+    In a process without an instrumentor, its client has the settings of `Client.from_env`.
 
     Raises:
         InvalidArgument: One of these settings is missing or malformed.

@@ -1,4 +1,8 @@
-"""The block whose reads are fresh. `tracking/checkpoints.py` has the mechanism."""
+"""Defines `fresh()`, a block whose reads see everything that was committed before it began.
+
+The block only notes its start in the session. A read within it then waits for a checkpoint: an
+empty barrier write on the primary (`tracking/checkpoints.py`).
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,11 @@
-"""Delays what leaves a request until the monitors have seen its writes in all regions.
+"""Delays a response or an outgoing call until the request's writes are visible in all regions.
 
-After that, every reader sees the writes, also one that gets no context: another user, the receiver
-of a webhook, or whoever opens a mail. A hold never fails. If it ends without evidence, it is
-counted.
+After such a *hold*, every reader sees the writes, even one that gets no context: another user, the
+receiver of a webhook, or whoever opens a mail. For example, a view commits an order and calls a
+webhook. The call leaves when the monitors have closed the order's branch in every region.
+
+A hold never fails the request, and never waits for the request's own open transaction. If it ends
+without evidence, it increments `rendezvous_reads_without_evidence_total`.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ if TYPE_CHECKING:
     from rendezvous_raft.client.results import BranchDescription
 
 TIMEOUT_S = 5.0
+"""The default timeout of a request's holds, so that a stuck replica cannot block it for ever."""
 NEEDS_CLUSTER = cluster_client.NEEDS_CLUSTER.format("only monitors see the replicas of all regions")
 NO_REQUEST = "hold() was called outside of a request. In a thread, use bind_context"
 UNCOMMITTED = "its own transaction is still open. Commit before the response, the call or hold()"
@@ -48,7 +52,7 @@ def hold(timeout: float = TIMEOUT_S) -> bool:
 
     Returns:
         False if the writes may not be visible: the time is over, no node answers, a transaction of
-        the request is still open, or there is no current request. That is counted.
+        the request is still open, or there is no current request.
     """
     return _of_request(timeout).wait()
 
@@ -78,13 +82,13 @@ def check_fields(is_on: object, field: str, patterns: object, timeout: float) ->
 
 @dataclass(frozen=True, slots=True)
 class HeldPaths:
-    """The paths of calls whose responses are held, or the hosts of calls that are held."""
+    """Selects what a rule holds: responses by their path, or outgoing calls by their host."""
 
     patterns: Sequence[str]
     timeout_s: float
 
     def matches(self, name: str) -> bool:
-        """Returns whether a path or a host is among them."""
+        """Returns whether a path or a host matches one of the patterns."""
         return any(fnmatchcase(name, pattern) for pattern in self.patterns)
 
 
@@ -108,11 +112,11 @@ class Hold:
         self._is_visible = True
 
     def wait(self) -> bool:
-        """See `hold`."""
+        """Blocks until the writes are visible in all regions. Returns False if they may not be."""
         return run_now(self._wait(is_async=False))
 
     async def wait_async(self) -> bool:
-        """See `hold`."""
+        """Does the same as `wait`, without blocking the event loop."""
         return await self._wait(is_async=True)
 
     async def _wait(self, *, is_async: bool) -> bool:

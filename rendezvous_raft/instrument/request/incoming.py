@@ -1,7 +1,10 @@
-"""Decides to which request a call or a message belongs if it has no readable context.
+"""Decides to which request an incoming call or message belongs, and starts new requests.
 
-Instrumented reads do not wait outside of a request. So work whose context was lost gets a request
-that says so, and its reads follow the policy of their rule.
+With a readable context, the work continues its sender's request. Without one, it starts a request
+if the rule has `start_requests`, and otherwise belongs to none.
+
+A damaged context may have named writes. So a message with a damaged context gets a request that is
+marked as incomplete. Its reads have no evidence, and follow `on_timeout` of their rule.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ if TYPE_CHECKING:
 
 _ids = IdFactory(now_ms=clock.time_ms)
 _routers: list[ref[Any]] = []
-"""Of the clients of the instrumentors, which will register the writes of new requests."""
+"""The shard routers of the instrumentors' clients, which choose the shard of a new request."""
 _has_received = False
 
 
@@ -40,7 +43,8 @@ def receiving(message: object, *, on_missing: OnMissing = "raise") -> Generator[
     Args:
         message: See `find_context`.
         on_missing: What to do if it has no context. `"raise"`: reads have no evidence, and follow
-            `on_timeout` of their rule. `"proceed"`: they do not wait, and the message is counted.
+            `on_timeout` of their rule. `"proceed"`: they do not wait, and the message counts as one
+            read without evidence.
     """
     check_policy("on_missing", on_missing)
     if (session := IncomingPolicy(on_missing=on_missing).of_message(message)) is None:
@@ -66,7 +70,7 @@ def has_received() -> bool:
 
 
 def new_request_id() -> str:
-    """Returns the id of a request that begins here."""
+    """Returns the id of a request that begins here. With shards, the id names one of them."""
     request_id = _ids.request_id()
     known = [routes.router for one in _routers if (routes := one())] if _routers else []
     if known and (routers := [router for router in known if router and router.map.version]):
@@ -83,23 +87,30 @@ def use_shards_of(*clients: Client | AsyncClient) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IncomingPolicy:
-    """The policy for what one library receives. `Reception` describes the fields."""
+    """The merged `[[receive]]` rules of one library. `receive.Reception` describes the fields.
+
+    The middleware of `propagation` uses this class through its `Admission` protocol.
+    """
 
     start_requests: bool = False
     on_missing: OnMissing = "proceed"
     contexts_from: edge.Callers = "anybody"
     cookie: BrowserCookie | None = None
     proceeds: bool = False
+    """Whether a rule has `on_timeout = "proceed"`."""
     holds: tuple[HeldPaths, ...] = ()
 
     def accepts(self, context: RendezvousContext, addresses: Iterable[str]) -> bool:
-        """See `Admission.accepts`."""
+        """Returns whether to use the context of a call that has come through these addresses."""
         if self.start_requests and edge.has_impossible_marker(context):
             return False
         return edge.is_among(self.contexts_from, addresses)
 
     def hold_of(self, paths: Iterable[str], session: Session) -> Hold | None:
-        """See `Admission.hold_of`. Some frameworks serve a path also with repeated slashes."""
+        """Returns the hold for the response to a call, or None if no rule holds its path.
+
+        Repeated slashes count as one, because some frameworks serve such paths too.
+        """
         if not _has_received:
             note_server()
         for held in self.holds:
@@ -109,7 +120,7 @@ class IncomingPolicy:
         return None
 
     def of_call(self, *, is_damaged: bool) -> Session | None:
-        """Returns the request of a call without a context. At the edge, that is the normal case."""
+        """Returns the request of a call without a readable context, such as a browser's."""
         if not self.start_requests:
             return self._without_context(is_damaged=is_damaged)
         if is_damaged:  # Anybody can send a header here, and none may cause an error page.
@@ -117,7 +128,7 @@ class IncomingPolicy:
         return new_request()
 
     def of_message(self, message: object) -> Session | None:
-        """Returns the request of a message. If that is the current one, it learns the context."""
+        """Returns the request of a message. The current request merges a context with its id."""
         note_server()
         faults: list[str] = []
         context = find_context(message, on_dropped=faults.append)

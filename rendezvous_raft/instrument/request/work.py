@@ -1,8 +1,11 @@
 """Lets a page wait for work that leaves no marker, such as the update of a search index.
 
-Each job is a branch without a monitor, which its worker closes. The context of its message has the
-id of that branch as its zone. So the worker knows which branch is its own, also if the request has
-sent several jobs, and every SDK and every queue passes that on.
+Each job is a branch without a monitor. `Work.expected` registers the branch, `Work.performed`
+closes it in the worker, and `Work.awaited` waits for the close. The worker closes the branch only
+after the cluster knows the job's own writes, so the reader can wait for those too.
+
+A request may send several jobs, so a worker must know which branch is its own. The branch's id
+travels in the context's `zone` field, which every SDK and every queue passes on.
 """
 
 from __future__ import annotations
@@ -42,12 +45,14 @@ if TYPE_CHECKING:
     from rendezvous_raft.client.results import BranchDescription
 
 NAME_LENGTH_MAX = 36
-"""With it, the zone of a message has room for two jobs. With 15 characters, it has for three."""
+"""The zone of a message fits two jobs with names of this length, or three with 15 characters."""
 REPORT_S = 2.0
-"""How long the end of a job waits for the cluster. The report then continues in the background."""
+"""How long a worker waits for the close of its job, because its process may exit afterwards. The
+close then continues in the background."""
 PATIENCE_S = 60.0
-"""How long it does."""
+"""How long the background close waits for missing registrations before it logs an error."""
 PAUSE_S = 0.02
+"""The first pause between its attempts. The pauses grow, so that they do not flood a node."""
 LATE_JOB_ADVICE = "Is a worker running, and was its job sent within `with work.expected():`?"
 
 ValueT = TypeVar("ValueT")
@@ -107,7 +112,8 @@ class Work:
         name: The same in the sender, the worker and the reader, and not the service of a rule.
         timeout: How many seconds a request waits for this work.
         on_timeout: What happens then. `"raise"`: `awaited` raises the error. `"proceed"`: it yields
-            False, and that is counted. The jobs in a cookie or a token never cause an error.
+            False, and records a read without evidence. The jobs in a cookie or a token never cause
+            an error.
 
     Raises:
         InvalidArgument: An argument is invalid, or the process is standalone.
@@ -216,6 +222,7 @@ class Work:
         yield session is None or await self._wait(session, is_async=is_async)
 
     def _observe(self, session: Session, place: str) -> None:
+        """Records for `--observe` whether the reader would have waited, without delaying it."""
         from rendezvous_raft.client import background  # noqa: PLC0415 - loads gRPC
 
         def check() -> None:
@@ -230,6 +237,7 @@ class Work:
             background.run_in_thread(cluster_client.close_waiter(is_async=False).client, check)
 
     async def _wait(self, session: Session, *, is_async: bool) -> bool:
+        """Waits within the request's time budget. Returns whether all jobs have ended."""
         shared = read_state_of(session)
         budget = shared.other_budgets.setdefault(self.name, WaitBudget())
         began_s = clock.monotonic()
@@ -313,6 +321,7 @@ def _is_late(error: RendezvousError) -> bool:
 
 
 def _jobs_in(session: Session) -> list[str]:
+    """Returns the branch ids of the jobs that the session's zone names."""
     return [one for one in (session.zone or "").split(",") if horizon.split(one)[0]]
 
 

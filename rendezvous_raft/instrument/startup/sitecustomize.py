@@ -21,7 +21,8 @@ LIBRARIES = frozenset(
     | {"aio_pika", "aiokafka", "boto3", "confluent_kafka", "kombu", "pynamodb", "stomp"}
     | {"django", "flask", "grpc", "starlette"}
 )
-"""What makes a process a likely part of the application. Many tools use clients of HTTP."""
+"""A process that imports one of these is probably part of the application. HTTP clients are not
+listed, because many unrelated tools use them."""
 
 
 class Reminder:
@@ -34,14 +35,14 @@ class Reminder:
         self._warning = warning
 
     def find_spec(self, name: str, *_: object, **__: object) -> None:
-        """See `importlib.abc.MetaPathFinder`."""
+        """Prints the warning if it is due, and leaves the import to the other finders."""
         if self._warning and name in LIBRARIES and sys.stderr and PathFinder.find_spec(name):
             sys.stderr.write(self._warning)
             self._warning = ""
 
 
 def run_hidden_module() -> None:
-    """Runs the module of this name that the environment would import without this directory."""
+    """Runs the environment's own `sitecustomize`, which this file hides from Python."""
     here = Path(__file__).parent
     own = [(index, entry) for index, entry in enumerate(sys.path) if Path(entry) == here]
     # That module may look for a hidden one too. If it found this one, neither would ever end.

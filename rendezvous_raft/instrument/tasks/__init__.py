@@ -1,11 +1,11 @@
 """Carries the context through task queues.
 
 A task belongs to the request that has sent it. Its result carries the context back, so whoever
-depends on its end learns of its writes: the caller, the callback of a chord, or a dependent task.
+depends on the task learns of its writes: the caller, the callback of a chord, or a dependent task.
 
 `jobs.py` has the steps that all queues share. Each other module says where one queue keeps the
 context, and at which of its functions the steps happen. The context always travels where a process
-without Rendezvous ignores it. `../warnings/unsupported_queues.py` names the queues, and warns of others.
+without Rendezvous ignores it. `warnings/unsupported_queues.py` warns of other queues.
 """
 
 from __future__ import annotations

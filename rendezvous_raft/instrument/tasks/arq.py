@@ -1,7 +1,8 @@
-"""arq: the context travels in a field of the serialized job, and returns in one of the result.
+"""Carries the context through arq, in a field of the serialized job and of its result.
 
 Both are dictionaries, of which arq reads only the fields that it knows. The hooks wrap the
-serializer and the deserializer of the application, so they work with JSON and MessagePack too.
+application's serializer and deserializer, so they work with JSON and MessagePack too. A result has
+the *end context*, which also names the job's writes.
 """
 
 from __future__ import annotations
@@ -38,14 +39,15 @@ def _or_default(function: Hook | None, name: str) -> Any:
 
 
 def _adding(fields: jobs.Fields, serializer: Hook | None) -> Hook:
+    """Returns a serializer that adds these fields to what it serializes."""
     serialize = _or_default(serializer, "dumps")
 
     def add(content: jobs.Fields) -> Any:
         try:
             return serialize({**content, **fields})
-        except Exception as error:  # noqa: BLE001 - one with a schema may refuse our fields
+        except Exception as error:  # noqa: BLE001 - one with a schema may refuse extra fields
             cause = type(error).__name__
-        data = serialize(content)  # raises if the fault is not ours
+        data = serialize(content)  # raises if the extra fields were not the cause
         warn_not_covered(f"a serializer of arq that raises {cause} for unknown fields")
         return data
 
@@ -53,6 +55,8 @@ def _adding(fields: jobs.Fields, serializer: Hook | None) -> Hook:
 
 
 def _reading(found: dict[str, Any], deserializer: Hook | None) -> Hook:
+    """Returns a deserializer that also copies all fields into `found`."""
+
     def read(data: bytes) -> Any:
         content = _or_default(deserializer, "loads")(data)
         if isinstance(content, Mapping):
@@ -63,7 +67,7 @@ def _reading(found: dict[str, Any], deserializer: Hook | None) -> Hook:
 
 
 async def _enqueue(_: object, original: Hook, /, *arguments: Any, **options: Any) -> Any:
-    await context_to_send_async()  # waits for room in the context, which `_dump_job` must not
+    await context_to_send_async()  # waits for space in the context, which `_dump_job` must not
     with jobs.bookkeeping():
         return await original(*arguments, **options)
 
@@ -111,7 +115,7 @@ async def _finish_job(
 
 
 async def _keep_end(worker: Any, job_id: str, data: bytes) -> None:
-    """Adds the end of this run to a job that will run again. arq leaves the job as it is."""
+    """Stores this run's end context in a job that will run again. arq does not rewrite the job."""
     key = sys.modules["arq.constants"].job_key_prefix + job_id
     add = _adding({jobs.AT_END: jobs.end_to_send(blocks_loop=False)}, worker.job_serializer)
     try:

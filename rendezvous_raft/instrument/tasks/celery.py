@@ -1,7 +1,8 @@
-"""Celery: the context travels in a header of the message, and returns in a field of the result.
+"""Carries the context through Celery, in a header of the message and a field of the result.
 
 Every way of sending a task ends in `Producer.publish`. The worker sends retries, replacements,
-callbacks and the rest of a chain while it traces the task, so they inherit the task's writes.
+callbacks and the rest of a chain while it traces the task, so they inherit the task's writes. A
+result has the *end context*, which names those writes for whoever reads the result.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ def _has_results(backend: object) -> bool:
 
 
 def _keeps_fields(backend: object) -> bool:
+    """Returns whether a result backend stores extra fields, and so can carry an end context."""
     kinds = {kind.__name__ for kind in type(backend).__mro__}
     return not kinds.isdisjoint({"BaseKeyValueStoreBackend", "RPCBackend"})
 
@@ -63,7 +65,7 @@ def _get_results(_: object, original: Hook, *arguments: Any, **options: Any) -> 
 def _get_part_of_chord(
     _: object, original: Hook, backend: Any, part: Any, decode: Hook, *rest: Any, **options: Any
 ) -> Any:
-    """In Redis, a chord has a list with only the values of its tasks."""
+    """Fetches the end context of a chord's task. The chord's list in Redis has only the values."""
     task_id = decode(part)[1]
     with jobs.bookkeeping():
         jobs.learn_end(task_id, backend.get_task_meta(task_id).get(jobs.AT_END))
@@ -71,7 +73,7 @@ def _get_part_of_chord(
 
 
 def _fail_chord(_: object, original: Hook, backend: object, *arguments: Any, **options: Any) -> Any:
-    """Celery stops reading the results of a chord at the first failure, so ends are missing."""
+    """Notes unknown writes, because Celery stops reading a chord's results at the first failure."""
     jobs.learn_end("the rest of a chord", None)
     return original(backend, *arguments, **options)
 
@@ -101,7 +103,7 @@ def _build_tracer(incoming: IncomingPolicy, original: Hook, *arguments: Any, **o
 
 
 def _headers(request: object) -> jobs.Fields:
-    """Version 2 of the protocol has the headers in the request, and version 1 in a field of it."""
+    """Returns a task's headers. Protocol 2 has them in the request, and protocol 1 in a field."""
     if not isinstance(request, Mapping):
         return {}
     inner = request.get("headers")

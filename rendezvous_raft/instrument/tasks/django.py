@@ -1,8 +1,9 @@
-"""Django's tasks, in Django 6 and in the package django-tasks: the backend decides.
+"""Carries the context through Django's tasks, in Django 6 and in the package django-tasks.
 
-The framework has no place for a context. Backends on top of RQ, Huey or Celery use that of their
-queue. For django-tasks-db, the context travels and returns in the JSON column `args_kwargs`, of
-which a worker reads only `args` and `kwargs`. Any other backend gets a warning.
+The framework has no place for a context, so the way depends on the backend. Backends on top of RQ,
+Huey or Celery rely on the hooks of their queue. For django-tasks-db, the context travels and
+returns in the JSON column `args_kwargs`, of which a worker reads only `args` and `kwargs`. Any
+other backend gets a warning.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _KNOWN_BACKENDS = (
     "django_tasks_rq.",
     "huey.",
 )
-"""How the modules of backends begin that run a task within its caller or never, or are covered."""
+"""Module prefixes of the backends that carry the context, or that send no task to a worker."""
 
 _is_sending: ContextVar[bool] = ContextVar("rendezvous_django_sending", default=False)
 
@@ -60,6 +61,7 @@ async def _enqueue_async(
 
 @contextmanager
 def _adding_context() -> Generator[None]:
+    """Adds the context to the task rows that the block inserts."""
     model = import_module("django_tasks_db.models").DBTaskResult
     signals = sys.modules["django.db.models.signals"]
     signals.pre_save.connect(_before_insert, sender=model)  # Django ignores a repetition.
@@ -87,9 +89,10 @@ def _before_insert(instance: Any, **_: object) -> None:
 
 
 def _after_insert(instance: Any, using: str, **_: object) -> None:
-    """A task runs after the commit of its row, and so also needs later writes of the transaction.
+    """Updates the context in a task's row that was inserted within a transaction.
 
-    If the row is the first write of the transaction, only now does the context name its marker.
+    The task runs after the commit, so it must see all writes of the transaction. If the row is the
+    first of these writes, the context names their marker only after the insert.
     """
     if _is_sending.get() and not sys.modules["django.db"].connections[using].get_autocommit():
         content = jobs.with_context(instance.args_kwargs)
@@ -114,6 +117,7 @@ def _run_task(incoming: IncomingPolicy, original: Hook, worker: object, db_task_
 
 
 def _report_end(_: object, original: Hook, row: Any, *arguments: Any, **options: Any) -> Any:
+    """Stores the context in the row of a finished task, for whoever reads the result."""
     with jobs.bookkeeping():
         try:
             _update(row, {**row.args_kwargs, jobs.AT_END: jobs.end_to_send()})

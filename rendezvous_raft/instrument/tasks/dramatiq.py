@@ -1,4 +1,7 @@
-"""Dramatiq: the context travels in the options of the message, and returns as a second result.
+"""Carries the context through Dramatiq, in the options of the message.
+
+The *end context*, which also names the task's writes, returns as a second result under an id that
+is derived from the message's.
 
 The request of a task has to surround all middleware, because middleware sends the retries, the
 callbacks and the rest of a pipeline. A place in the list of middleware cannot ensure that, since
@@ -26,7 +29,7 @@ _SETTLED = ("ack", "nack")
 _task: ContextVar[ExitStack | None] = ContextVar("rendezvous_dramatiq_task", default=None)
 """Ends the request of the message that this thread works on."""
 _is_nested: ContextVar[bool] = ContextVar("rendezvous_dramatiq_nested", default=False)
-"""Whether an outer hook sees to the end of the result at hand."""
+"""Whether an outer hook already stores or reads the end context of the current result."""
 
 
 def _encode(_: object, original: Hook, message: Any) -> Any:
@@ -71,14 +74,14 @@ def _end_task() -> None:
 
 
 def _end_of(message: Any) -> Any:
-    """Returns the message under which a backend keeps an end. Some backends need a UUID."""
+    """Returns the message whose result is this one's end context. Some backends need a UUID."""
     return message.copy(message_id=str(uuid5(NAMESPACE_URL, f"{jobs.AT_END}:{message.message_id}")))
 
 
 def _store(
     _: object, original: Hook, backend: Any, message: Any, *rest: Any, **options: Any
 ) -> Any:
-    """Stores the end first, so that whoever finds the result also finds the end."""
+    """Stores the end context before the result, so that a reader of the result finds both."""
     with jobs.bookkeeping():
         if not _is_nested.get():
             token = _is_nested.set(True)
@@ -98,7 +101,7 @@ def _get_result(_: object, original: Hook, backend: Any, message: Any, **options
 
 
 def _get(_: object, get: Hook, message: Any, **options: Any) -> Any:
-    """Reads a result and its final context. On `Message`, it covers other packages' backends."""
+    """Reads a result and its end context. On `Message`, it covers other packages' backends."""
     if _is_nested.get():
         return get(message, **options)
     token, has_ended = _is_nested.set(True), False
@@ -124,7 +127,7 @@ def _find_end(get: Hook, message: Any, options: dict[str, Any]) -> object:
 
 
 def _wait_at_barrier(_: object, original: Hook, barrier: Any, **options: Any) -> Any:
-    """The last task of a group passes the barrier and sends the callbacks, which need all ends."""
+    """Gives all end contexts of a group to its last task, which sends the group's callbacks."""
     key = f"{barrier.key}@{jobs.AT_END}"
     with jobs.bookkeeping():
         is_left = _leave_end(barrier, key)
@@ -135,7 +138,7 @@ def _wait_at_barrier(_: object, original: Hook, barrier: Any, **options: Any) ->
 
 
 def _leave_end(barrier: Any, key: str) -> bool:
-    """Returns False if the backend cannot keep the end. Its own methods store only numbers."""
+    """Appends the end context to a Redis list. Returns False if the backend cannot keep it."""
     store: Any = getattr(barrier.backend, "client", None)
     if hasattr(store, "rpush"):
         try:

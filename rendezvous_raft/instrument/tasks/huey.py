@@ -1,8 +1,8 @@
-"""Huey: the context travels behind the pickled task, and returns behind the pickled result.
+"""Carries the context through Huey, in bytes that follow the pickled task or result.
 
-A message of Huey is a tuple without a spare field, and its keyword arguments reach the function.
-But unpickling ignores the bytes after the object, so a worker without Rendezvous still runs the
-task. Signatures and compression cover these bytes too. No key is added to the storage.
+A Huey message is a tuple without a spare field, and its keyword arguments reach the function. But
+unpickling ignores the bytes after the object, so a worker without Rendezvous still runs the task.
+Signatures and compression cover these bytes too. No key is added to the storage.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from rendezvous_raft.instrument.warnings.unsupported_queues import warn_not_cove
 from rendezvous_raft.propagation.messages import parse_json
 
 _SEPARATOR = b"\nrendezvous:"
-"""Our fields follow it, as JSON. They end with a brace, and a pickle ends with a full stop."""
+"""Precedes the context fields. Their JSON ends with a brace, and a pickle with a full stop."""
 _STORED = "_rendezvous_fields"
-"""The attribute of a task or a result that Huey has loaded, with our fields."""
+"""The attribute of a task or a result that Huey has loaded, with the context fields."""
 
 _outgoing: ContextVar[list[jobs.Fields] | None] = ContextVar("rendezvous_huey_out", default=None)
 """The fields for the next object that the serializer writes. It takes them out."""
@@ -62,7 +62,7 @@ def _deserialize(_: object, original: Hook, serializer: object, data: Any) -> An
 
 
 def _dump_task(_: object, original: Hook, huey: Any, task: object) -> Any:
-    """The scheduler sends a task again outside of a request. It then keeps its fields."""
+    """Serializes a task with the context. A task that the scheduler sends again keeps its own."""
     fields = jobs.fields_to_send(getattr(task, _STORED, None))
     with _passing(_outgoing, fields) as left:
         data = original(huey, task)
@@ -103,7 +103,7 @@ def _put_result(_: object, original: Hook, *arguments: Any, **options: Any) -> A
 
 
 def _get_result(_: object, original: Hook, result: Any, *arguments: Any, **options: Any) -> Any:
-    """A result keeps its value, because reading it removes it from the storage."""
+    """Reads a result, and keeps its context on the object, because Huey deletes what it reads."""
     with _passing(_incoming) as found, jobs.bookkeeping():
         value = original(result, *arguments, **options)
     if found:

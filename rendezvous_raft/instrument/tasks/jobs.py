@@ -1,15 +1,19 @@
-"""The steps that all task queues share.
+"""Carries the context to a task and back, in the steps that all task queues share.
+
+A task's *end context* is its context when it has finished, which also names its own writes. For
+example, a view sends a task that inserts an invoice, and waits for the result. The result has the
+invoice's marker, so the view's next read of a replica waits for the invoice.
 
 | step | who | function |
 |---|---|---|
 | a task leaves with the context | the sender | `fields_to_send` |
 | the task runs in that request | the worker | `running` |
-| its result leaves with the context at its end | the worker | `end_to_send` |
+| its result leaves with the end context | the worker | `end_to_send` |
 | a request learns of the task's writes | whoever sees the result | `learn_end` |
 
-Some stores of results have no room for a context. There a task confirms its registrations before it
-reports its end. Whoever finds a result without a context forgets their revision, so that their next
-wait asks the leader. Without a cluster, this is counted.
+Some result backends cannot store a context. There a task waits until the cluster has its
+registrations before it stores its result. A request that reads such a result forgets its revision,
+so that its next wait asks the leader. Without a cluster, it records a read without evidence.
 
 A queue may keep its own data in a datastore with a rule. If a read of that data failed for lack of
 evidence, the queue would lose a task or its result. So the queue's calls run within `bookkeeping`.
@@ -46,11 +50,12 @@ from rendezvous_raft.tracking.blocks import is_suppressed, suppress, suppressed
 from rendezvous_raft.tracking.cluster_outages import RETRY_S, ClusterOutages
 
 RESULT_DELAY_S_MAX = 2.0
-"""How long a task waits for its registrations before it reports its end."""
+"""How long a task waits for its registrations before it stores its result. Without the wait, a
+reader of the result could ask the cluster before the cluster knows the task's writes."""
 MARKERS_BYTES_MAX = 100_000
-"""Room in `ALL_MARKERS`, for about 2,500 markers. A frame of RabbitMQ has 128 KiB."""
+"""The size limit of `ALL_MARKERS`, about 2,500 markers. A RabbitMQ frame has 128 KiB."""
 ENDS_MAX = 1_000
-"""Ends of tasks that code outside of a request remembers."""
+"""How many end contexts a script's session remembers. This bounds its memory."""
 CONTEXT = CONTEXT_HEADER_JMS
 """The field of a task with the context of its sender."""
 ALL_MARKERS = "rendezvous_markers"
@@ -62,20 +67,20 @@ Fields = Mapping[str, Any]
 
 _outage = ClusterOutages()
 _confirmers: set[int] = set()
-"""The processes that have waited for registrations, and so know themselves of an outage."""
+"""The ids of the processes that have waited for registrations. Their clients notice an outage."""
 _learned: WeakKeyDictionary[Session, set[int]] = WeakKeyDictionary()
-"""For each request, a hash of each end that it knows. An application may ask for one repeatedly."""
+"""For each request, hashes of the end contexts that it has merged. Applications poll results."""
 _application_suppresses: ContextVar[bool | None] = ContextVar("rendezvous_outer", default=None)
 """Within `bookkeeping`: whether a `suppress` block of the application surrounds it."""
 
 
 def fields_to_send(previous: Fields | None = None, *, blocks_loop: bool = True) -> dict[str, str]:
-    """Returns our fields for a task that leaves now.
+    """Returns the context fields for a task that leaves now.
 
     Args:
         previous: The fields of a task that is sent again. If another request has sent it before,
             the task waits for the writes of both.
-        blocks_loop: See `context_with_space`.
+        blocks_loop: Whether a wait for space in a full context may block an event loop.
     """
     session, kept = current_session(), own_fields(previous or {})
     other = _context_in(kept)
@@ -104,7 +109,7 @@ def fields_to_send(previous: Fields | None = None, *, blocks_loop: bool = True) 
 
 
 def with_context(carrier: Fields, *, blocks_loop: bool = True) -> dict[str, Any]:
-    """Returns the headers or options of a task that leaves now, with our fields among them."""
+    """Returns the headers or options of a task that leaves now, with the context fields."""
     others = {name: value for name, value in carrier.items() if name != ALL_MARKERS}
     return others | fields_to_send(carrier, blocks_loop=blocks_loop)
 
@@ -117,7 +122,7 @@ def own_fields(carrier: Fields) -> dict[str, Any]:
 def running(
     incoming: IncomingPolicy, fields: Fields, after: Iterable[object] = (), *, name: object = ""
 ) -> AbstractContextManager[object]:
-    """Returns the block in which a task runs, with all that follows from its end. See `arrive`."""
+    """Returns a block that makes a task's request current. It takes the arguments of `arrive`."""
     return serving(arrive(incoming, fields, after, name=name))
 
 
@@ -160,7 +165,7 @@ def confirm_own_writes() -> None:
 
 
 def report_lost_end() -> None:
-    """Counts a task whose writes nobody may learn of. This must not replace its outcome."""
+    """Reports that an end context was lost. It never raises, so the task keeps its outcome."""
     report_drop("message", "unconfirmed_result")
 
 
@@ -203,16 +208,21 @@ def as_application(_: object, original: Hook, /, *arguments: Any, **options: Any
     outer = _application_suppresses.get()
     if outer is None:
         return original(*arguments, **options)
-    ours, theirs = _application_suppresses.set(None), suppressed.set(outer)
+    nesting, switch = _application_suppresses.set(None), suppressed.set(outer)
     try:
         return original(*arguments, **options)
     finally:
-        suppressed.reset(theirs)
-        _application_suppresses.reset(ours)
+        suppressed.reset(switch)
+        _application_suppresses.reset(nesting)
 
 
 def _await_registrations(session: Session) -> None:
-    # A process that was forked for one job relies on its predecessors, if markers name its writes.
+    """Waits for a task's registrations, and reports those that stay unconfirmed.
+
+    RQ forks for each job, so each job would wait in vain during an outage of the cluster. A new
+    process therefore skips or shortens the wait if an earlier process has noted an outage, provided
+    that the context has a marker for each write.
+    """
     relies_on_others = os.getpid() not in _confirmers and not session.unnamed
     if not (relies_on_others and _outage.is_known(session)):
         _confirmers.add(os.getpid())
@@ -225,6 +235,7 @@ def _await_registrations(session: Session) -> None:
 
 
 def _context_in(fields: Fields) -> RendezvousContext | None:
+    """Returns the context in a task's fields, with the markers of `ALL_MARKERS` if it has any."""
     context, text = RendezvousContext.decode(fields.get(CONTEXT)), fields.get(ALL_MARKERS)
     if not isinstance(text, str) or len(text) > MARKERS_BYTES_MAX:
         return context  # which says that markers are cut off
@@ -234,7 +245,7 @@ def _context_in(fields: Fields) -> RendezvousContext | None:
 
 
 def _markers_of_other(context: RendezvousContext) -> Lineage | None:
-    """Returns what a request can take over from another. Only markers belong to no request."""
+    """Returns the markers of another request. Its other writes cannot be passed on."""
     other = Session(context)
     if other.unnamed:
         report_drop("message", "several_requests")
@@ -243,6 +254,7 @@ def _markers_of_other(context: RendezvousContext) -> Lineage | None:
 
 
 def _learn(session: Session, end: RendezvousContext | None) -> None:
+    """Merges a task's end context into a session. None: the task's writes are unknown."""
     if end is None:
         if session.is_lasting:
             session.note_loss(in_response=True)

@@ -1,7 +1,9 @@
-"""RQ: the context travels and returns in fields of the job's hash. `meta` is the application's.
+"""Carries the context through RQ, in extra fields of the job's Redis hash.
 
-RQ repeats a job by queueing the same hash again. So a job that finds its own end there has run
-before, and also waits for the writes of that run.
+The hooks leave `job.meta` to the application. After a job, the worker stores the *end context*,
+which also names the job's writes, in that hash and in those of dependent jobs. RQ repeats a job by
+queueing the same hash again, so the next run finds the end context and waits for the writes of the
+previous run.
 """
 
 from __future__ import annotations
@@ -18,11 +20,11 @@ from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 
 _AFTER = "rendezvous_after:"
-"""Followed by the id of a dependency: the field of a job with the context at the end of that."""
+"""The prefix of a field with the end context of a dependency. The dependency's id follows."""
 _CREATED = "rendezvous_created_at"
-"""The field that says to which job ours belong. A new job with the same id inherits the hash."""
+"""The creation time of the job that the fields are for. A job that reuses an id inherits them."""
 _STORED = "_rendezvous_fields"
-"""The attribute of a job that RQ has loaded, with our fields of its hash."""
+"""The attribute of a job that RQ has loaded, with the context fields of its hash."""
 _SENT = "_rendezvous_sent"
 """The attribute of a job that this process has created, with the fields that it has stored."""
 _SESSION = "_rendezvous_session"
@@ -59,6 +61,7 @@ def _execute(_: object, original: Hook, pipeline: Any, /, *arguments: Any, **opt
 
 
 def _restore_job(_: object, original: Hook, job: object, raw_data: Any) -> Any:
+    """Keeps the context fields of a loaded hash, unless they are those of an older job."""
     fields = {
         name: _text(value)
         for key, value in raw_data.items()
@@ -84,7 +87,7 @@ def _perform(
 def _call_back(
     incoming: IncomingPolicy, original: Hook, job: Any, *arguments: Any, **options: Any
 ) -> Any:
-    """Another process calls back for a job that was stopped or abandoned."""
+    """Runs a job's callback. For a stopped or abandoned job, that happens in another process."""
     return _run(incoming, job, lambda: original(job, *arguments, **options), is_over=True)
 
 
@@ -97,7 +100,7 @@ def _call_handlers(
 def _run(
     incoming: IncomingPolicy, job: Any, work: Callable[[], Any], *, is_over: bool = False
 ) -> Any:
-    """Runs a job or one of its callbacks in the request of the job, and then stores its end."""
+    """Runs a job or one of its callbacks in the job's request, and stores the end context."""
     if not hasattr(job, _STORED):  # A synchronous queue runs it within its caller.
         try:
             return work()

@@ -4,7 +4,8 @@ A header would also reach a host that a trusted one redirects to. So the hooks r
 that send one call to one host, after the library has decided to follow a redirect. The host is that
 of the URL, never that of a proxy. After a call, the application's headers are as they were.
 
-A hold comes earlier, before the library takes a connection or starts a timeout. Otherwise the
+A hold delays a call, such as a webhook, until the request's writes are visible in all regions.
+It comes earlier, before the library takes a connection or starts a timeout. Otherwise the
 server could close the idle connection, or the hold could use up the time of the call.
 """
 
@@ -48,6 +49,8 @@ def library_of(name: str, trusted: re.Pattern[str], held: Sequence[HeldPaths]) -
 
 @dataclass(frozen=True, slots=True)
 class _Hosts:
+    """The hosts that get the context, and the other hosts whose calls are held."""
+
     trusted: re.Pattern[str]
     """Its group `baggage` matches the hosts that get baggage too."""
     held: Sequence[HeldPaths]
@@ -68,7 +71,7 @@ class _Hosts:
 
 
 class _Call:
-    """A call to a trusted host."""
+    """Computes the header changes for one call to a trusted host."""
 
     def __init__(self, headers: Iterable[tuple[Any, Any]], *, adds_baggage: bool) -> None:
         self._adds_baggage = adds_baggage
@@ -240,7 +243,7 @@ async def _hold_aiohttp(
 async def _hold_redirect(
     hosts: _Hosts, original: Hook, connector: Any, request: Any, traces: Any, limits: Any
 ) -> Any:
-    """The timeout of the call is already running, so the hold takes at most half of it."""
+    """Holds a redirected call, for at most half of its timeout, which is already running."""
     if hold := hosts.hold_of(_host_of(request.url), (limits.total or inf) / 2):
         await hold.wait_async()
     return await original(connector, request, traces, limits)

@@ -86,7 +86,7 @@ class FetchMethod(FunctionProxy):
 
 
 class _Batch(list[Any]):
-    """Messages that enter their request while a loop is at them."""
+    """A list of messages. A loop over it makes the request of each message current in turn."""
 
     def __init__(self, incoming: IncomingPolicy, messages: Sequence[Any]) -> None:
         super().__init__(messages)
@@ -112,11 +112,12 @@ class _Batch(list[Any]):
 def _request_of(incoming: IncomingPolicy, message: Any) -> Session | None:
     if message is None or (hasattr(message, "error") and message.error()):
         return None
-    with use_session(None):  # Each message has a session of its own.
+    with use_session(None):  # Each message has a separate session.
         return incoming.of_message(message)
 
 
 def _request_of_all(batches: Sequence[_Batch]) -> Session | None:
+    """Returns a new request whose reads wait for the writes of all messages in these batches."""
     found = [one for batch in batches for one in batch.sessions.values() if one]
     if not found:
         return None

@@ -50,7 +50,7 @@ class UnmatchedPatterns:
 
     @property
     def is_watching(self) -> bool:
-        """Whether `note` needs every call, because a pattern is unmatched and its time is not up."""
+        """Whether `note` needs every call: a pattern is unmatched, and its time is not up."""
         return bool(self._unmatched) and not self._is_due
 
     def note(self, names: Sequence[str], *, is_covered: bool = False) -> None:

@@ -1,7 +1,9 @@
 """Names the drivers and web frameworks that Rendezvous does not instrument, and warns of them.
 
-No hook sees the calls of such a driver, so its import counts once in place of its reads. The reads
-under such a framework are counted one by one, as are those under one that this module lacks.
+No hook sees the reads of such a driver, so its import increments
+`rendezvous_reads_without_evidence_total` once. Under an unsupported framework, listed here or not,
+the drivers' hooks increment the metric for each read of a replica.
+
 `unsupported_queues.py` does the same for task queues. Both load at the start of every process.
 """
 
@@ -23,7 +25,7 @@ DRIVERS = {
     "dynamodb": (*_AWS, "aiodynamo"),
     "s3": (*_AWS, "minio"),
 }
-"""For each table, the modules of the drivers that it leaves alone."""
+"""For each table of the rules file, the modules of the drivers that it does not instrument."""
 FRAMEWORKS = (
     *("aiohttp.web", "blacksheep.server", "bottle", "channels.consumer", "cherrypy", "falcon.app"),
     *("litestar.app", "pyramid.router", "quart.app", "robyn", "sanic.app", "tornado.web"),
