@@ -18,27 +18,26 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import re
 import threading
-import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager
 from contextlib import suppress as ignore
 from contextvars import copy_context
 from functools import cache, lru_cache, partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql.connection import marker_table
 from rendezvous_raft.instrument.sql.connection.factories import (
     RepeatedCall,
     Target,
     factories_of,
-    is_bad_login,
     is_refusal,
 )
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.known_primaries import NamedPrimary
 from rendezvous_raft.instrument.sql.connection.link import Address, Link, Status
+from rendezvous_raft.instrument.sql.connection.marker_table import explain, origin_of_write, tidy
 from rendezvous_raft.instrument.sql.connection.replication_proof import (
     NotItsPrimary,
     ProofResult,
@@ -54,8 +53,7 @@ from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.dialects import literals
 from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted, is_full
 from rendezvous_raft.instrument.sql.pool.primary_connection import CHECKPOINTS, PrimaryConnection
-from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
-from rendezvous_raft.instrument.sql.pool.session_settings import IDENTIFY
+from rendezvous_raft.instrument.sql.pool.primary_pool import Wanted, shared_pool
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import MARKER_TABLE
@@ -63,14 +61,13 @@ from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.sources import AbsenceReason, NoCheckpoint, SeenMarkers
-from rendezvous_raft.tracking.sync_async import resolved, run_now
+from rendezvous_raft.tracking.sync_async import run_now
 
 CHOICE_S = 5.0
 """How long a process relies on its choice of a primary, and on a primary following nobody."""
 SLOW_CHOICE_S = 0.5
 CHOICE_FACTOR_MAX = 6
 """A choice takes many round trips. A slow one lasts longer in proportion, up to this factor."""
-QUEUE_PAUSE_S = 0.003
 LOCK_S_MAX = 3_600
 """The longest wait of a checkpoint for a lock. Servers refuse very large limits."""
 NAME_MS = 60_000
@@ -108,7 +105,11 @@ FROM information_schema.processlist WHERE db <=> DATABASE() AND time >= ROUND({{
   AND info LIKE 'INSERT INTO %{MARKER_TABLE} (branch_id%'"""
 
 ResultT = TypeVar("ResultT")
-_Step = Callable[[PrimaryConnection, InternalStatements], Awaitable[ResultT]]
+_Step = Callable[["_Candidate"], Awaitable[ResultT]]
+_DOUBTFUL, _POSSIBLE, _PROVEN = range(3)
+"""How likely a candidate is the primary of the reader's server."""
+_is_bad_login = re.compile("authentication failed|Access denied for .*using password").search
+"""Recognises a rejected user or password by the message, because libpq gives no error code."""
 _NO_DATABASE = {1044, 1049, "3D000"}
 _OLD_LOGIN = (
     "Without Django or SQLAlchemy, Rendezvous repeats the application's last login to that server,"
@@ -119,10 +120,6 @@ _SEVERAL_PRIMARIES = (
     " Set group_replication_consistency = BEFORE on all members"
 )
 _log = Logger("rendezvous_raft.instrument.sql.upstream")  # the released name
-
-
-class _Stuck(Exception):
-    """The server answers, but does not commit."""
 
 
 class _NoMarkers(NoCheckpoint):
@@ -186,21 +183,14 @@ class SqlCheckpointWriter:
         self, rule: Rule, named: NamedPrimary, targets: list[Target]
     ) -> None:
         """Updates `named`. Sends nothing on the application's connection."""
-
-        async def is_other_primary(
-            connection: PrimaryConnection, internal: InternalStatements
-        ) -> bool:
-            await _check_takes_writes(rule, connection, internal)
-            return connection.identity != identity
-
         identity, began_s = self._tracked.peer.seen.identity, clock.monotonic()
         answer, is_silent, self._timeout_s = False, False, checkpoints.ANSWER_S
         for target in self._untried(targets):
-            if not (answer or is_silent) and is_named(
-                rule, primary=target.address, replica=self.key
-            ):
+            if not (answer or is_silent) and self._is_named(rule, target):
                 try:
-                    answer = await self._on(target, is_other_primary)
+                    answer = (
+                        await self._on(target, lambda one: one.require_writes(rule)) != identity
+                    )
                 except NoCheckpoint as error:
                     is_silent = error.is_silent
         if answer:
@@ -245,22 +235,20 @@ class SqlCheckpointWriter:
         self._timeout_s, key = timeout_s, (self.key, rule.service)
         failures: dict[Target, NoCheckpoint] = {}
         last, until_s = self._known.chosen.get(key, (None, 0.0))
-        if last is not None and clock.monotonic() < until_s:
-            try:
-                return await self._on(last, partial(self._commit_on, rule))
-            except NoCheckpoint as error:
-                failures[last] = error
         began_s = clock.monotonic()
-        while target := await self._choose(rule, last, failures):
+        recent = last if began_s < until_s else None
+        while target := recent or await self._choose(rule, last, failures):
             try:
-                branch_id = await self._on(target, partial(self._commit_on, rule))
+                identity, branch_id = await self._on(target, lambda one: one.commit(rule))
             except NoCheckpoint as error:
-                failures[target] = error
-            else:
+                failures[target], recent = error, None
+                continue
+            if recent is None:
                 now_s = clock.monotonic()
                 factor = min(max((now_s - began_s) / SLOW_CHOICE_S, 1), CHOICE_FACTOR_MAX)
                 self._known.chosen[key] = target, now_s + factor * CHOICE_S
-                return branch_id
+            self._known.note_marker(identity, rule.service, branch_id)
+            return branch_id
         raise NoCheckpoint.of_all(failures.values())
 
     async def rival_of(
@@ -272,10 +260,10 @@ class SqlCheckpointWriter:
         one too. Empty: there is none.
         """
 
-        async def is_rival(connection: PrimaryConnection, internal: InternalStatements) -> bool:
-            ((is_read_only,),) = await internal.query(internal.dialect.is_read_only)
-            is_other = is_read_only == "0" and connection.identity != primary.identity
-            return is_other and bool(await internal.query(marker_query))
+        async def is_rival(one: _Candidate) -> bool:
+            ((is_read_only,),) = await one.internal.query(one.internal.dialect.is_read_only)
+            is_other = is_read_only == "0" and one.primary.identity != primary.identity
+            return is_other and bool(await one.internal.query(marker_query))
 
         self._timeout_s, known = timeout_s, {self.key.server, primary.address.server}
         answers: dict[str, bool] = {}
@@ -293,16 +281,6 @@ class SqlCheckpointWriter:
                     answers[server] = answers.get(server) or isinstance(error, _NoMarkers)
         return next((server for server in answers if not answers[server]), "")
 
-    async def _commit_on(
-        self, rule: Rule, connection: PrimaryConnection, internal: InternalStatements
-    ) -> str:
-        # MySQL lets an administrator write to a server that has just become a replica.
-        if internal.dialect.is_mysql:
-            await _check_takes_writes(rule, connection, internal)
-        branch_id = await _write(rule, connection, internal)
-        self._known.note_marker(connection.identity, rule.service, branch_id)
-        return branch_id
-
     async def _choose(
         self, rule: Rule, last: Target | None, failures: dict[Target, NoCheckpoint]
     ) -> Target | None:
@@ -310,7 +288,7 @@ class SqlCheckpointWriter:
 
         def order(one: Target) -> tuple[bool, ...]:
             return (
-                not is_named(rule, primary=one.address, replica=self.key),
+                not self._is_named(rule, one),
                 one != last,
                 one.address.database != self.key.database,
                 one.factory.is_async != self._link.is_async,
@@ -322,10 +300,8 @@ class SqlCheckpointWriter:
         best, best_rank = None, -1
         self._tried &= {(one.address.server, one.factory.user) for one in failures}
         for target in self._untried(sorted(self._candidates(rule), key=order)):
-            if target in failures or any(
-                failures[one].is_silent and one.address[:2] == target.address[:2]
-                for one in failures
-            ):
+            silent = {one.address[:2] for one in failures if failures[one].is_silent}
+            if target in failures or target.address[:2] in silent:
                 continue
             try:
                 rank = await self._rank(rule, replica, target)
@@ -337,6 +313,9 @@ class SqlCheckpointWriter:
             if rank > best_rank:
                 best, best_rank = target, rank
         return best
+
+    def _is_named(self, rule: Rule, target: Target) -> bool:
+        return is_named(rule, primary=target.address, replica=self.key)
 
     def _untried(self, targets: Iterable[Target]) -> Iterator[Target]:
         """Leaves out the old arguments of a login that a factory has just tried."""
@@ -368,23 +347,14 @@ class SqlCheckpointWriter:
     async def _rank(self, rule: Rule, replica: Replica | None, target: Target) -> int:
         """Returns how likely the reader's server follows another one. Raises if it cannot."""
 
-        async def check_is_primary(
-            connection: PrimaryConnection, internal: InternalStatements
-        ) -> None:
-            await _check_takes_writes(rule, connection, internal)
-            if (await internal.facts()).is_subscriber or (
-                internal.dialect.is_mysql and await as_replica(internal, rule)
-            ):
-                raise NoCheckpoint("it is a replica")
-
         async def ask(query: str) -> Rows | None:
-            return await self._on(target, lambda _, internal: internal.ask_if_allowed(query))
+            return await self._on(target, lambda one: one.internal.ask_if_allowed(query))
 
-        await self._on(target, check_is_primary)
+        await self._on(target, lambda one: one.require_primary(rule))
         own, server = self._internal, target.address.server
         try:
             if replica is not None:
-                is_pair = is_named(rule, primary=target.address, replica=self.key)
+                is_pair = self._is_named(rule, target)
                 result = await replica.follows(ask, StandbyProof(), is_named=is_pair)
                 return _PROVEN if result is ProofResult.FOLLOWS else _POSSIBLE
         except NotItsPrimary as error:
@@ -394,12 +364,8 @@ class SqlCheckpointWriter:
             ):
                 raise NoCheckpoint(f"{server}: {error}") from None
         if not await own.would_fix_snapshot():
-            origin = await self._on(
-                target, lambda _, internal: marker_table.origin_of_write(internal, rule)
-            )
-            if (await marker_table.explain(own, rule, {"": origin})).get(
-                ""
-            ) is AbsenceReason.FOREIGN:
+            origin = await self._on(target, lambda one: origin_of_write(one.internal, rule))
+            if AbsenceReason.FOREIGN in (await explain(own, rule, {"": origin})).values():
                 raise NoCheckpoint(f"{server}: it holds other data")
         return _DOUBTFUL
 
@@ -416,86 +382,119 @@ class SqlCheckpointWriter:
         return asyncio.run_coroutine_threadsafe(self._on_connection(target, step), loop).result()
 
     async def _on_connection(self, target: Target, step: _Step[ResultT]) -> ResultT:
-        address, factory = target
-        connection = await self._take(target)
+        (address, factory), timeout_s = target, self._timeout_s
+        login, apart = (address.server, factory.user), address._replace(role=CHECKPOINTS)
+        wanted = Wanted(apart, factory, factory.is_async, account=factory, state=timeout_s)
         try:
-            if connection.is_new:
-                await connection.open(target, self._timeout_s, _keep_late_login)
-                checkpoints.note_answer()
-            self._tried.add((address.server, factory.user))
-            result = await self._run(connection, step)
-        except _Stuck:
-            shared_pool.give_back(connection)
-            raise NoCheckpoint(f"{address.server}: an earlier marker is still stuck") from None
+            primary = await shared_pool.acquire(wanted, timeout_s)
+        except BudgetExhausted as error:
+            raise NoCheckpoint(f"{address.server}: {error}") from None
+        if primary is None:
+            self._tried.add(login)
+            raise NoCheckpoint(f"{address.server}: all our connections to it are busy")
+        try:
+            with shared_pool.closing_on_error(primary):
+                if primary.is_new:
+                    await primary.open(target, timeout_s, _keep_late_login)
+                    checkpoints.note_answer()
+                self._tried.add(login)
+                with primary.within(timeout_s):
+                    if not (is_stuck := await self._is_stuck(primary)):
+                        result = await self._run(primary, step)
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
-            is_silent = connection.has_expired or isinstance(error, TimeoutError)
-            was_lost = (
-                not (connection.is_new or is_silent) and connection.link.status() is Status.LOST
-            )
-            shared_pool.discard(connection)
-            if connection.has_expired:
+            if primary.has_expired:
                 self._known.abandoned.add(address.server)
-            if was_lost:  # while it was idle, which says nothing about the server
-                return await self._on_connection(target, step)
-            if is_full(error) and shared_pool.do_without(connection, is_full=True):
+            if shared_pool.may_retry(primary, error):
                 return await self._on_connection(target, step)
             if is_refusal(error) or is_full(error):
-                self._tried.add((address.server, factory.user))
-            kind = (
-                _NoMarkers if error_code(error) in _NO_DATABASE | MISSING_TABLES else NoCheckpoint
-            )
-            cause = "it has not answered in time" if is_silent else str(error).partition("\n")[0]
-            if connection.is_new and isinstance(factory, RepeatedCall) and is_bad_login(error):
-                cause += f". {_OLD_LOGIN}"
-            raise kind(f"{address.server}: {cause}", is_silent=is_silent) from None
-        except BaseException:
-            shared_pool.discard(connection)
-            raise
-        shared_pool.give_back(connection)
+                self._tried.add(login)
+            raise _as_failure(target, error) from None
+        shared_pool.give_back(primary)
+        if is_stuck:
+            raise NoCheckpoint(f"{address.server}: an earlier marker is still stuck")
         checkpoints.note_answer()
         return result
 
-    async def _take(self, target: Target) -> PrimaryConnection:
-        """Returns a twin, and waits for one if all are busy. Raises `NoCheckpoint`."""
-        (address, factory), began_s = target, clock.monotonic()
-        apart, is_async = address._replace(role=CHECKPOINTS), factory.is_async
-        take = partial(shared_pool.take, apart, factory, is_async=is_async, state=self._timeout_s)
-        try:
-            while not (connection := take(account=factory, waited_s=clock.monotonic() - began_s)):
-                if clock.monotonic() >= began_s + self._timeout_s:
-                    self._tried.add((address.server, factory.user))
-                    raise NoCheckpoint(f"{address.server}: all our connections to it are busy")
-                await resolved((clock.sleep_async if is_async else time.sleep)(QUEUE_PAUSE_S))
-        except BudgetExhausted as error:
-            raise NoCheckpoint(f"{address.server}: {error}") from None
-        return connection
+    async def _is_stuck(self, primary: PrimaryConnection) -> bool:
+        """Returns whether a checkpoint that has timed out may still be waiting on the server."""
+        link, server = primary.link, primary.address.server
+        if not (link.dialect.is_mysql or link.has_autocommit()):
+            await link.use_autocommit()  # before the connection's first statement
+        if server in self._known.abandoned:
+            query = _STUCK_IN_MYSQL if link.dialect.is_mysql else _STUCK_IN_POSTGRES
+            if await link.run(query.format(seconds=min(self._timeout_s, 1.0) / 2)):
+                return True
+            self._known.abandoned.discard(server)
+        return False
 
-    async def _run(self, connection: PrimaryConnection, step: _Step[ResultT]) -> ResultT:
-        dialect = self._link.dialect
-        with connection.within(self._timeout_s):
-            if not (dialect.is_mysql or connection.link.has_autocommit()):
-                await connection.link.use_autocommit()
-            if connection.address.server in self._known.abandoned:
-                query = _STUCK_IN_MYSQL if dialect.is_mysql else _STUCK_IN_POSTGRES
-                if await connection.link.run(query.format(seconds=min(self._timeout_s, 1.0) / 2)):
-                    raise _Stuck
-                self._known.abandoned.discard(connection.address.server)
-            if connection.state != self._timeout_s:
-                await _set_up(connection, self._timeout_s)
-                connection.state = self._timeout_s
-            if not connection.is_admitted:
-                await _admit(connection)
-            catalog = self._owner.catalog(dialect, self._owner.tracked(connection.link).address)
-            state = TransactionState(is_mysql=dialect.is_mysql, was_used=False)
-            result = await step(
-                connection, internal := InternalStatements(connection.link, state, catalog)
-            )
+    async def _run(self, primary: PrimaryConnection, step: _Step[ResultT]) -> ResultT:
+        link, owner = primary.link, self._owner
+        if primary.state != self._timeout_s:
+            await _set_up(primary, self._timeout_s)
+        if not primary.is_admitted:
+            await _admit(primary)
+        catalog = owner.catalog(link.dialect, owner.tracked(link).address)
+        state = TransactionState(is_mysql=link.dialect.is_mysql, was_used=False)
+        internal = InternalStatements(link, state, catalog)
+        result = await step(_Candidate(primary, internal))
         if internal.fatal is not None and result is None:
             raise internal.fatal
         return result
 
 
-_DOUBTFUL, _POSSIBLE, _PROVEN = range(3)
+class _Candidate(NamedTuple):
+    """An open connection to a server that may be the primary, and the steps that run there."""
+
+    primary: PrimaryConnection
+    internal: InternalStatements
+
+    async def require_writes(self, rule: Rule) -> str:
+        """Returns the server's identity. Raises `NoCheckpoint` unless the server takes writes."""
+        if await _takes_writes(self.internal) or (
+            self.primary.is_pooled and await self.internal.reaches_primary(rule, insists=False)
+        ):
+            return self.primary.identity
+        raise NoCheckpoint("it is a replica")
+
+    async def require_primary(self, rule: Rule) -> None:
+        """Raises `NoCheckpoint` unless the server takes writes, and follows no other server."""
+        await self.require_writes(rule)
+        if (await self.internal.facts()).is_subscriber or (
+            self.internal.dialect.is_mysql and await as_replica(self.internal, rule)
+        ):
+            raise NoCheckpoint("it is a replica")
+
+    async def commit(self, rule: Rule) -> tuple[str, str]:
+        """Commits a checkpoint, and returns the server's identity and the checkpoint's id.
+
+        Like any other write, a checkpoint also deletes some old markers.
+        """
+        link, internal = self.primary.link, self.internal
+        if link.dialect.is_mysql:  # An administrator can write to a server that became a replica.
+            await self.require_writes(rule)
+        facts = await internal.facts()
+        schema, prefix = facts.schema(rule), branch_prefix(rule.service)
+        await origin_of_write(internal, rule)  # keeps the clock clear of the horizon
+        if not link.dialect.is_mysql and facts.may_mark and facts.isolation == "read committed":
+            branch_id = await _write_shared(rule, self.primary, internal)
+        else:
+            branch_id = prefix + facts.clock.ulid()
+            async with _writing(link):
+                await link.run(link.dialect.insert(schema, [branch_id]))
+        if schema not in internal.catalog.tidy:
+            async with _writing(link):
+                await tidy(internal, rule)
+        return self.primary.identity, branch_id
+
+
+def _as_failure(target: Target, error: Exception) -> NoCheckpoint:
+    """Turns the error of a login or a step into one that names the server and the remedy."""
+    is_silent = isinstance(error, TimeoutError)
+    cause = "it has not answered in time" if is_silent else str(error).partition("\n")[0]
+    if isinstance(target.factory, RepeatedCall) and _is_bad_login(str(error)):
+        cause += f". {_OLD_LOGIN}"
+    kind = _NoMarkers if error_code(error) in _NO_DATABASE | MISSING_TABLES else NoCheckpoint
+    return kind(f"{target.address.server}: {cause}", is_silent=is_silent)
 
 
 @lru_cache(maxsize=1_000)
@@ -515,49 +514,35 @@ def _own_loop(_pid: int) -> asyncio.AbstractEventLoop:
     return loop
 
 
-def _keep_late_login(connection: PrimaryConnection) -> None:
-    shared_pool.keep_late_login(connection)
+def _keep_late_login(primary: PrimaryConnection) -> None:
+    shared_pool.keep_late_login(primary)
     checkpoints.note_answer()
 
 
-async def _admit(connection: PrimaryConnection) -> None:
+async def _admit(primary: PrimaryConnection) -> None:
     """Raises `BudgetExhausted` if a new twin has to close. Closing frees nothing behind a pooler."""
-    if not (connection.is_pooled or connection.budget.is_hidden):
+    if not (primary.is_pooled or primary.budget.is_hidden):
         try:
-            await connection.check_usage()
+            await primary.check_usage()
         except Exception:
-            if connection.has_expired or connection.link.status() is Status.LOST:
+            if primary.has_expired or primary.link.status() is Status.LOST:
                 raise
-            connection.budget.is_hidden, connection.budget.share = True, 0.0
-    shared_pool.admit(connection)
+            primary.budget.is_hidden, primary.budget.share = True, 0.0
+    shared_pool.admit(primary)
     checkpoints.note_answer()
 
 
-async def _set_up(connection: PrimaryConnection, timeout_s: float) -> None:
+async def _set_up(primary: PrimaryConnection, timeout_s: float) -> None:
     """Prepares a twin for checkpoints with this time limit."""
-    link, is_mysql = connection.link, connection.link.dialect.is_mysql
-    ((backend, connection.identity),) = await link.run(
-        link.dialect.identify if is_mysql else IDENTIFY
-    )
-    connection.note_backend(backend)
+    link, primary.state = primary.link, timeout_s
+    await primary.identify()
     lock_s = math.ceil(min(timeout_s, LOCK_S_MAX)) + 1  # after we have given up
-    if is_mysql:
+    if link.dialect.is_mysql:
         limits = f"lock_wait_timeout = {lock_s}, innodb_lock_wait_timeout = {lock_s}"
-        await link.run(
-            "SET autocommit = 1" if connection.is_pooled else f"SET autocommit = 1, {limits}"
-        )
+        await link.run("SET autocommit = 1" + ("" if primary.is_pooled else f", {limits}"))
         await link.run("SET SESSION TRANSACTION READ WRITE")
-    elif not connection.is_pooled:
+    elif not primary.is_pooled:
         await link.run(f"SET lock_timeout = '{lock_s}s'")
-
-
-async def _check_takes_writes(
-    rule: Rule, connection: PrimaryConnection, internal: InternalStatements
-) -> None:
-    if not await _takes_writes(internal) and not (
-        connection.is_pooled and await internal.reaches_primary(rule, insists=False)
-    ):
-        raise NoCheckpoint("it is a replica")
 
 
 async def _takes_writes(internal: InternalStatements) -> bool:
@@ -565,40 +550,23 @@ async def _takes_writes(internal: InternalStatements) -> bool:
     return bool(rows and rows[0][0] == "0")
 
 
-async def _write(rule: Rule, connection: PrimaryConnection, internal: InternalStatements) -> str:
-    """Commits a checkpoint, and lets it pay for the deletion of old markers."""
-    link, dialect, facts = connection.link, internal.dialect, await internal.facts()
-    schema, prefix = facts.schema(rule), branch_prefix(rule.service)
-    await marker_table.origin_of_write(internal, rule)  # keeps the clock clear of the horizon
-    if not dialect.is_mysql and facts.may_mark and facts.isolation == "read committed":
-        branch_id = await _write_shared(rule, connection, internal)
-    else:
-        branch_id = prefix + facts.clock.ulid()
-        async with _writing(link):
-            await link.run(dialect.insert(schema, [branch_id]))
-    if schema not in internal.catalog.tidy:
-        async with _writing(link):
-            await marker_table.tidy(internal, rule)
-    return branch_id
-
-
 async def _write_shared(
-    rule: Rule, connection: PrimaryConnection, internal: InternalStatements
+    rule: Rule, primary: PrimaryConnection, internal: InternalStatements
 ) -> str:
     """Returns a checkpoint of PostgreSQL, which is new only if something else has committed."""
-    link, facts, known = connection.link, await internal.facts(), internal.catalog.checkpoints
+    link, facts, known = primary.link, await internal.facts(), internal.catalog.checkpoints
     time_ms = (facts.clock.now_ms() // NAME_MS + 1) * NAME_MS
     head, schema = branch_prefix(rule.service) + horizon.as_digits(time_ms), facts.schema(rule)
     last, new_count = known.get((schema, rule.service), ("", 0))
     if last and new_count <= 1:  # A busy database is not worth the second round trip.
-        ((snapshot, started),) = await link.run(connection.planned_once(_POSITION))
+        ((snapshot, started),) = await link.run(primary.planned_once(_POSITION))
         _, first_unfinished, running = snapshot.split(":")
         ended = int(first_unfinished) - (len(running.split(",")) if running else 0)
         if last == f"{head}{started[-7:].upper()}{(ended - 1) % 16**9:09X}":
             known[schema, rule.service] = last, 0
             return last
     query = _SHARED_CHECKPOINT.format(head=literals([head]), table=link.dialect.table(schema))
-    ((branch_id, _),) = await link.run(connection.planned_once(query, _PREPARED))
+    ((branch_id, _),) = await link.run(primary.planned_once(query, _PREPARED))
     known[schema, rule.service] = branch_id, 0 if branch_id == last else new_count + 1
     return branch_id
 

@@ -623,7 +623,9 @@ def test_a_read_tries_no_other_server_while_it_knows_the_primary(rig, applicatio
         monkeypatch.setattr(  # a stand-in for other requests that use all twins of the primary
             primary_pool.shared_pool,
             "take",
-            lambda one, *more, **options: take(one, *more, **options) if one.port == port else None,
+            lambda wanted, waited_s: (
+                take(wanted, waited_s) if wanted.address.port == port else None
+            ),
         )
         reader(READ)
     assert counts == {"moved": 1, "guessed": 1}
@@ -661,7 +663,7 @@ from rendezvous_raft.instrument.sql.adapters.psycopg2 import Psycopg2Link
 
 pool_policy.TURN_S = 60.0
 link = Psycopg2Link(psycopg2.connect(sys.argv[1]))
-primary = primary_pool.shared_pool.take(link.address(), None, is_async=False)
+primary = primary_pool.shared_pool.take(primary_pool.Wanted(link.address()))
 primary.link, primary.budget.is_hidden = link, True
 primary_pool.shared_pool.give_back(primary)
 if not os.fork():

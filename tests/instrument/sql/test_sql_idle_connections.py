@@ -12,6 +12,7 @@ from rendezvous_raft.instrument.sql.connection.link import Address, Status
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sql.pool import primary_pool
 from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted
+from rendezvous_raft.instrument.sql.pool.primary_pool import Wanted
 from rendezvous_raft.tracking import backoff
 
 PRIMARY = Address("db", 5432, "shop", "")
@@ -26,7 +27,7 @@ def pool(monkeypatch):
 
 
 def test_only_a_tight_server_gets_its_idle_connection_back_at_once(pool):
-    ample, tight = (pool.take(PRIMARY._replace(port=n), None, is_async=False) for n in (1, 2))
+    ample, tight = (pool.take(Wanted(PRIMARY._replace(port=n))) for n in (1, 2))
     for connection, usage in ((ample, "16/24"), (tight, "17/24")):
         connection.link = SimpleNamespace(status=lambda: Status.IDLE)  # stands in for a driver
         connection.budget.note_usage(usage, 0.0)
@@ -34,14 +35,14 @@ def test_only_a_tight_server_gets_its_idle_connection_back_at_once(pool):
 
     until_sync(lambda: not tight.is_idle)
 
-    assert pool.take(ample.address, None, is_async=False) is ample
-    assert pool.take(tight.address, None, is_async=False) is not tight
+    assert pool.take(Wanted(ample.address)) is ample
+    assert pool.take(Wanted(tight.address)) is not tight
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_a_twin_waits_for_its_request_only_while_that_runs(pool, has_ended):
     request = new_request()
-    connection = pool.take(PRIMARY, None, is_async=False)
+    connection = pool.take(Wanted(PRIMARY))
     connection.link = SimpleNamespace(status=lambda: Status.IDLE)  # stands in for a driver
     connection.state, connection.user, connection.request = (
         "first",
@@ -52,18 +53,18 @@ def test_a_twin_waits_for_its_request_only_while_that_runs(pool, has_ended):
     if has_ended:
         request.end()
 
-    taken = pool.take(PRIMARY, None, is_async=False, state="second", user="another reader")
+    taken = pool.take(Wanted(PRIMARY, state="second", user="another reader"))
 
     assert (taken is connection) is has_ended
 
 
 def test_a_refused_second_connection_does_not_delay_the_next_first_one(pool, monkeypatch):
     def take():
-        return pool.take(PRIMARY, None, is_async=False)
+        return pool.take(Wanted(PRIMARY))
 
     def refuse(connection):
         pool.discard(connection)
-        pool.do_without(connection, is_full=True)
+        pool.may_retry(connection, BudgetExhausted())
 
     monkeypatch.setattr(backoff, "clock", SimpleNamespace(monotonic=lambda: 0.0))
     pool.admit(first := take())

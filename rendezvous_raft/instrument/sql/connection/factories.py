@@ -217,11 +217,6 @@ def is_refusal(error: BaseException) -> bool:
     return isinstance(error, ConnectionError) or not packages_of(error).isdisjoint(DRIVERS)
 
 
-def is_bad_login(error: BaseException) -> bool:
-    """Returns whether a server has rejected the user or the password. libpq gives no code."""
-    return bool(re.search("authentication failed|Access denied for .*using password", str(error)))
-
-
 def time_limits(driver: str) -> dict[str, int]:
     """Returns the arguments with which a driver gives up on a silent server."""
     if driver == "pymysql":  # Its first limit ends before the handshake.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from rendezvous_raft.instrument.sql.connection.link import Link, Status
@@ -36,14 +36,14 @@ _PARAMETER_ERRORS = {"DataError", "LookupError", "ProgrammingError", "TypeError"
 class QueryResult:
     """What a query has left in a cursor."""
 
-    rows: Any
+    rows: Any = ()
     """A list or a tuple, as the driver has it."""
-    attributes: dict[str, Any]
-    returned: Any
+    attributes: dict[str, Any] = field(default_factory=dict)
+    returned: Any = None
     """The result of `execute`. `Ellipsis` stands for the cursor."""
     position: int = 0
-    refusal: Exception | None = None
-    """Why the driver has not sent the query. It would not send it to the replica either."""
+    error: Exception | None = None
+    """An error that the application gets, because the replica would raise it too."""
     is_closed: bool = False
 
 
@@ -61,7 +61,7 @@ def fetch(primary: Link, cursor: Any, like: Any, execute: Callable[[Any], Any]) 
         except Exception as error:
             classes = {one.__name__ for one in type(error).__mro__}
             if error_code(error) is None and classes & _PARAMETER_ERRORS:
-                return QueryResult((), {}, None, refusal=error)
+                return QueryResult(error=error)
             raise
         if getattr(cursor, "name", None) or primary.status() is Status.BUSY:
             rows = cursor.fetchmany(STREAMED_ROWS_MAX + 1)

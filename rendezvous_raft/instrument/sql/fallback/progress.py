@@ -123,7 +123,7 @@ class _ProgressChecks:
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
             is_working = False
             if is_full(error):
-                self.primary.interrupt()
+                self.primary.has_yielded = True
         now_s = clock.monotonic()
         if is_working:
             next_s = now_s + min(_pause_s(now_s - self.began_s), _interval_s_max(self.primary))
@@ -136,14 +136,13 @@ class _ProgressChecks:
     async def _ask(self) -> bool:
         primary = self.primary
         other = PrimaryConnection(primary.address, primary.loop)
+        backend = 0 if primary.is_pooled and primary.link.dialect.is_mysql else primary.backend
         is_in_login.set(True)
         async with primary.reopen() as other.link:
             self.limit.deadline_s = max(self.limit.deadline_s, clock.monotonic() + self.step_s)
             query = _MYSQL if other.link.dialect.is_mysql else _POSTGRES
             with other.within(self.answer_s):
-                rows = await other.link.run(
-                    query.format(backend=primary.backend, step_s=self.step_s)
-                )
+                rows = await other.link.run(query.format(backend=backend, step_s=self.step_s))
                 await other.link.end("ROLLBACK")  # or a pooler drops its connection
         primary.is_blocked = any(row[0] == "1" for row in rows)
         return bool(rows) and not (primary.is_blocked and clock.monotonic() >= self.deadline_s)

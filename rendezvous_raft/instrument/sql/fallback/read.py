@@ -18,12 +18,11 @@ the primary only if the query itself is its cause.
 
 from __future__ import annotations
 
-import math
 import re
-import time
 from collections.abc import Awaitable, Callable, Hashable, Sequence
+from contextlib import suppress as ignore
 from dataclasses import dataclass
-from functools import lru_cache, partial
+from functools import lru_cache
 from weakref import WeakKeyDictionary, ref
 
 from rendezvous_raft.context import Session, current_session
@@ -37,12 +36,11 @@ from rendezvous_raft.instrument.sql.connection.factories import (
     UnsuitableFactory,
     check_suitable,
     factories_of,
-    is_bad_login,
     is_refusal,
     made_by,
 )
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
-from rendezvous_raft.instrument.sql.connection.known_primaries import Route, RouteAttempts
+from rendezvous_raft.instrument.sql.connection.known_primaries import Route
 from rendezvous_raft.instrument.sql.connection.link import Address, Link, PeerState, Status
 from rendezvous_raft.instrument.sql.connection.replication_proof import (
     ProofResult,
@@ -55,19 +53,15 @@ from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.statements import Kind
 from rendezvous_raft.instrument.sql.marker_check import SqlMarkerCheck
+from rendezvous_raft.instrument.sql.pool import session_settings
 from rendezvous_raft.instrument.sql.pool.connection_budget import (
     BUDGET_EXHAUSTED,
     BudgetExhausted,
     is_full,
 )
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
-from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
-from rendezvous_raft.instrument.sql.pool.session_settings import (
-    BEGIN,
-    MysqlSettings,
-    PostgresSettings,
-    ResultMayDiffer,
-)
+from rendezvous_raft.instrument.sql.pool.primary_pool import Wanted, shared_pool
+from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer, SessionSettings
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX
@@ -79,7 +73,6 @@ from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
 ROUTES_MAX = 1_000
 QUEUE_S = 1.0
 """How long a read waits for a busy twin before it looks at its replica again."""
-QUEUE_PAUSE_S = 0.003
 TRANSACTION_S_MAX = 1.0
 """How long further reads join the transaction of a twin, which keeps its locks."""
 NO_PROOF = "nothing shows that the replica follows it"
@@ -132,7 +125,7 @@ class _ReplicaFindings:
     until_s: float
     replica: Hashable
     """Its `identity`. None: the server is no replica."""
-    settings: PostgresSettings | MysqlSettings | None = None
+    settings: SessionSettings | None = None
     settings_key: Hashable = None
 
 
@@ -161,7 +154,7 @@ class FallbackRead:
         self._statement = statements.describe(text, is_mysql=link.dialect.is_mysql)
         self._tracked = owner.tracked(link)
         self._internal = _internal_statements(owner, link)
-        self._settings: PostgresSettings | MysqlSettings | None = None
+        self._settings: SessionSettings
         self._check = ""
         """See `PostgresSettings.check_for`."""
         self._replica: Replica | None = None
@@ -172,6 +165,8 @@ class FallbackRead:
         """Why no server will do for this query. Empty: that is not worth a warning."""
         self._factories: dict[str, list[Factory]] = {}
         """Those of the application, by `Address.server`."""
+        self._rules: Sequence[Rule] = ()
+        self._streams = self._has_settings = False
         self._deadline_s = 0.0
 
     async def is_due(self) -> bool:
@@ -197,74 +192,75 @@ class FallbackRead:
             RendezvousError: Do not read.
             Exception: The error of the query.
         """
-        rules = await self._wait(self._choose)
-        return await self._run_chosen(rules, send, streams=streams, may_repeat=True)
-
-    async def _run_chosen(
-        self, rules: Sequence[Rule], send: Send, *, streams: bool, may_repeat: bool
-    ) -> QueryResult | None:
-        """Step 4."""
-        if self._chosen is None:
-            return None
-        (primary, route, rule), began_s, self._chosen = self._chosen, clock.monotonic(), None
-        internal = _internal_statements(self._owner, primary.link, is_ours=True)
-        marker_check, is_sent = SqlMarkerCheck(self._owner, primary.link, internal), False
-        try:
-            with primary.within(self._step_s() + ATTEMPT_S_MIN):
-                await marker_check.wait(rules, None, is_lazy=False)
-            watch = progress.while_working(
-                primary,
-                route.attempts_of(_request()),
-                deadline_s=self._deadline_s,
-                step_s=ATTEMPT_S_MIN,
-            )
-            with watch, suppress():
-                is_sent = True
-                result = await self._read(primary, send, streams=streams)
-        except Exception as error:
-            is_lost = primary.link.status() is Status.LOST
-            if not (is_lost or primary.has_expired) and (
-                _is_of_query(error) if is_sent else isinstance(error, RendezvousError)
-            ):
-                if self._check and primary.link.dialect.is_mysql:  # No rollback undoes a variable.
-                    primary.is_unwanted = True
-                await self._release(
-                    primary, route, rolls_back=True, is_wrapped=marker_check.is_wrapped
-                )
-                raise
-            # The message of a query's error can quote the application's data.
-            is_safe = not is_sent or isinstance(error, ResultMayDiffer | TimeoutError)
-            self._give_up(primary, route, error if is_safe else ResultMayDiffer(_summary(error)))
-            is_outdated = not primary.is_new and (is_lost or error_code(error) == _OUTDATED_PLAN)
-        except BaseException:
-            shared_pool.discard(primary)
-            raise
-        else:
-            route.answered_s = clock.monotonic()
-            route.backoff.note_success()
-            await self._release(primary, route, is_wrapped=marker_check.is_wrapped)
-            if result.refusal is not None:
-                raise result.refusal
-            return result
-        if primary.has_expired:
-            if not (primary.is_blocked or primary.has_yielded) and route.answered_s < began_s:
+        self._rules, self._streams = await self._wait(self._choose), streams
+        for is_first in (True, False):
+            if self._chosen is None:
+                return None
+            (primary, route, rule), began_s = self._chosen, clock.monotonic()
+            try:
+                with shared_pool.closing_on_error(primary):
+                    result = await self._read(primary, route, send)
+            except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
+                self._note_failure(primary, route, _without_data(error))
+                has_old_plan = not primary.is_new and error_code(error) == _OUTDATED_PLAN
+            else:
+                route.answered_s = clock.monotonic()
+                route.backoff.note_success()
+                await _release(primary, rolls_back=result.error is not None)
+                if result.error is not None:
+                    raise result.error
+                return result
+            is_silent = primary.has_expired and not (primary.is_blocked or primary.has_yielded)
+            if is_silent and route.answered_s < began_s:
                 route.backoff.note_timeout()
-        elif is_outdated and may_repeat and clock.monotonic() < began_s + ATTEMPT_S_MIN:
-            shared_pool.close_idle(primary.address)  # That happened while they were idle.
-            if await self._try(rule, primary.address, route):
-                return await self._run_chosen(rules, send, streams=streams, may_repeat=False)
+            # A quick failure of this kind has its cause in the time when the connection was idle.
+            is_quick = clock.monotonic() < began_s + ATTEMPT_S_MIN
+            if not (is_first and is_quick and (primary.was_lost or has_old_plan)):
+                break
+            shared_pool.close_idle(primary.address)
+            if not await self._try(rule, primary.address, route):
+                break
         self._owner.reader.charge(began_s)
         _warn_once(self._tracked.address.server, route.cause)
         return None
 
-    async def _read(self, primary: PrimaryConnection, send: Send, *, streams: bool) -> QueryResult:
+    async def _read(self, primary: PrimaryConnection, route: Route, send: Send) -> QueryResult:
+        """Step 4. Returns the errors that the application must get, and raises all others."""
+        internal = _internal_statements(self._owner, primary.link, is_ours=True)
+        marker_check, is_sent = SqlMarkerCheck(self._owner, primary.link, internal), False
+        try:
+            with primary.within(self._step_s() + ATTEMPT_S_MIN):
+                await marker_check.wait(self._rules, None, is_lazy=False)
+            with (
+                progress.while_working(
+                    primary,
+                    route.attempts_of(_request()),
+                    deadline_s=self._deadline_s,
+                    step_s=ATTEMPT_S_MIN,
+                ),
+                suppress(),
+            ):
+                is_sent = True
+                return await self._query(primary, send)
+        except Exception as error:
+            is_final = _is_of_query(error) if is_sent else isinstance(error, RendezvousError)
+            if not is_final or primary.has_expired or primary.link.status() is Status.LOST:
+                raise
+            if self._check and primary.link.dialect.is_mysql:  # No rollback undoes a variable.
+                primary.is_unwanted = True
+            return QueryResult(error=error)
+        finally:
+            if marker_check.is_wrapped:
+                self._note_transaction(primary)
+
+    async def _query(self, primary: PrimaryConnection, send: Send) -> QueryResult:
         """Runs the query. One that changes a setting belongs on the application's connection."""
         link, check = primary.link, self._check
         if link.dialect.is_mysql:
             primary.checked = check, []
         # A commit would hide a local setting, and make the server compute all rows of a cursor.
-        elif (check or streams) and primary.transaction is None:
-            await link.run(BEGIN)
+        elif (check or self._streams) and primary.transaction is None:
+            await link.run(session_settings.BEGIN)
             self._note_transaction(primary)
         if check and not (primary.checked and primary.checked[0] == check):
             primary.checked = check, await link.run(check)
@@ -383,23 +379,17 @@ class FallbackRead:
         variables = peer.variables | self._statement.variables
         # Between two changes of the request, queries that need no wait pass the hooks unnoticed.
         key = peer.settings_version, session.changes, variables, link.options()
-        if key != known.settings_key or not (link.shows_all_calls() or self._settings):
-            try:
-                kind = MysqlSettings if link.dialect.is_mysql else PostgresSettings
-                known.settings = await kind.of(self._internal, variables)
-            except ResultMayDiffer as error:
-                _warn_once(self._tracked.address.server, str(error))
-                known.settings = None
-            known.settings_key = key
-        self._settings = known.settings
-        if known.settings is None:
-            return False
         try:
-            self._check = await known.settings.check_for(self._internal, self._statement)
+            if key != known.settings_key or not (link.shows_all_calls() or self._has_settings):
+                known.settings, known.settings_key = None, key  # A refusal is remembered too.
+                known.settings = await session_settings.read(self._internal, variables)
+            if known.settings is not None:
+                self._settings, self._has_settings = known.settings, True
+                self._check = await known.settings.check_for(self._internal, self._statement)
+                return True
         except ResultMayDiffer as error:
             _warn_once(self._tracked.address.server, str(error))
-            return False
-        return True
+        return False
 
     async def _ask_replica(self, rule: Rule) -> Replica | None:
         if self._replica is None:
@@ -413,85 +403,58 @@ class FallbackRead:
             replica = await self._ask_replica(rule)
             if replica is None or not replica.is_promising(route.proof):
                 return False
-        try:
-            primary = await self._take(address, attempts)
-        except BudgetExhausted:
-            self._note_exhausted(address, route)
-            return False
-        if primary is None:
-            route.cause = f"{address.server}: all our connections to it are busy"
+        if (primary := await self._take(address, route)) is None:
             return False
         began_s = clock.monotonic()
         try:
-            with suppress():
+            with shared_pool.closing_on_error(primary), suppress():
                 if primary.is_new:
                     await self._connect(primary, route)
                 with primary.within(self._step_s()):
                     await self._prepare(primary)
                 follows = await self._prove(rule, primary, route)
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
-            is_timeout = _is_timeout(primary, error)
-            is_lost = primary.factory is None or primary.link.status() is Status.LOST
-            was_lost = is_lost and not (primary.is_new or is_timeout)
-            # Without an answer from both servers, nothing says that this one does not qualify.
-            is_brief = (is_lost or self._internal.fatal) and not (is_timeout or is_bad_login(error))
-            self._give_up(primary, route, error)
-            # Neither an idle twin that was lost nor one too many says anything about the others.
-            is_refused = not (primary.is_admitted or is_timeout)
-            if was_lost or (is_refused and shared_pool.do_without(primary, is_full=is_full(error))):
+            self._note_failure(primary, route, error)
+            if shared_pool.may_retry(primary, error):
                 return await self._try(rule, address, route)
             if is_full(error):
                 self._note_exhausted(address, route)
-                return False
             # A request with little time left says nothing about a server that answers others.
-            if not (is_timeout and route.answered_s > began_s):
+            elif not (isinstance(error, TimeoutError) and route.answered_s > began_s):
                 route.factory = None
-                route.backoff.note_failure(clock.monotonic() - began_s if is_brief else math.inf)
+                route.backoff.note_failure(clock.monotonic() - began_s)
             return False
-        except BaseException:
-            shared_pool.discard(primary)
-            raise
-        if follows:
-            self._chosen, route.chosen_s = (primary, route, rule), clock.monotonic()
-            tracked = self._owner.tracked(primary.link)
-            if primary.identity and not primary.is_pooled:
-                seen = attempts.seen_by_server.setdefault(
-                    primary.identity, SeenMarkers(primary.identity)
-                )
-                tracked.peer.seen = seen
-            tracked.peer.seen.is_primary = True
-        else:
-            await self._release(primary, route, rolls_back=True)
-        return follows
+        if not follows:
+            await _release(primary, rolls_back=True)
+            return False
+        self._chosen, route.chosen_s = (primary, route, rule), clock.monotonic()
+        peer, identity = self._owner.tracked(primary.link).peer, primary.identity
+        if identity and not primary.is_pooled:
+            peer.seen = attempts.seen_by_server.setdefault(identity, SeenMarkers(identity))
+        peer.seen.is_primary = True
+        return True
 
-    async def _take(self, address: Address, attempts: RouteAttempts) -> PrimaryConnection | None:
-        """Step 1. Waits for a twin if the server has no room for another one."""
-        link, peer, began_s = self._link, self._tracked.peer, clock.monotonic()
-        assert self._settings is not None  # noqa: S101 - see `_examine`
-        kind = (
-            self._tracked.address,
-            link.options(),
-            link.of_driver().startup(),
-            self._settings.kind,
-        )
+    async def _take(self, address: Address, route: Route) -> PrimaryConnection | None:
+        """Step 1. Returns a connection from the pool, or notes in the route why there is none."""
+        link, own, peer = self._link, self._tracked.address, self._tracked.peer
+        kind = own, link.options(), link.of_driver().startup(), self._settings.kind
         state = self._state(in_transaction=address.server in self._owner.pooled)
-        take = partial(
-            shared_pool.take, address, kind, is_async=link.is_async, state=state, user=peer
-        )
-        account = self._tracked.address.user
-        while not (primary := take(account=account, waited_s=clock.monotonic() - began_s)):
-            if (now_s := clock.monotonic()) >= min(began_s + QUEUE_S, self._deadline_s):
-                if now_s >= self._deadline_s:
-                    attempts.backoff.note_timeout()
-                return None
-            await resolved((clock.sleep_async if link.is_async else time.sleep)(QUEUE_PAUSE_S))
-        primary.user, primary.request = ref(peer), ref(_request())
-        return primary
+        wanted = Wanted(address, kind, link.is_async, account=own.user, state=state, user=peer)
+        left_s = self._deadline_s - clock.monotonic()
+        try:
+            if primary := await shared_pool.acquire(wanted, min(QUEUE_S, left_s)):
+                primary.user, primary.request = ref(peer), ref(_request())
+                return primary
+            route.cause = f"{address.server}: all our connections to it are busy"
+            if clock.monotonic() >= self._deadline_s:
+                route.attempts_of(_request()).backoff.note_timeout()
+        except BudgetExhausted:
+            self._note_exhausted(address, route)
+        return None
 
     def _state(self, *, in_transaction: bool) -> tuple[Hashable, ...]:
         """Returns the `PrimaryConnection.state` or the `PrimaryConnection.transaction` that the read needs."""
         settings, session = self._settings, _request()
-        assert settings is not None  # noqa: S101 - see `_examine`
         if in_transaction:  # The time of the transaction must not precede a write that it shows.
             block = session.fresh_block
             return settings, ref(session), session.changes, block and block.began_s
@@ -558,7 +521,6 @@ class FallbackRead:
     async def _admit(self, primary: PrimaryConnection, factory: Factory) -> None:
         """Examines a new twin. Raises `UnsuitableFactory`, `ResultMayDiffer`, or the error of the driver."""
         owner, link = self._owner, primary.link
-        assert self._settings is not None  # noqa: S101 - see `_examine`
         if factory != RepeatedCall(self._link, self._tracked.address):
             check_suitable(link, self._link)
             if owner.tracked(link).peer.variables - self._tracked.peer.variables:
@@ -575,7 +537,6 @@ class FallbackRead:
     async def _prepare(self, primary: PrimaryConnection) -> None:
         """Step 2. Sends nothing if the twin has the settings already."""
         settings, owner, link = self._settings, self._owner, primary.link
-        assert settings is not None  # noqa: S101 - see `_examine`
         state, tracked = self._state(in_transaction=primary.is_pooled), owner.tracked(link)
         asks_time = not _TRANSACTION_TIMES.isdisjoint(self._statement.words)
         if asks_time or primary.transaction != self._state(in_transaction=True):
@@ -629,29 +590,6 @@ class FallbackRead:
         route.note_proof(_request(), replica.identity, None if doubt else primary.identity)
         return not doubt
 
-    async def _release(
-        self,
-        primary: PrimaryConnection,
-        route: Route,
-        *,
-        rolls_back: bool = False,
-        is_wrapped: bool = False,
-    ) -> None:
-        """Gives a twin back. The request's next read may join its transaction."""
-        rolls_back |= (
-            clock.monotonic() >= primary.began_s + TRANSACTION_S_MAX or primary.must_close()
-        )
-        try:
-            if is_wrapped or (rolls_back and primary.transaction is not None):
-                with primary.within(ATTEMPT_S_MIN):
-                    await (primary.link.end("ROLLBACK") if is_wrapped else primary.roll_back())
-        except BaseException as error:
-            self._give_up(primary, route, error)
-            if not isinstance(error, Exception):
-                raise
-        else:
-            shared_pool.give_back(primary)
-
     def _step_s(self) -> float:
         """Returns the time for a step. A busy server is not silent, so each step has a minimum."""
         return max(self._deadline_s - clock.monotonic(), ATTEMPT_S_MIN)
@@ -660,10 +598,9 @@ class FallbackRead:
         route.cause = f"{address.server}: {BUDGET_EXHAUSTED}"
         _warn_once(self._tracked.address.server, route.cause)
 
-    def _give_up(self, primary: PrimaryConnection, route: Route, error: BaseException) -> None:
-        shared_pool.discard(primary)
+    def _note_failure(self, primary: PrimaryConnection, route: Route, error: Exception) -> None:
         cause = str(error).partition("\n")[0]
-        if _is_timeout(primary, error):
+        if isinstance(error, TimeoutError):
             cause = "it has not answered within the time that the request had left"
             if primary.has_yielded:
                 cause = BUDGET_EXHAUSTED
@@ -693,6 +630,17 @@ def _internal_statements(
     return InternalStatements(link, tracked.state, catalog, is_ours=is_ours)
 
 
+async def _release(primary: PrimaryConnection, *, rolls_back: bool) -> None:
+    """Gives a connection back. Unless it rolls back, the next read may join its transaction."""
+    is_old = clock.monotonic() >= primary.began_s + TRANSACTION_S_MAX
+    # tidy: allow swallowing: a failed rollback does not change the read's result
+    with ignore(Exception), shared_pool.closing_on_error(primary):
+        if primary.transaction is not None and (rolls_back or is_old or primary.must_close()):
+            with primary.within(ATTEMPT_S_MIN):
+                await primary.roll_back()
+        shared_pool.give_back(primary)
+
+
 def _is_of_query(error: Exception) -> bool:
     """Returns whether the replica would answer the query with the same error."""
     code = error_code(error)
@@ -701,14 +649,12 @@ def _is_of_query(error: Exception) -> bool:
     return code is not None and bool(_QUERY_ERRORS(code))
 
 
-def _is_timeout(primary: PrimaryConnection, error: BaseException) -> bool:
-    return primary.has_expired or isinstance(error, TimeoutError)
-
-
-def _summary(error: Exception) -> str:
-    return (
-        f"the query has failed there with {type(error).__name__} {error_code(error) or ''}".strip()
-    )
+def _without_data(error: Exception) -> Exception:
+    """Returns an error that is safe to log. A driver's message can quote the application's data."""
+    if isinstance(error, ResultMayDiffer | TimeoutError):
+        return error
+    summary = f"{type(error).__name__} {error_code(error) or ''}".strip()
+    return ResultMayDiffer(f"the query has failed there with {summary}")
 
 
 @lru_cache(maxsize=100)

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import math
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+
+from rendezvous_raft.tracking.backoff import Backoff
 
 BUDGET_EXHAUSTED = "few of its connections are left. Raise its limit, or use a pooler"
 
@@ -33,7 +35,7 @@ class BudgetExhausted(Exception):
     """The server needs its remaining connections for the application."""
 
 
-@dataclass(eq=False, slots=True, weakref_slot=True)
+@dataclass(eq=False, slots=True)
 class ConnectionBudget:
     """What a process knows about the limits for one user and one database of a server."""
 
@@ -50,6 +52,9 @@ class ConnectionBudget:
     """How long the last login took."""
     fastest_login_s: float = math.inf
     """It tells the distance. A single login may have waited in a queue."""
+    refusals: dict[bool, Backoff] = field(default_factory=dict)
+    """The pause after a failed login, by whether the process had other such connections. A server
+    that is too full for a further connection may still admit a first one."""
 
     @property
     def is_visible(self) -> bool:

@@ -16,7 +16,7 @@ import sys
 import threading
 from collections.abc import Callable, Generator, Hashable
 from concurrent.futures import Future
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AbstractContextManager, AsyncExitStack, contextmanager
 from contextlib import suppress as ignore
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, field
@@ -27,11 +27,12 @@ from rendezvous_raft.context import Session
 from rendezvous_raft.instrument.sql.connection.factories import Factory, Target
 from rendezvous_raft.instrument.sql.connection.link import Address, Link, Reopen
 from rendezvous_raft.instrument.sql.language.catalog import Rows
-from rendezvous_raft.instrument.sql.pool import policy as pool_policy
+from rendezvous_raft.instrument.sql.pool import policy
 from rendezvous_raft.instrument.sql.pool.connection_budget import POSTGRES_USAGE, mysql_usage
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import primary_liveness
 from rendezvous_raft.tracking.blocks import suppress
+from rendezvous_raft.tracking.primary_liveness import wait_for_login
 from rendezvous_raft.tracking.sync_async import run_now
 
 CHECKPOINTS = "checkpoints"
@@ -42,11 +43,12 @@ serves the next request. No harm: logins to a silent server must not pile up."""
 WATCH_S = 0.1
 """By how much a connection can exceed a time limit. No harm: an interrupted query must free its
 place before the last attempt of a refused login."""
+_IDENTIFY = """SELECT pg_backend_pid()::text,
+  extract(epoch FROM pg_postmaster_start_time()) || '/' || current_database()"""
+"""PostgreSQL's `Dialect.identify`, in a form that also works in a read-only transaction."""
 
 is_in_login: ContextVar[bool] = ContextVar("rendezvous_login", default=False)
 """Whether `application_logins.py` leaves a login alone: it is ours, or an outer hook has seen it."""
-_late_logins: set[object] = set()
-"""An event loop does not keep its tasks alive."""
 
 
 @dataclass(slots=True)
@@ -64,7 +66,7 @@ class TimeLimit:
 
 
 @dataclass(eq=False, slots=True)
-class PrimaryConnection(pool_policy.Slot):
+class PrimaryConnection(policy.Slot):
     """A connection that Rendezvous opens to a primary, for fallback reads or checkpoints."""
 
     address: Address = field(repr=False)
@@ -94,14 +96,14 @@ class PrimaryConnection(pool_policy.Slot):
     backend: int = 0
     """The id that its server knows it by. 0: not known."""
     is_pooled: bool = False
-    last_backend: int = 0
-    """The id of the server connection that has last answered, also behind a pooler."""
     has_yielded: bool = False
     """Whether its query was given up to free a connection for the application."""
     is_blocked: bool = False
     """Whether its query was last seen waiting for a lock."""
     is_new: bool = True
     has_expired: bool = False
+    was_lost: bool = False
+    """Whether it had worked before, and then failed because the server had closed it."""
     _stack: AsyncExitStack = field(default_factory=AsyncExitStack)
 
     def __post_init__(self) -> None:
@@ -115,7 +117,7 @@ class PrimaryConnection(pool_policy.Slot):
 
     def must_close(self) -> bool:
         """Returns whether the policy allows it no further read."""
-        return pool_policy.must_close(self, clock.monotonic(), can_check=self.can_send)
+        return policy.must_close(self, clock.monotonic(), can_check=self.can_send)
 
     async def open(
         self, target: Target, timeout_s: float, keep: Callable[[PrimaryConnection], None]
@@ -134,27 +136,20 @@ class PrimaryConnection(pool_policy.Slot):
         if self.factory == target.factory:
             return
         self.close()
-        new, context = (
-            PrimaryConnection(self.address, self.loop, kind=self.kind, budget=self.budget),
-            copy_context(),
-        )
+        new = PrimaryConnection(self.address, self.loop, kind=self.kind, budget=self.budget)
         new.reopen, new.factory = partial(target.factory.open, target.address), target.factory
-        login, is_late = new._begin_login(timeout_s), False
+        login, is_late, context = new._begin_login(timeout_s), False, copy_context()
 
         def end(_: object) -> None:
-            _late_logins.discard(login)
             if not login.cancelled() and login.exception() is None:  # noqa: LOG004 - no logger
                 context.run(keep if is_late else PrimaryConnection.close, new)
 
         try:
-            if is_late := not await primary_liveness.wait_for_login(
-                login, *target.address[:2], timeout_s
-            ):
+            if is_late := not await wait_for_login(login, *target.address[:2], timeout_s):
                 raise TimeoutError
         except BaseException:
             if not is_late:
                 login.cancel()
-            _late_logins.add(login)
             login.add_done_callback(end)
             raise
         login.result()
@@ -172,6 +167,7 @@ class PrimaryConnection(pool_policy.Slot):
             self.budget.fastest_login_s = min(self.budget.fastest_login_s, self.budget.login_s)
 
         async def in_task() -> None:
+            # The timer also keeps the task alive after its read has given up.
             async with asyncio.timeout(timeout_s + primary_liveness.EXTENSION_S_MAX + LOGIN_S_MAX):
                 await connect()
 
@@ -195,8 +191,13 @@ class PrimaryConnection(pool_policy.Slot):
     def note_backend(self, backend: str) -> None:
         """Takes the id of the connection as its server knows it. A pooler invents another one."""
         self.is_pooled |= self.link.backend() != int(backend)
-        self.backend = 0 if self.is_pooled else int(backend)
-        self.last_backend, self.budget.is_pooled = int(backend), self.is_pooled
+        self.backend, self.budget.is_pooled = int(backend), self.is_pooled
+
+    async def identify(self) -> None:
+        """Asks the server for the `backend` and the `identity`."""
+        query = self.link.dialect.identify if self.link.dialect.is_mysql else _IDENTIFY
+        ((backend, self.identity),) = await self.link.run(query)
+        self.note_backend(backend)
 
     def note_transaction(self, transaction: Hashable) -> None:
         """Notes that a statement has begun a transaction."""
@@ -231,21 +232,10 @@ class PrimaryConnection(pool_policy.Slot):
             self.transaction, self.state = None, None if self.is_pooled else self.state
             await self.link.run("ROLLBACK")
 
-    @contextmanager
-    def within(self, timeout_s: float) -> Generator[TimeLimit]:
+    def within(self, timeout_s: float) -> AbstractContextManager[TimeLimit]:
         """Breaks the connection if the server is silent for so long during the block."""
-        # The driver may close its descriptor, whose number then goes to another socket.
-        copy = _socket.socket(fileno=_socket.dup(self.link.fileno()))
-        try:
-            now_s = clock.monotonic()
-            _watchdog.watch(copy, self, limit := TimeLimit(now_s + timeout_s, timeout_s, now_s))
-            yield limit
-        finally:
-            _watchdog.release(copy)
-
-    def interrupt(self) -> None:
-        """Has the watchdog break the connection, if a statement is running. Any thread may call."""
-        self.has_yielded = True
+        now_s = clock.monotonic()
+        return _watchdog.watching(self, TimeLimit(now_s + timeout_s, timeout_s, now_s))
 
     def close(self) -> None:
         """Closes the connection. No driver waits for its server to do that."""
@@ -266,21 +256,22 @@ class _Watchdog:
         self._lock = unpatched("allocate_lock")()
         self._is_running = False
 
-    def watch(
-        self, socket: _socket.socket, connection: PrimaryConnection, limit: TimeLimit
-    ) -> None:
-        """Shuts the socket of a twin down at the deadline, unless it was released."""
-        with self._lock:
-            self._watched[socket] = connection, limit
-            if not self._is_running:
-                unpatched("start_new_thread")(self._run, (unpatched("allocate_lock")(),))
-                self._is_running = True
-
-    def release(self, socket: _socket.socket) -> None:
-        """Ends the watch, and closes the socket."""
-        with self._lock:
-            self._watched.pop(socket, None)
-        socket.close()
+    @contextmanager
+    def watching(self, primary: PrimaryConnection, limit: TimeLimit) -> Generator[TimeLimit]:
+        """Shuts a connection's socket down if the block is still running at the deadline."""
+        # A copy, because the driver may close its descriptor, whose number another socket gets.
+        socket = _socket.socket(fileno=_socket.dup(primary.link.fileno()))
+        try:
+            with self._lock:
+                self._watched[socket] = primary, limit
+                if not self._is_running:
+                    unpatched("start_new_thread")(self._run, (unpatched("allocate_lock")(),))
+                    self._is_running = True
+            yield limit
+        finally:
+            with self._lock:
+                self._watched.pop(socket, None)
+            socket.close()
 
     def _run(self, never_free: Any) -> None:
         while True:

@@ -14,12 +14,12 @@ import asyncio
 import math
 import os
 import threading
-from collections.abc import Callable, Collection, Coroutine, Hashable
+import time
+from collections.abc import Callable, Collection, Coroutine, Generator, Hashable
+from contextlib import contextmanager
 from contextlib import suppress as ignore
 from contextvars import Context
-from functools import partial
-from typing import Any
-from weakref import WeakKeyDictionary
+from typing import Any, NamedTuple
 
 from rendezvous_raft.instrument.sql.connection.link import Address, Status
 from rendezvous_raft.instrument.sql.pool import policy
@@ -27,6 +27,7 @@ from rendezvous_raft.instrument.sql.pool.connection_budget import (
     BUDGET_EXHAUSTED,
     BudgetExhausted,
     ConnectionBudget,
+    is_full,
 )
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
 from rendezvous_raft.system import clock
@@ -39,6 +40,24 @@ BUDGETS_MAX = 1_000
 SWEEP_S = 0.05
 """How often the pool applies the policy to its idle connections. No harm: see the policy's
 invariant, to which this delay adds."""
+QUEUE_PAUSE_S = 0.003
+"""How often a waiting read checks for a free connection. Polling works alike for threads and for
+several event loops, and a quick query takes about this long."""
+
+
+class Wanted(NamedTuple):
+    """The connection that a fallback read or a checkpoint asks the pool for."""
+
+    address: Address
+    kind: Hashable = None
+    """What the connection must have in common with the caller, such as the driver."""
+    is_async: bool = False
+    account: Hashable = ""
+    """Stands for the database user, who may have a connection limit."""
+    state: Hashable = None
+    """The `PrimaryConnection.state` that would spare the caller the set-up."""
+    user: object = None
+    """The application's connection for which the read runs."""
 
 
 class PrimaryPool:
@@ -51,40 +70,29 @@ class PrimaryPool:
         self._is_sweeping = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._budgets: dict[tuple[Address, Hashable], ConnectionBudget] = {}
-        self._refusals: WeakKeyDictionary[ConnectionBudget, dict[bool, Backoff]] = (
-            WeakKeyDictionary()
-        )
-        """By `_has_others`: a server without room for a further connection may admit a first."""
         self._vacated_until_s: dict[str, float] = {}
         """By `Address.place`: until when the places that we have freed are for the application."""
 
-    def take(
-        self,
-        address: Address,
-        kind: Hashable,
-        *,
-        is_async: bool,
-        state: Hashable = None,
-        user: object = None,
-        account: Hashable = "",
-        waited_s: float = math.inf,
-    ) -> PrimaryConnection | None:
-        """Returns an idle twin, or a new one that the caller opens. None: all are busy.
+    async def acquire(self, wanted: Wanted, timeout_s: float) -> PrimaryConnection | None:
+        """Repeats `take` until it has a connection. Returns None if the time runs out."""
+        began_s, waited_s = clock.monotonic(), 0.0
+        while not (primary := self.take(wanted, waited_s)) and waited_s < timeout_s:
+            await resolved((clock.sleep_async if wanted.is_async else time.sleep)(QUEUE_PAUSE_S))
+            waited_s = clock.monotonic() - began_s
+        return primary
 
-        It prefers a twin with this `PrimaryConnection.state`, and then one that no other user is about to need.
+    def take(self, wanted: Wanted, waited_s: float = math.inf) -> PrimaryConnection | None:
+        """Returns an idle connection, or a new one that the caller opens. None: all are busy.
 
-        Args:
-            address: The server and the database.
-            kind: See `PrimaryConnection.kind`.
-            is_async: Whether the driver is one for asyncio.
-            state: See `PrimaryConnection.state`.
-            user: See `PrimaryConnection.user`.
-            account: Stands for the database user, who may have a connection limit.
-            waited_s: How long the caller has been asking.
+        A connection whose last request is still running is reserved for that request, as long as
+        the server has ample connections. Concurrent pages would otherwise replace each other's
+        settings before every query.
 
         Raises:
-            BudgetExhausted: The server was full a moment ago, and no twin is worth waiting for.
+            BudgetExhausted: The server was full a moment ago, and the process has no connection
+                that is worth waiting for.
         """
+        address, kind, is_async, account, state, user = wanted
         loop, now_s = asyncio.get_running_loop() if is_async else None, clock.monotonic()
 
         def is_reserved(one: PrimaryConnection) -> bool:
@@ -99,13 +107,11 @@ class PrimaryPool:
                 self._budgets = {}
             key, kind, there = (address, account), (loop, kind), self._at({address.place})
             budget = self._budgets.get(key) or self._budgets.setdefault(key, ConnectionBudget())
-            idle = (
-                one for one in there if one.is_idle and (one.budget, one.kind) == (budget, kind)
-            )
+            idle = (one for one in self._alike(budget, kind) if one.is_idle)
             best, choice, replaced = min(idle, key=rank, default=None), policy.PoolChoice.WAIT, None
             if best is None or (is_reserved(best) and policy.is_ample(budget, now_s)):
                 new = PrimaryConnection(address, loop, kind=kind, budget=budget)
-                refusals = self._refusals.get(budget, {}).get(self._has_others(new))
+                refusals = budget.refusals.get(self._has_others(new))
                 is_paused = self._is_vacated(address.place) or bool(refusals and refusals.is_active)
                 choice, replaced = policy.choose(
                     new, there, now_s=now_s, waited_s=waited_s, is_paused=is_paused
@@ -120,48 +126,68 @@ class PrimaryPool:
             self._retire([replaced])
         return best
 
-    def admit(self, connection: PrimaryConnection) -> None:
+    def admit(self, primary: PrimaryConnection) -> None:
         """Takes a new twin whose `ConnectionBudget` is up to date. Raises `BudgetExhausted` if it is one too many."""
         with self._lock:
-            there = self._at({connection.address.place})
+            there = self._at({primary.address.place})
             others = [one for one in there if one.is_admitted and not one.is_unwanted]
-            spare = [] if policy.fits(connection, others) else policy.spare_for(connection, others)
-            if not policy.fits(connection, [one for one in others if one not in spare]):
+            spare = [] if policy.fits(primary, others) else policy.spare_for(primary, others)
+            if not policy.fits(primary, [one for one in others if one not in spare]):
                 raise BudgetExhausted(BUDGET_EXHAUSTED)
-            connection.is_admitted = True
-            self._refusals.pop(connection.budget, None)
+            primary.is_admitted = True
+            primary.budget.refusals.clear()
         self._retire(spare)
 
-    def give_back(self, connection: PrimaryConnection) -> None:
+    def give_back(self, primary: PrimaryConnection) -> None:
         """Keeps a twin for the next read, if it is fit for one."""
-        now_s, budget = clock.monotonic(), connection.budget
+        now_s, budget = clock.monotonic(), primary.budget
         # A pooler in session mode never gives one server connection to two open clients.
-        others = (one for one in self._all.copy() if one is not connection and one.budget is budget)
-        if connection.is_pooled and any(
-            0 != connection.last_backend == one.last_backend for one in others
-        ):
+        others = (one for one in self._all.copy() if one is not primary and one.budget is budget)
+        if primary.is_pooled and any(0 != primary.backend == one.backend for one in others):
             budget.multiplexed_s = now_s
-        connection.is_new = connection.is_blocked = False
-        self._shelve(connection, now_s)
+        primary.is_new = primary.is_blocked = False
+        self._shelve(primary, now_s)
         if policy.is_check_due(budget, now_s - SWEEP_S):  # The sweep has found no idle connection.
-            self._begin_upkeep(connection)
+            self._begin_upkeep(primary)
 
-    def keep_late_login(self, connection: PrimaryConnection) -> None:
+    def keep_late_login(self, primary: PrimaryConnection) -> None:
         """Keeps a twin whose login has outlasted its read. The next read still has to admit it."""
         with self._lock:
-            has_idle = any(one.budget is connection.budget and one.is_idle for one in self._all)
-            connection.is_unwanted = has_idle or self._is_vacated(connection.address.place)
-            self._all.append(connection)
-        self._shelve(connection, clock.monotonic())
+            has_idle = any(one.budget is primary.budget and one.is_idle for one in self._all)
+            primary.is_unwanted = has_idle or self._is_vacated(primary.address.place)
+            self._all.append(primary)
+        self._shelve(primary, clock.monotonic())
 
-    def do_without(self, refused: PrimaryConnection, *, is_full: bool) -> bool:
-        """Notes a failed login. Returns whether reads can share other twins of its kind."""
+    @contextmanager
+    def closing_on_error(self, primary: PrimaryConnection) -> Generator[None]:
+        """Discards a connection if the block raises, because its session is then unknown.
+
+        Raises:
+            TimeoutError: In place of the driver's error, if a time limit has broken the connection.
+        """
+        try:
+            yield
+        except BaseException as error:
+            is_lost = not primary.is_new and primary.link.status() is Status.LOST
+            self.discard(primary)
+            if primary.has_expired and isinstance(error, Exception):
+                raise TimeoutError from None
+            primary.was_lost = is_lost
+            raise
+
+    def may_retry(self, failed: PrimaryConnection, error: Exception) -> bool:
+        """Notes the failure of a discarded connection, and returns whether another one may work.
+
+        Two failures say nothing about the server's health. It may have closed an idle connection.
+        Or it has refused one more, so the caller can wait for those that the process already has.
+        """
+        if failed.is_admitted or failed.was_lost or isinstance(error, TimeoutError):
+            return failed.was_lost
         with self._lock:
-            if (has_others := self._has_others(refused)) or is_full:
-                refusals = self._refusals.setdefault(refused.budget, {})
+            if (has_others := self._has_others(failed)) or is_full(error):
                 # Without a connection, reads can be stale during the pause, so it begins short.
-                cost_s = clock.monotonic() - refused.created_s if has_others else 0.0
-                refusals.setdefault(has_others, Backoff()).note_failure(cost_s)
+                cost_s = clock.monotonic() - failed.created_s if has_others else 0.0
+                failed.budget.refusals.setdefault(has_others, Backoff()).note_failure(cost_s)
         return has_others
 
     def give_way(self, places: Callable[[], Collection[str]]) -> None:
@@ -183,21 +209,18 @@ class PrimaryPool:
             places: Each `Address.place`.
             interrupts: Whether busy connections give up their queries, or close afterwards.
         """
-        for connection in (there := self._at(places)):
-            self._vacated_until_s[connection.address.place] = (
-                clock.monotonic() + policy.LOGIN_WAIT_S
-            )
-            connection.is_unwanted = True
-            if interrupts:
-                connection.interrupt()
+        for primary in (there := self._at(places)):
+            self._vacated_until_s[primary.address.place] = clock.monotonic() + policy.LOGIN_WAIT_S
+            primary.is_unwanted = True
+            primary.has_yielded |= interrupts
         self._close(there.__contains__)
         return any(map(self._is_vacated, places))
 
-    def discard(self, connection: PrimaryConnection) -> None:
+    def discard(self, primary: PrimaryConnection) -> None:
         """Closes a twin that the caller has taken."""
         with self._lock, ignore(ValueError):
-            self._all.remove(connection)
-        connection.close()
+            self._all.remove(primary)
+        primary.close()
 
     def close_idle(self, address: Address | None = None) -> None:
         """Closes the idle twins to an address, or all idle ones."""
@@ -215,23 +238,25 @@ class PrimaryPool:
     def _at(self, places: Collection[str]) -> list[PrimaryConnection]:
         return [one for one in self._all.copy() if one.address.place in places]
 
+    def _alike(self, budget: ConnectionBudget, kind: Hashable) -> list[PrimaryConnection]:
+        return [one for one in self._all if one.budget is budget and one.kind == kind]
+
     def _has_others(self, new: PrimaryConnection) -> bool:
-        key = new.budget, new.kind
-        return any((one.budget, one.kind) == key and one.is_admitted for one in self._all)
+        return any(one.is_admitted for one in self._alike(new.budget, new.kind))
 
     def _is_vacated(self, place: str) -> bool:
         return clock.monotonic() < self._vacated_until_s.get(place, -math.inf)
 
-    def _shelve(self, connection: PrimaryConnection, idle_since_s: float) -> None:
+    def _shelve(self, primary: PrimaryConnection, idle_since_s: float) -> None:
         """Makes a twin available, or closes one that cannot serve again."""
-        status = connection.link.status()
-        lingers = connection.transaction is not None and status in {Status.OPEN, Status.READY}
-        is_fit = lingers or (status in {Status.IDLE, Status.READY} and not connection.must_close())
-        if connection.has_expired or connection.has_yielded or not is_fit:
-            self.discard(connection)
+        status = primary.link.status()
+        lingers = primary.transaction is not None and status in {Status.OPEN, Status.READY}
+        is_fit = lingers or (status in {Status.IDLE, Status.READY} and not primary.must_close())
+        if primary.has_expired or primary.has_yielded or not is_fit:
+            self.discard(primary)
             return
         with self._lock:
-            connection.idle_since_s, connection.is_in_upkeep = idle_since_s, False
+            primary.idle_since_s, primary.is_in_upkeep = idle_since_s, False
             was_sweeping, self._is_sweeping = self._is_sweeping, True
         try:
             if not was_sweeping:
@@ -243,44 +268,44 @@ class PrimaryPool:
 
     def _retire(self, chosen: Collection[PrimaryConnection]) -> None:
         """Closes twins as soon as they are idle, and their transactions have ended."""
-        for connection in chosen:
-            connection.is_unwanted = True
+        for primary in chosen:
+            primary.is_unwanted = True
         self._close(lambda one: one in chosen and one.transaction is None)
 
     def _close(self, is_due: Callable[[PrimaryConnection], bool]) -> None:
         """Closes the idle connections that a function chooses."""
         with self._lock:
             due = [one for one in self._all if one.is_idle and is_due(one)]
-            for connection in due:
-                connection.idle_since_s = None
-                self._all.remove(connection)
-        for connection in due:
-            _close_on_its_loop(connection)
+            for primary in due:
+                primary.idle_since_s = None
+                self._all.remove(primary)
+        for primary in due:
+            _close_on_its_loop(primary)
 
     def _sweep(self, process_id: int) -> None:
         """Applies the policy to idle connections, until the pool is empty."""
         pause = threading.Event()
         while not pause.wait(SWEEP_S) and process_id == os.getpid():  # A greenlet survives a fork.
             self._close(_closes_without_rollback)
-            for connection in self._all.copy():
-                if connection.can_send and _needs_upkeep(connection):
-                    self._begin_upkeep(connection)
+            for primary in self._all.copy():
+                if primary.can_send and _needs_upkeep(primary):
+                    self._begin_upkeep(primary)
             with self._lock:
                 if not self._all:
                     self._is_sweeping = False
                     return
 
-    def _begin_upkeep(self, connection: PrimaryConnection) -> None:
+    def _begin_upkeep(self, primary: PrimaryConnection) -> None:
         """Runs `_keep_up` in the background, unless a read takes the twin first."""
 
         def take() -> Coroutine[Any, Any, None] | None:
             with self._lock:
-                if (since_s := connection.idle_since_s) is None or not _needs_upkeep(connection):
+                if (since_s := primary.idle_since_s) is None or not _needs_upkeep(primary):
                     return None
-                connection.idle_since_s, connection.is_in_upkeep = None, True
-                if checks := policy.is_check_due(connection.budget, clock.monotonic()):
-                    connection.budget.checked_s = clock.monotonic()
-            return self._keep_up(connection, since_s, checks=checks)
+                primary.idle_since_s, primary.is_in_upkeep = None, True
+                if checks := policy.is_check_due(primary.budget, clock.monotonic()):
+                    primary.budget.checked_s = clock.monotonic()
+            return self._keep_up(primary, since_s, checks=checks)
 
         async def in_task() -> None:
             await resolved(take())
@@ -289,69 +314,60 @@ class PrimaryPool:
             self._tasks.add(task := asyncio.create_task(in_task()))
             task.add_done_callback(self._tasks.discard)
 
-        if connection.loop is not None:
+        if primary.loop is not None:
             with ignore(RuntimeError):  # The loop has closed, so a sweep closes the twin.
-                connection.loop.call_soon_threadsafe(start_task, context=Context())
+                primary.loop.call_soon_threadsafe(start_task, context=Context())
         elif steps := take():
             try:
                 _thread.start_new_thread(run_now, (steps,))
             except RuntimeError:  # the process is exiting, or has too many threads
                 steps.close()
-                self.discard(connection)
+                self.discard(primary)
 
-    async def _keep_up(
-        self, connection: PrimaryConnection, idle_since_s: float, *, checks: bool
-    ) -> None:
+    async def _keep_up(self, primary: PrimaryConnection, since_s: float, *, checks: bool) -> None:
         """Ends the transaction of an idle twin, and may ask its server for room."""
-        end: Callable[[PrimaryConnection], None] = self.discard
-        try:
-            limit = connection.within(ATTEMPT_S_MIN)
-            with ignore(Exception), limit:  # tidy: allow swallowing: no read has it
-                await connection.roll_back()
+        # tidy: allow swallowing: no read is waiting for the result
+        with ignore(Exception), self.closing_on_error(primary):
+            with primary.within(ATTEMPT_S_MIN):
+                await primary.roll_back()
                 if checks:
-                    await connection.check_usage()
-                    self._retire(
-                        policy.surplus(connection.budget, self._at({connection.address.place}))
-                    )
-                end = partial(self._shelve, idle_since_s=idle_since_s)
-        finally:
-            end(connection)
+                    await primary.check_usage()
+                    self._retire(policy.surplus(primary.budget, self._at({primary.address.place})))
+            self._shelve(primary, since_s)
 
 
-def _serves_request(connection: PrimaryConnection) -> bool:
+def _serves_request(primary: PrimaryConnection) -> bool:
     """Returns whether the request that has last used a connection is still running."""
-    return (request := connection.request()) is not None and not request.has_ended
+    return (request := primary.request()) is not None and not request.has_ended
 
 
-def _must_roll_back(connection: PrimaryConnection) -> bool:
+def _must_roll_back(primary: PrimaryConnection) -> bool:
     """Returns whether an idle connection has a transaction that no further read will join."""
-    is_in_use = (
-        _serves_request(connection)
-        and clock.monotonic() < policy.last_use_s(connection) + policy.GAP_S
-    )
-    return connection.transaction is not None and (connection.is_unwanted or not is_in_use)
+    is_in_use = _serves_request(primary) and not primary.is_unwanted
+    is_recent = clock.monotonic() < policy.last_use_s(primary) + policy.GAP_S
+    return primary.transaction is not None and not (is_in_use and is_recent)
 
 
-def _closes_without_rollback(connection: PrimaryConnection) -> bool:
+def _closes_without_rollback(primary: PrimaryConnection) -> bool:
     """A rollback comes first where possible, or a pooler would drop its server connection."""
-    if connection.loop is not None and connection.loop.is_closed():
+    if primary.loop is not None and primary.loop.is_closed():
         return True
-    if connection.transaction is None:
-        return connection.must_close()
-    return not connection.can_send and _must_roll_back(connection)
+    if primary.transaction is None:
+        return primary.must_close()
+    return not primary.can_send and _must_roll_back(primary)
 
 
-def _needs_upkeep(connection: PrimaryConnection) -> bool:
-    is_check_due = policy.is_check_due(connection.budget, clock.monotonic())
-    return connection.is_idle and (is_check_due or _must_roll_back(connection))
+def _needs_upkeep(primary: PrimaryConnection) -> bool:
+    is_check_due = policy.is_check_due(primary.budget, clock.monotonic())
+    return primary.is_idle and (is_check_due or _must_roll_back(primary))
 
 
-def _close_on_its_loop(connection: PrimaryConnection) -> None:
-    if connection.loop is not None and connection.can_send:
+def _close_on_its_loop(primary: PrimaryConnection) -> None:
+    if primary.loop is not None and primary.can_send:
         with ignore(RuntimeError):  # the loop has just closed
-            connection.loop.call_soon_threadsafe(connection.close)
+            primary.loop.call_soon_threadsafe(primary.close)
             return
-    connection.close()
+    primary.close()
 
 
 shared_pool = PrimaryPool()

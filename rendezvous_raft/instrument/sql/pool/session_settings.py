@@ -51,21 +51,6 @@ class PostgresSettings:
     setters: frozenset[str]
     """What may change a setting. See `_SETTERS`. Empty: no query can."""
 
-    @classmethod
-    async def of(cls, internal: InternalStatements, variables: Collection[str]) -> PostgresSettings:
-        """Reads the settings of a connection, with these custom variables. Raises `ResultMayDiffer`."""
-        in_schema, setters = await _read_schema(internal)
-        names = {*variables, *in_schema}
-        if HIDDEN in names:
-            raise ResultMayDiffer(
-                "a statement or a function computes the name of a setting. Use a literal"
-            )
-        query = _READ.format(names=literals(sorted(names - {_SETTER})))
-        if not (rows := await internal.ask(query)):
-            raise ResultMayDiffer("the replica does not show its settings")
-        values, role, *kind = rows[0]
-        return cls(values, role, tuple(kind), query, setters)
-
     async def admit(self, primary: PrimaryConnection) -> None:
         """Examines a new twin. Raises `ResultMayDiffer`, or the error of the driver."""
         ((user, used, defaults),) = await primary.link.run(_ADMISSION)
@@ -73,8 +58,7 @@ class PostgresSettings:
             raise UnsuitableFactory(_OTHER_USER)
         primary.budget.note_usage(used, clock.monotonic())
         primary.defaults = json.loads(bytes.fromhex(defaults))
-        ((backend, primary.identity),) = await primary.link.run(IDENTIFY)
-        primary.note_backend(backend)
+        await primary.identify()
 
     async def apply(self, primary: PrimaryConnection) -> None:
         """Gives a twin without a transaction these settings, and makes it read-only.
@@ -95,9 +79,9 @@ class PostgresSettings:
         elif not primary.is_new:
             await link.run("RESET ALL")
         ((backend, _),) = await link.run(query)
-        if primary.backend not in {0, int(backend)}:
+        if primary.backend != int(backend):
             primary.budget.multiplexed_s = clock.monotonic()
-        primary.backend = primary.last_backend = int(backend)
+        primary.backend = int(backend)
 
     async def check_for(self, _: InternalStatements, statement: Statement) -> str:
         """Returns a query whose result differs if a statement has changed a setting, if it can.
@@ -123,18 +107,6 @@ class MysqlSettings:
     def kind(self) -> Hashable:
         """What reads on one twin must have in common."""
         return self
-
-    @classmethod
-    async def of(cls, internal: InternalStatements, variables: Collection[str]) -> MysqlSettings:
-        """See `PostgresSettings.of`."""
-        if variables:
-            raise ResultMayDiffer(_HAS_STATE)
-        values, account, grants, created = [await internal.ask(one) for one in _MYSQL_READ]
-        if not (account and grants and created):
-            raise ResultMayDiffer(_NOT_SHOWN)
-        if any(count != "0" for _, count in created):
-            raise ResultMayDiffer(_HAS_STATE)
-        return cls(_values(values), (account[0][0], *_privileges(grants)))
 
     async def admit(self, primary: PrimaryConnection) -> None:
         """See `PostgresSettings.admit`. It also applies the settings.
@@ -195,6 +167,36 @@ class MysqlSettings:
         return _USER_VARIABLES
 
 
+SessionSettings = PostgresSettings | MysqlSettings
+
+
+async def read(internal: InternalStatements, variables: Collection[str]) -> SessionSettings:
+    """Returns the settings of a connection, on which the application has set these variables.
+
+    Raises:
+        ResultMayDiffer: The session has a state that cannot be copied.
+    """
+    if internal.dialect.is_mysql:
+        if variables:
+            raise ResultMayDiffer(_HAS_STATE)
+        shown, account, grants, created = [await internal.ask(one) for one in _MYSQL_READ]
+        if not (account and grants and created):
+            raise ResultMayDiffer(_NOT_SHOWN)
+        if any(count != "0" for _, count in created):
+            raise ResultMayDiffer(_HAS_STATE)
+        return MysqlSettings(_values(shown), (account[0][0], *_privileges(grants)))
+    in_schema, setters = await _read_schema(internal)
+    if HIDDEN in (names := {*variables, *in_schema}):
+        raise ResultMayDiffer(
+            "a statement or a function computes the name of a setting. Use a literal"
+        )
+    query = _READ.format(names=literals(sorted(names - {_SETTER})))
+    if not (rows := await internal.ask(query)):
+        raise ResultMayDiffer(_NOT_SHOWN)
+    values, role, *kind = rows[0]
+    return PostgresSettings(values, role, tuple(kind), query, setters)
+
+
 _IS_COPIED = (
     "source <> 'default' AND name !~ '^((default_)?transaction_|tcp_|client_(enc|connection))'"
 )
@@ -219,9 +221,6 @@ _IDLE_LIMIT = {"idle_in_transaction_session_timeout": "2s"}
 """Ends the transaction of a process that is frozen, or whose other threads cannot run."""
 _APPLY = """SELECT pg_backend_pid()::text, count(set_config(key, value, {is_local}))::text
 FROM json_each_text({values}::json) WHERE value IS DISTINCT FROM current_setting(key, true)"""
-IDENTIFY = """SELECT pg_backend_pid()::text,
-  extract(epoch FROM pg_postmaster_start_time()) || '/' || current_database()"""
-"""`Dialect.identify`, also for a user whose transactions are read-only."""
 # The check of the connection makes the server stop a query that we have given up.
 _ADMISSION = f"""
 SELECT session_user::text, {POSTGRES_USAGE}, (
