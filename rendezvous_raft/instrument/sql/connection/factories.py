@@ -12,7 +12,7 @@ import os
 import re
 from abc import ABC, abstractmethod
 from collections import ChainMap
-from collections.abc import AsyncGenerator, Iterator, Mapping
+from collections.abc import AsyncGenerator, Collection, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
 from itertools import cycle
@@ -200,12 +200,14 @@ def reopener(link: Link) -> Reopen:
     return partial(_reopen, factory, link.of_driver().address(), link.reopener())
 
 
-def check_suitable(primary: Link, reader: Link) -> None:
+def check_suitable(primary: Link, reader: Link, added: Collection[str]) -> None:
     """Raises `UnsuitableFactory` if a new connection differs from a reader in what no statement can undo."""
 
     def variables(link: Link) -> set[str]:
         return set(_custom_variables(link.address().role.partition(" ")[2].lower()))
 
+    if added:
+        raise UnsuitableFactory("the application's factory sets variables that the reader lacks")
     if primary.startup() != reader.of_driver().startup() or variables(primary) - variables(reader):
         raise UnsuitableFactory(
             "the application connects to it with another driver or other options"

@@ -41,10 +41,32 @@ class QueryResult:
     attributes: dict[str, Any] = field(default_factory=dict)
     returned: Any = None
     """The result of `execute`. `Ellipsis` stands for the cursor."""
-    position: int = 0
+    rownumber: int = 0
+    arraysize: int = 1
     error: Exception | None = None
     """An error that the application gets, because the replica would raise it too."""
     is_closed: bool = False
+
+    def fetchone(self) -> Any:
+        return next(iter(self.fetchmany(1)), None)
+
+    def fetchmany(self, size: int | None = None) -> Any:
+        first = self.rownumber
+        rows = self.rows[first : first + (size or self.arraysize)]
+        self.rownumber += len(rows)
+        return rows
+
+    def fetchall(self) -> Any:
+        return self.fetchmany(len(self.rows))
+
+    def scroll(self, value: int, mode: str = "relative") -> None:
+        position = value + (self.rownumber if mode == "relative" else 0)
+        if not 0 <= position < len(self.rows):
+            raise IndexError("position out of bound")
+        self.rownumber = position
+
+    def nextset(self) -> None:
+        """Returns None, because only single statements move."""
 
 
 def fetch(primary: Link, cursor: Any, like: Any, execute: Callable[[Any], Any]) -> QueryResult:
@@ -96,9 +118,8 @@ class FallbackCursor:
             if name in result.attributes:
                 return result.attributes[name]
             if name in {"fetchone", "fetchmany", "fetchall", "scroll", "nextset", "rownumber"}:
-                return getattr(
-                    self.own if result.is_closed else _FetchMethods(result, self.own), name
-                )
+                result.arraysize = self.own.arraysize
+                return getattr(self.own if result.is_closed else result, name)
         return getattr(self.own, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -126,36 +147,3 @@ class FallbackCursor:
         if self._result is not None:
             self._result.rows, self._result.is_closed = (), True
         self.own.close()
-
-
-@dataclass(frozen=True, slots=True)
-class _FetchMethods:
-    """The methods of the DB-API that read a result."""
-
-    result: QueryResult
-    own: Any
-
-    @property
-    def rownumber(self) -> int:
-        return self.result.position
-
-    def fetchone(self) -> Any:
-        return next(iter(self.fetchmany(1)), None)
-
-    def fetchmany(self, size: int | None = None) -> Any:
-        first = self.result.position
-        rows = self.result.rows[first : first + (size or self.own.arraysize)]
-        self.result.position += len(rows)
-        return rows
-
-    def fetchall(self) -> Any:
-        return self.fetchmany(len(self.result.rows))
-
-    def scroll(self, value: int, mode: str = "relative") -> None:
-        position = value + (self.result.position if mode == "relative" else 0)
-        if not 0 <= position < len(self.result.rows):
-            raise IndexError("position out of bound")
-        self.result.position = position
-
-    def nextset(self) -> None:
-        """Returns None, because only single statements move."""

@@ -42,11 +42,7 @@ from rendezvous_raft.instrument.sql.connection.factories import (
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.known_primaries import Route
 from rendezvous_raft.instrument.sql.connection.link import Address, Link, PeerState, Status
-from rendezvous_raft.instrument.sql.connection.replication_proof import (
-    ProofResult,
-    Replica,
-    as_replica,
-)
+from rendezvous_raft.instrument.sql.connection.replication_proof import ProofResult, Replica
 from rendezvous_raft.instrument.sql.connection.tracked import OwningInstrumentor
 from rendezvous_raft.instrument.sql.fallback import progress
 from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult
@@ -294,7 +290,7 @@ class FallbackRead:
     async def _choose(self, rule: Rule, left_s: float) -> bool:
         """See `Source.move`."""
         if self._obstacle is None:
-            if self._is_bound():
+            if self._statement.keeps_state or any(map(_is_bound_name, self._statement.words)):
                 self._obstacle = IS_BOUND
             elif not (routes := self._routes(rule)):
                 self._obstacle = NO_ROUTE
@@ -323,18 +319,12 @@ class FallbackRead:
             _warn_once(server, "; ".join(filter(None, (one.cause for one in routes.values()))))
         return False
 
-    def _is_bound(self) -> bool:
-        """Returns whether the query reads or changes the state of its connection or server."""
-        words = self._statement.words
-        return self._statement.keeps_state or any(map(_is_bound_name, words))
-
     def _routes(self, rule: Rule) -> dict[Address, Route]:
         """Returns the servers that may be the primary, the most likely one first."""
         own, known = self._tracked.address, self._owner.routes
         if len(known) > ROUTES_MAX:
             known.clear()
-        written = [one._replace(role="") for one, _ in list(self._owner.writers.values())]
-        places = {one[:2] for one in written}
+        places = {one[:2] for one, _ in self._owner.writers.values()}
         addresses: dict[str, Address] = {}
         is_mysql, self._factories = self._link.dialect.is_mysql, {}
         for one, factory in self._owner.primaries.targets(own, is_mysql=is_mysql):
@@ -342,10 +332,6 @@ class FallbackRead:
                 self._factories.setdefault(one.server, []).append(factory)
                 if not isinstance(factory, RepeatedCall) or one[:2] in places:
                     addresses.setdefault(one.server, one)
-        for given in written:
-            one = given._replace(database=own.database) if is_mysql else given
-            if one.server != own.server:
-                addresses.setdefault(one.server, one)
         served = [one for one in addresses.values() if rule in self._owner.rules_of(one.server)]
         routes = {
             one: known.get((own, one)) or known.setdefault((own, one), Route())
@@ -369,10 +355,8 @@ class FallbackRead:
         known, now_s, self._replica = _findings.get(peer), clock.monotonic(), None
         if known is None or known.request() is not session or now_s >= known.until_s:
             replica = await self._ask_replica(rule)
-            until_s = now_s + replication_proof.SHARED_S
-            known = _findings[peer] = _ReplicaFindings(
-                ref(session), until_s, replica and replica.identity
-            )
+            identity, until_s = replica and replica.identity, now_s + replication_proof.SHARED_S
+            known = _findings[peer] = _ReplicaFindings(ref(session), until_s, identity)
         self._identity = known.replica
         if known.replica is None:
             return False
@@ -393,7 +377,7 @@ class FallbackRead:
 
     async def _ask_replica(self, rule: Rule) -> Replica | None:
         if self._replica is None:
-            self._replica = await as_replica(self._internal, rule)
+            self._replica = await replication_proof.as_replica(self._internal, rule)
         return self._replica
 
     async def _try(self, rule: Rule, address: Address, route: Route) -> bool:
@@ -508,11 +492,8 @@ class FallbackRead:
         link, own = self._link, self._tracked.address
         theirs = self._factories.get(address.server, ())
         theirs = [one for one in theirs if one.is_usable and one.is_async == link.is_async]
-        alike = [
-            one
-            for one in theirs
-            if one.user in {"", own.user} and not isinstance(one, RepeatedCall)
-        ]
+        mappers = [one for one in theirs if not isinstance(one, RepeatedCall)]
+        alike = [one for one in mappers if one.user in {"", own.user}]
         is_unknown = not address.host and any(one.is_opaque for one in theirs)
         ours = [] if is_unknown or address.server == own.server else factories_of(link, own)
         others = [one for one in theirs if one.user != own.user]
@@ -522,11 +503,8 @@ class FallbackRead:
         """Examines a new twin. Raises `UnsuitableFactory`, `ResultMayDiffer`, or the error of the driver."""
         owner, link = self._owner, primary.link
         if factory != RepeatedCall(self._link, self._tracked.address):
-            check_suitable(link, self._link)
-            if owner.tracked(link).peer.variables - self._tracked.peer.variables:
-                raise UnsuitableFactory(
-                    "the application's factory sets variables that the reader lacks"
-                )
+            added = owner.tracked(link).peer.variables - self._tracked.peer.variables
+            check_suitable(link, self._link, added)
         await self._link.copy_conversions(link)
         primary.is_pooled = primary.address.server in owner.pooled
         await self._settings.admit(primary)
@@ -565,25 +543,20 @@ class FallbackRead:
             return True
         if (replica := await self._ask_replica(rule)) is None:
             return False
+        own = self._tracked.address
+        ask = _internal_statements(self._owner, primary.link).ask_if_allowed
+        is_named = replication_proof.is_named(rule, primary=primary.address, replica=own)
+        written = self._owner.primaries.markers(primary.identity, rule.service)
         with primary.within(self._step_s()):
-            result = await replica.follows(
-                _internal_statements(self._owner, primary.link).ask_if_allowed,
-                route.proof,
-                is_named=replication_proof.is_named(
-                    rule, primary=primary.address, replica=self._tracked.address
-                ),
-                written=self._owner.primaries.markers(primary.identity, rule.service),
-            )
+            result = await replica.follows(ask, route.proof, is_named=is_named, written=written)
         doubt = NO_PROOF if result is ProofResult.UNKNOWN else ""
         if result is ProofResult.FOLLOWS_UNLESS_RIVAL:
             if clock.monotonic() >= route.rival[1]:
                 writer = SqlMarkerCheck(self._owner, self._link, self._internal).checkpoint_writer()
                 marker_query = replica.newest_marker_query()
                 rival = await writer.rival_of(rule, primary, marker_query, ATTEMPT_S_MIN)
-                lasts_s = (
-                    PAUSE_S_MAX if rival else replication_proof.PROOF_S
-                )  # A silent server is a rival.
-                route.rival = rival, clock.monotonic() + lasts_s
+                # A silent server counts as a rival, so the answer lasts as long as a back-off.
+                route.rival = rival, clock.monotonic() + PAUSE_S_MAX
             doubt = route.rival[0] and f"the replica may also follow {route.rival[0]}"
         if doubt:
             route.cause = f"{primary.address.server}: {doubt}. {replica.remedy}"

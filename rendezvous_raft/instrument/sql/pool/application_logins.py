@@ -62,10 +62,7 @@ async def log_in(
                 if not is_full(error):
                     raise
                 refusals_s.append(clock.monotonic())
-                blocks_loop = not (is_async or sleep) and _is_on_loop()
-                pause_s = _free_connections(
-                    owner, _addresses(servers), refusals_s, blocks_loop=blocks_loop
-                )
+                pause_s = _vacate(owner, servers, refusals_s, blocks=not (is_async or sleep))
                 if pause_s is None:
                     raise
             await resolved((clock.sleep_async if is_async else sleep or time.sleep)(pause_s))
@@ -79,10 +76,6 @@ def named_in(options: Callable[[], Mapping[str, Any]], *, is_mysql: bool) -> Ser
     return lambda: addresses_in(options(), is_mysql=is_mysql)
 
 
-def _is_on_loop() -> bool:
-    return asyncio._get_running_loop() is not None  # noqa: SLF001 - it does not raise
-
-
 def _addresses(servers: Servers) -> list[Address]:
     try:
         return list(servers())
@@ -90,10 +83,12 @@ def _addresses(servers: Servers) -> list[Address]:
         return []
 
 
-def _free_connections(
-    owner: OwningInstrumentor, servers: list[Address], refusals_s: list[float], *, blocks_loop: bool
+def _vacate(
+    owner: OwningInstrumentor, named: Servers, refusals_s: list[float], *, blocks: bool
 ) -> float | None:
     """Closes our connections after a refusal. Returns the pause before a retry, if one follows."""
+    servers = _addresses(named)
+    blocks_loop = blocks and asyncio._get_running_loop() is not None  # noqa: SLF001 - never raises
     places, retries = frozenset(one.place for one in servers), len(refusals_s) - 1
     overload = _overload_of(places)
     is_used = not owner.reader.observes and any(_may_use(rule, servers) for rule in owner.rules)

@@ -15,12 +15,10 @@ from weakref import WeakKeyDictionary
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import NAMES_MAX, Catalog
-from rendezvous_raft.instrument.sql.language.dialects import literals
+from rendezvous_raft.instrument.sql.language.dialects import batches, literals
 
 DEPTH_MAX = 8
 """Views within views. A deeper one counts as running a function."""
-_NAMES_PER_QUERY = 50
-"""It keeps a statement below the size at which RDS Proxy pins a connection."""
 
 # Names travel in hexadecimal, because they can contain any character. LIMIT overrides a setting.
 _NAME = "HEX(LOWER({}))"
@@ -84,16 +82,15 @@ async def _look_up(internal: InternalStatements, schema: str, words: Collection[
     known = _answers.get(internal.catalog)
     if known is None or len(known) > NAMES_MAX:
         known = _answers[internal.catalog] = {}
-    unknown = [word for word in words if (schema, word) not in known]
-    for at in range(0, len(unknown), _NAMES_PER_QUERY):
-        names = {word: _hex(word) for word in unknown[at : at + _NAMES_PER_QUERY]}
+    names = [_hex(word) for word in words]
+    for batch in batches(name for name in names if (schema, name) not in known):
         query = _TABLES if schema else _SCHEMAS
-        query = query.format(schema=schema, names=literals(names.values()), table=_TABLE)
+        query = query.format(schema=schema, names=literals(batch), table=_TABLE)
         if (rows := await internal.ask(query)) is None:
             raise _NoAnswer
-        for word, name in names.items():
-            known[schema, word] = [row[1] for row in rows if row[0] == name]
-    return [one for word in words for one in known[schema, word]]
+        for name in batch:
+            known[schema, name] = [row[1] for row in rows if row[0] == name]
+    return [one for name in names for one in known[schema, name]]
 
 
 def _hex(name: str) -> str:

@@ -100,6 +100,10 @@ class Slot:
         """Whether a read can take it."""
         return self.idle_since_s is not None
 
+    def is_like(self, other: Slot) -> bool:
+        """Returns whether both connections can serve the same reads."""
+        return self.budget is other.budget and self.kind == other.kind
+
 
 SlotT = TypeVar("SlotT", bound=Slot)
 
@@ -146,7 +150,7 @@ def choose(
         waited_s: How long the read has been waiting for a connection.
         is_paused: Whether the server has had no room a moment ago.
     """
-    alike = [one for one in slots if (one.budget, one.kind) == (new.budget, new.kind)]
+    alike = [one for one in slots if one.is_like(new)]
     if is_paused:
         return PoolChoice.WAIT if alike else PoolChoice.GIVE_UP, None
     is_known_ample = is_ample(new.budget, now_s) and any(one.is_admitted for one in alike)
@@ -158,17 +162,14 @@ def choose(
     limit = min((one.budget.limit for one in slots), default=math.inf)
     enough = FEW_CONNECTIONS if limit == math.inf else max(REPLACING_SHARE * limit, 2)
     idle = [one for one in spare_for(new, slots) if not may_add or len(slots) >= enough]
-    return PoolChoice.OPEN if may_add or idle else PoolChoice.WAIT, min(
-        idle, key=last_use_s, default=None
-    )
+    replaced = min(idle, key=last_use_s, default=None)
+    return PoolChoice.OPEN if may_add or idle else PoolChoice.WAIT, replaced
 
 
 def spare_for(new: SlotT, slots: Sequence[SlotT]) -> list[SlotT]:
     """Returns the idle connections that have the purpose of a new one, but cannot do its work."""
-    idle = (
-        one for one in slots if one.is_idle and (one.budget, one.kind) != (new.budget, new.kind)
-    )
-    return [one for one in idle if one.is_for_checkpoints == new.is_for_checkpoints]
+    others = [one for one in slots if one.is_for_checkpoints == new.is_for_checkpoints]
+    return [one for one in others if one.is_idle and not one.is_like(new)]
 
 
 def must_close(slot: Slot, now_s: float, *, can_check: bool = True) -> bool:

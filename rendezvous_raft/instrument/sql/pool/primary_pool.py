@@ -107,7 +107,9 @@ class PrimaryPool:
                 self._budgets = {}
             key, kind, there = (address, account), (loop, kind), self._at({address.place})
             budget = self._budgets.get(key) or self._budgets.setdefault(key, ConnectionBudget())
-            idle = (one for one in self._alike(budget, kind) if one.is_idle)
+            idle = (
+                one for one in there if one.is_idle and one.budget is budget and one.kind == kind
+            )
             best, choice, replaced = min(idle, key=rank, default=None), policy.PoolChoice.WAIT, None
             if best is None or (is_reserved(best) and policy.is_ample(budget, now_s)):
                 new = PrimaryConnection(address, loop, kind=kind, budget=budget)
@@ -238,11 +240,8 @@ class PrimaryPool:
     def _at(self, places: Collection[str]) -> list[PrimaryConnection]:
         return [one for one in self._all.copy() if one.address.place in places]
 
-    def _alike(self, budget: ConnectionBudget, kind: Hashable) -> list[PrimaryConnection]:
-        return [one for one in self._all if one.budget is budget and one.kind == kind]
-
     def _has_others(self, new: PrimaryConnection) -> bool:
-        return any(one.is_admitted for one in self._alike(new.budget, new.kind))
+        return any(one.is_admitted and one.is_like(new) for one in self._all)
 
     def _is_vacated(self, place: str) -> bool:
         return clock.monotonic() < self._vacated_until_s.get(place, -math.inf)

@@ -25,8 +25,6 @@ from rendezvous_raft.instrument.sql.pool.connection_budget import POSTGRES_USAGE
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
 from rendezvous_raft.system import clock
 
-_SETTER = "set_config"
-"""Stands among the variables of a database in which some function changes a setting."""
 _NOT_SHOWN = "the server does not show its settings"
 _HAS_STATE = "the connection has user variables or temporary tables. Use another one for them"
 _OTHER_USER = "the connection has another user there"
@@ -100,8 +98,6 @@ class MysqlSettings:
     values: tuple[tuple[str, str], ...]
     rights: tuple[str, ...]
     """A replica has its own accounts, so the same name does not mean the same rights."""
-    setters: frozenset[str] = frozenset()
-    """None, because no call of a stored function moves."""
 
     @property
     def kind(self) -> Hashable:
@@ -190,7 +186,7 @@ async def read(internal: InternalStatements, variables: Collection[str]) -> Sess
         raise ResultMayDiffer(
             "a statement or a function computes the name of a setting. Use a literal"
         )
-    query = _READ.format(names=literals(sorted(names - {_SETTER})))
+    query = _READ.format(names=literals(sorted(names)))
     if not (rows := await internal.ask(query)):
         raise ResultMayDiffer(_NOT_SHOWN)
     values, role, *kind = rows[0]
@@ -242,9 +238,9 @@ SELECT DISTINCT name FROM (
   WHERE oid >= 16384 AND ev_action::text ~ {_CALLS_CURRENT_SETTING}
 ) code (text, is_of_extension), regexp_matches(text,
   $$(current_setting|set_config)\s*\((?:\s*'+([a-z0-9_.]+)'+(?:::text)?\s*[,)])?$$, 'gi') found,
-unnest(ARRAY[lower(found[1]), lower(found[2]), CASE WHEN found[2] IS NULL
+unnest(ARRAY[lower(found[2]), CASE WHEN found[2] IS NULL
   AND lower(found[1]) = 'current_setting' AND NOT is_of_extension THEN '{HIDDEN}' END]) name
-WHERE strpos(name, '.') > 0 OR name IN ('{HIDDEN}', '{_SETTER}')"""
+WHERE strpos(name, '.') > 0 OR name = '{HIDDEN}'"""
 _SETTERS = rf"""
 WITH RECURSIVE stored (catalog, id, relation, tree) AS (
   SELECT tableoid, oid, ev_class, ev_action::text FROM pg_catalog.pg_rewrite
@@ -256,7 +252,7 @@ WITH RECURSIVE stored (catalog, id, relation, tree) AS (
   FROM pg_catalog.pg_proc p LEFT JOIN pg_catalog.pg_type t ON t.oid = proargtypes[0]
   WHERE p.oid >= 16384 AND prorettype NOT IN ('trigger'::regtype, 'event_trigger'::regtype)
   UNION ALL SELECT catalog, id, relname::text, '',
-    CASE WHEN strpos(tree, ':funcid 2078 ') > 0 THEN '{_SETTER}' END
+    CASE WHEN strpos(tree, ':funcid 2078 ') > 0 THEN 'set_config' END
   FROM stored JOIN pg_catalog.pg_class c ON c.oid = relation AND relkind <> 'm'
 ), uses (name, suffix, text) AS (
   SELECT name, suffix, text FROM code
@@ -327,15 +323,11 @@ _schemas: WeakKeyDictionary[Catalog, tuple[set[str], frozenset[str]]] = WeakKeyD
 async def _read_schema(internal: InternalStatements) -> tuple[set[str], frozenset[str]]:
     """Returns the custom variables of functions, policies and views, and the `setters`."""
     if internal.catalog not in _schemas:
-        variables, functions = (
-            await internal.ask(_VARIABLES_IN_SCHEMA),
-            await internal.ask(_SETTERS),
-        )
-        if variables is None or functions is None:
+        variables, setters = await internal.ask(_VARIABLES_IN_SCHEMA), await internal.ask(_SETTERS)
+        if variables is None or setters is None:
             raise ResultMayDiffer("the replica does not show its functions, policies and views")
         names = {name for (name,) in variables}
-        setters = frozenset(name for (name,) in functions) | (names & {_SETTER})
-        _schemas[internal.catalog] = names, setters
+        _schemas[internal.catalog] = names, frozenset(name for (name,) in setters)
     return _schemas[internal.catalog]
 
 
