@@ -194,9 +194,9 @@ def as_if_pooled(monkeypatch):
 
 def note_questions(monkeypatch):
     """Returns a list that grows with each question about a slow query."""
-    questions, real = [], progress._ProgressChecks.start
+    questions, real = [], progress.ProgressChecks.start
     monkeypatch.setattr(
-        progress._ProgressChecks, "start", lambda one: (questions.append(1), real(one))
+        progress.ProgressChecks, "start", lambda one: (questions.append(1), real(one))
     )
     return questions
 
@@ -477,22 +477,6 @@ def test_a_moved_query_lasts_while_the_primary_works_on_it(rig, application, tim
         assert reader(f"SELECT n, {slow}(1.5) FROM items")[0][0][0] == 1
     assert counts == {"moved": 2}
     assert 1 <= len(questions) <= 4
-
-
-@using([DJANGO, "postgresql+asyncpg"])
-def test_the_slow_queries_of_a_request_share_their_questions(
-    rig, application, timeless, monkeypatch
-):
-    writer, reader = map(application().add, rig.servers.urls.values())
-    questions = note_questions(monkeypatch)
-    with request() as counts:
-        writer(BUMP), reader(READ)
-        monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 0.2)
-        monkeypatch.setattr(progress, "ANSWER_STEPS", 100)
-        for _ in range(6):
-            assert reader("SELECT n, pg_sleep(0.5) FROM items")[0][0][0] == 1
-    assert counts == {"moved": 7}
-    assert len(questions) <= 2
 
 
 @pytest.mark.parametrize("share", [0.5, 0.0], ids=["with room", "crowded"])

@@ -103,8 +103,6 @@ class RouteAttempts:
     backoff: Backoff = field(default_factory=Backoff)
     """Active after the request has run out of time here, even if the server answers others."""
     proof_backoff: Backoff = field(default_factory=Backoff)
-    worked_s: float = 0.0
-    """How long its moved queries have run there."""
     seen_by_server: dict[str, SeenMarkers] = field(default_factory=dict)
     """By `PrimaryConnection.identity`. What one twin has found holds for all twins to that server."""
 

@@ -17,19 +17,16 @@ import math
 from collections.abc import Generator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from dataclasses import dataclass
 
-from rendezvous_raft.instrument.sql.connection.known_primaries import RouteAttempts
+from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.pool.connection_budget import is_full
 from rendezvous_raft.instrument.sql.pool.policy import CHECK_S, may_fill
 from rendezvous_raft.instrument.sql.pool.primary_connection import (
     PrimaryConnection,
-    TimeLimit,
     is_in_login,
     unpatched,
 )
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import primary_liveness
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.sync_async import run_now
 
@@ -51,98 +48,73 @@ WHERE IF({backend}, id = {backend}, id <> CONNECTION_ID() AND command = 'Query')
   AND (command <> 'Sleep' OR time + 1 <= {step_s})"""
 
 
-@contextmanager
-def while_working(
-    primary: PrimaryConnection, attempts: RouteAttempts, *, deadline_s: float, step_s: float
-) -> Generator[None]:
-    """Breaks the connection of a twin unless its server works on the query of the block.
+class ProgressChecks:
+    """Breaks a connection unless its server is working on the current query.
 
     Args:
         primary: The connection.
-        attempts: What the request knows about that server.
         deadline_s: When the request's time for waiting ends. A query may wait for a lock till then.
         step_s: The time that a healthy server needs at most for a trivial statement.
     """
-    now_s = clock.monotonic()
-    answer_s = step_s * (POOLED_ANSWER_STEPS if primary.is_pooled else ANSWER_STEPS)
-    first_s = max(deadline_s - now_s - answer_s, _pause_s(attempts.worked_s))
-    first_s = max(min(first_s, _interval_s_max(primary)), step_s)
-    with primary.within(first_s + answer_s) as limit:
-        questions = _ProgressChecks(
-            primary, limit, now_s - attempts.worked_s, deadline_s, step_s, answer_s
-        )
-        limit.silence_s, limit.alarm = 0.0, (now_s + first_s, questions.start)
-        try:
-            yield
-            attempts.worked_s += clock.monotonic() - now_s
-        finally:
-            limit.alarm = None
-            if questions.in_flight is not None:
-                questions.in_flight.cancel()
 
+    def __init__(self, primary: PrimaryConnection, *, deadline_s: float, step_s: float) -> None:
+        self._primary, self._deadline_s, self._step_s = primary, deadline_s, step_s
+        steps = POOLED_ANSWER_STEPS if primary.is_pooled else ANSWER_STEPS
+        self._answer_s, self._began_s = steps * step_s + primary.budget.login_s, clock.monotonic()
+        self._in_flight: Future[None] | None = None
 
-def _pause_s(worked_s: float) -> float:
-    return min(GROWTH * worked_s, INTERVAL_S_MAX)
-
-
-def _interval_s_max(primary: PrimaryConnection) -> float:
-    """Returns how soon a query has to notice that its server is full."""
-    return CHECK_S if may_fill(primary.budget) else math.inf
-
-
-@dataclass(slots=True)
-class _ProgressChecks:
-    """The questions about one query."""
-
-    primary: PrimaryConnection
-    limit: TimeLimit
-    began_s: float
-    """When the query began, less the time of the request's earlier queries."""
-    deadline_s: float
-    step_s: float
-    answer_s: float
-    in_flight: Future[None] | None = None
+    @contextmanager
+    def running(self) -> Generator[None]:
+        """Checks on the query of the block. The first answer is due by the request's deadline."""
+        with self._primary.within(self._answer_s) as self._limit:
+            self._limit.silence_s = 0.0
+            self._schedule(max(self._deadline_s - self._began_s - self._answer_s, self._step_s))
+            try:
+                yield
+            finally:
+                self._limit.alarm = None
+                if self._in_flight is not None:
+                    self._in_flight.cancel()
 
     def start(self) -> None:
-        if self.primary.budget.login_s > self.step_s:
-            self.limit.alarm = clock.monotonic() + self.step_s, self._allow_for_distance
-        if self.primary.loop is not None:
-            self.in_flight = asyncio.run_coroutine_threadsafe(self._extend(), self.primary.loop)
+        """Begins one check in the background. The watchdog's thread calls this."""
+        if self._primary.loop is not None:
+            self._in_flight = asyncio.run_coroutine_threadsafe(self._check(), self._primary.loop)
         else:
-            unpatched("start_new_thread")(run_now, (self._extend(),))
+            unpatched("start_new_thread")(run_now, (self._check(),))
 
-    def _allow_for_distance(self) -> None:
-        """Gives the question's login its usual time, if the server is answering the process."""
-        if primary_liveness.last_answer_of({self.limit.peer}) > clock.monotonic() - self.step_s:
-            self.limit.deadline_s += self.primary.budget.login_s + self.step_s
+    def _schedule(self, pause_s: float) -> None:
+        """Lets the query run until the answer to the next check is due."""
+        if may_fill(self._primary.budget):  # The query must soon notice that the server is full.
+            pause_s = min(pause_s, max(CHECK_S, self._step_s))
+        next_s = clock.monotonic() + pause_s
+        self._limit.deadline_s, self._limit.alarm = next_s + self._answer_s, (next_s, self.start)
 
-    async def _extend(self) -> None:
+    async def _check(self) -> None:
         try:
             with suppress():
-                is_working = await self._ask()
+                rows = await self._ask()
+            self._primary.is_blocked = any(row[0] == "1" for row in rows)
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
-            is_working = False
-            if is_full(error):
-                self.primary.has_yielded = True
+            rows = ()
+            self._primary.has_yielded |= is_full(error)
         now_s = clock.monotonic()
-        if is_working:
-            next_s = now_s + min(_pause_s(now_s - self.began_s), _interval_s_max(self.primary))
-            if self.primary.is_blocked and now_s < self.deadline_s:
-                next_s = min(next_s, self.deadline_s)
-            self.limit.deadline_s, self.limit.alarm = next_s + self.answer_s, (next_s, self.start)
+        left_s = self._deadline_s - now_s if self._primary.is_blocked else math.inf
+        if rows and left_s > 0:
+            self._schedule(min(GROWTH * (now_s - self._began_s), INTERVAL_S_MAX, left_s))
         else:
-            self.limit.deadline_s = now_s
+            self._limit.deadline_s = now_s
 
-    async def _ask(self) -> bool:
-        primary = self.primary
+    async def _ask(self) -> Rows:
+        primary, is_mysql = self._primary, self._primary.link.dialect.is_mysql
+        # A proxy of MySQL does not say which server connection it uses, so any query counts.
+        backend = 0 if is_mysql and primary.is_pooled else primary.backend
+        query = (_MYSQL if is_mysql else _POSTGRES).format(backend=backend, step_s=self._step_s)
         other = PrimaryConnection(primary.address, primary.loop)
-        backend = 0 if primary.is_pooled and primary.link.dialect.is_mysql else primary.backend
         is_in_login.set(True)
         async with primary.reopen() as other.link:
-            self.limit.deadline_s = max(self.limit.deadline_s, clock.monotonic() + self.step_s)
-            query = _MYSQL if other.link.dialect.is_mysql else _POSTGRES
-            with other.within(self.answer_s):
-                rows = await other.link.run(query.format(backend=backend, step_s=self.step_s))
+            self._limit.deadline_s = max(self._limit.deadline_s, clock.monotonic() + self._step_s)
+            with other.within(self._answer_s):
+                rows = await other.link.run(query)
                 await other.link.end("ROLLBACK")  # or a pooler drops its connection
-        primary.is_blocked = any(row[0] == "1" for row in rows)
-        return bool(rows) and not (primary.is_blocked and clock.monotonic() >= self.deadline_s)
+        return rows

@@ -44,8 +44,8 @@ from rendezvous_raft.instrument.sql.connection.known_primaries import Route
 from rendezvous_raft.instrument.sql.connection.link import Address, Link, PeerState, Status
 from rendezvous_raft.instrument.sql.connection.replication_proof import ProofResult, Replica
 from rendezvous_raft.instrument.sql.connection.tracked import OwningInstrumentor
-from rendezvous_raft.instrument.sql.fallback import progress
 from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult
+from rendezvous_raft.instrument.sql.fallback.progress import ProgressChecks
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.statements import Kind
 from rendezvous_raft.instrument.sql.marker_check import SqlMarkerCheck
@@ -195,7 +195,7 @@ class FallbackRead:
             (primary, route, rule), began_s = self._chosen, clock.monotonic()
             try:
                 with shared_pool.closing_on_error(primary):
-                    result = await self._read(primary, route, send)
+                    result = await self._read(primary, send)
             except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
                 self._note_failure(primary, route, _without_data(error))
                 has_old_plan = not primary.is_new and error_code(error) == _OUTDATED_PLAN
@@ -220,22 +220,15 @@ class FallbackRead:
         _warn_once(self._tracked.address.server, route.cause)
         return None
 
-    async def _read(self, primary: PrimaryConnection, route: Route, send: Send) -> QueryResult:
+    async def _read(self, primary: PrimaryConnection, send: Send) -> QueryResult:
         """Step 4. Returns the errors that the application must get, and raises all others."""
         internal = _internal_statements(self._owner, primary.link, is_ours=True)
         marker_check, is_sent = SqlMarkerCheck(self._owner, primary.link, internal), False
         try:
             with primary.within(self._step_s() + ATTEMPT_S_MIN):
                 await marker_check.wait(self._rules, None, is_lazy=False)
-            with (
-                progress.while_working(
-                    primary,
-                    route.attempts_of(_request()),
-                    deadline_s=self._deadline_s,
-                    step_s=ATTEMPT_S_MIN,
-                ),
-                suppress(),
-            ):
+            progress = ProgressChecks(primary, deadline_s=self._deadline_s, step_s=ATTEMPT_S_MIN)
+            with progress.running(), suppress():
                 is_sent = True
                 return await self._query(primary, send)
         except Exception as error:

@@ -49,9 +49,7 @@ class ConnectionBudget:
     multiplexed_s: float = -math.inf
     """When the pooler was last seen to share its server connections among clients."""
     login_s: float = 0.0
-    """How long the last login took."""
-    fastest_login_s: float = math.inf
-    """It tells the distance. A single login may have waited in a queue."""
+    """The fastest login, which tells the distance. Others may have queued. 0: none has ended."""
     refusals: dict[bool, Backoff] = field(default_factory=dict)
     """The pause after a failed login, by whether the process had other such connections. A server
     that is too full for a further connection may still admit a first one."""

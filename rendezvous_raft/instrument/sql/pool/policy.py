@@ -178,7 +178,7 @@ def must_close(slot: Slot, now_s: float, *, can_check: bool = True) -> bool:
     `can_check` is False if it cannot ask for the usage, because its event loop has stopped.
     """
     budget = slot.budget
-    worth_s = DISTANT_LOGINS * min(budget.login_s, budget.fastest_login_s)
+    worth_s = DISTANT_LOGINS * budget.login_s
     life_s = max(TURN_S, worth_s) if may_queue(budget, now_s) else LIFE_S
     if budget.is_visible and budget.share > FEW_SHARE_MAX:
         idle_s = GAP_S

@@ -59,8 +59,6 @@ class TimeLimit:
     silence_s: float
     """Each answer of the server moves the deadline to so much later. 0: answers do not count."""
     began_s: float
-    peer: object = None
-    """The address of the server's socket. It is known from the first alarm on."""
     alarm: tuple[float, Callable[[], None]] | None = None
     """A moment, and what the watchdog then calls once. That function must not block."""
 
@@ -163,8 +161,8 @@ class PrimaryConnection(policy.Slot):
             is_in_login.set(True)
             with suppress():
                 self.link = await self._stack.enter_async_context(self.reopen())
-            self.budget.login_s = clock.monotonic() - self.created_s
-            self.budget.fastest_login_s = min(self.budget.fastest_login_s, self.budget.login_s)
+            login_s = clock.monotonic() - self.created_s
+            self.budget.login_s = min(self.budget.login_s or login_s, login_s)
 
         async def in_task() -> None:
             # The timer also keeps the task alive after its read has given up.
@@ -289,8 +287,6 @@ class _Watchdog:
                     if (alarm := limit.alarm) and now_s >= alarm[0]:
                         limit.alarm = None
                         _keep_alive(socket)
-                        with ignore(OSError):
-                            limit.peer = socket.getpeername()
                         with ignore(RuntimeError):  # without a thread or a loop, the limit stays
                             alarm[1]()
                     elif now_s >= limit.deadline_s or connection.has_yielded:
