@@ -65,9 +65,6 @@ from rendezvous_raft.tracking.sync_async import run_now
 
 CHOICE_S = 5.0
 """How long a process relies on its choice of a primary, and on a primary following nobody."""
-SLOW_CHOICE_S = 0.5
-CHOICE_FACTOR_MAX = 6
-"""A choice takes many round trips. A slow one lasts longer in proportion, up to this factor."""
 LOCK_S_MAX = 3_600
 """The longest wait of a checkpoint for a lock. Servers refuse very large limits."""
 NAME_MS = 60_000
@@ -235,8 +232,7 @@ class SqlCheckpointWriter:
         self._timeout_s, key = timeout_s, (self.key, rule.service)
         failures: dict[Target, NoCheckpoint] = {}
         last, until_s = self._known.chosen.get(key, (None, 0.0))
-        began_s = clock.monotonic()
-        recent = last if began_s < until_s else None
+        recent = last if clock.monotonic() < until_s else None
         while target := recent or await self._choose(rule, last, failures):
             try:
                 identity, branch_id = await self._on(target, lambda one: one.commit(rule))
@@ -244,9 +240,7 @@ class SqlCheckpointWriter:
                 failures[target], recent = error, None
                 continue
             if recent is None:
-                now_s = clock.monotonic()
-                factor = min(max((now_s - began_s) / SLOW_CHOICE_S, 1), CHOICE_FACTOR_MAX)
-                self._known.chosen[key] = target, now_s + factor * CHOICE_S
+                self._known.chosen[key] = target, clock.monotonic() + CHOICE_S
             self._known.note_marker(identity, rule.service, branch_id)
             return branch_id
         raise NoCheckpoint.of_all(failures.values())
