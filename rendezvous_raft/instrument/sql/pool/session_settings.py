@@ -110,14 +110,14 @@ class MysqlSettings:
         It sets only the variables that have differed on this server, because a proxy may pin its
         connection for any other one. The query that follows compares them all.
         """
-        run, wanted, server = primary.link.run, dict(self.values), primary.address.server
+        run, wanted = primary.link.run, dict(self.values)
         is_mariadb = "max_statement_time" in wanted
         query = _MYSQL_ADMISSION.format(
             identify=primary.link.dialect.identify,
             usage=mysql_usage(is_mariadb=is_mariadb),
             values=", ".join(f"CONCAT_WS('=', '{name}', @@session.{name})" for name in wanted),
         )
-        names = _differing.get(server, frozenset()) | _MYSQL_FOR_SESSION.keys()
+        names = set(_MYSQL_FOR_SESSION)
         while True:  # Each round adds a name. One variable can change another.
             changes = [_assignment(*one) for one in self.values if one[0] in names]
             await run(f"SET {', '.join([*changes, 'SESSION autocommit = 1'])}")
@@ -126,9 +126,7 @@ class MysqlSettings:
             differing = {name for name, _, one in there if _plain(one) != _plain(wanted[name])}
             if differing <= names:
                 break
-            if len(_differing) >= _SERVERS_MAX:
-                _differing.clear()
-            names = _differing[server] = names | differing
+            names |= differing
         primary.note_backend(backend)
         if account.partition("@")[0] != self.rights[0].partition("@")[0]:
             raise UnsuitableFactory(_OTHER_USER)
@@ -313,10 +311,7 @@ _MYSQL_READ = (
 )
 _MYSQL_ADMISSION = f"{{identify}}, {{usage}}, {_MYSQL_ACCOUNT}, {{values}} LIMIT 1"
 _is_number = re.compile(r"\d+(\.\d+)?").fullmatch
-_SERVERS_MAX = 1_000
 
-_differing: dict[str, frozenset[str]] = {}
-"""By `Address.server`, the variables of MySQL in which a new twin has differed from its reader."""
 _schemas: WeakKeyDictionary[Catalog, tuple[set[str], frozenset[str]]] = WeakKeyDictionary()
 
 
