@@ -49,7 +49,7 @@ from rendezvous_raft.instrument.sql.connection.replication_proof import (
 )
 from rendezvous_raft.instrument.sql.connection.tracked import OwningInstrumentor
 from rendezvous_raft.instrument.sql.connection.transaction import TransactionState
-from rendezvous_raft.instrument.sql.language.catalog import Rows
+from rendezvous_raft.instrument.sql.language.catalog import DatabaseFacts, Rows
 from rendezvous_raft.instrument.sql.language.dialects import literals
 from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted, is_full
 from rendezvous_raft.instrument.sql.pool.primary_connection import CHECKPOINTS, PrimaryConnection
@@ -470,7 +470,7 @@ class _Candidate(NamedTuple):
         schema, prefix = facts.schema(rule), branch_prefix(rule.service)
         await origin_of_write(internal, rule)  # keeps the clock clear of the horizon
         if not link.dialect.is_mysql and facts.may_mark and facts.isolation == "read committed":
-            branch_id = await _write_shared(rule, self.primary, internal)
+            branch_id = await self._commit_shared(rule, facts)
         else:
             branch_id = prefix + facts.clock.ulid()
             async with _writing(link):
@@ -479,6 +479,24 @@ class _Candidate(NamedTuple):
             async with _writing(link):
                 await tidy(internal, rule)
         return self.primary.identity, branch_id
+
+    async def _commit_shared(self, rule: Rule, facts: DatabaseFacts) -> str:
+        """Returns a checkpoint of PostgreSQL, which is new only if something else has committed."""
+        link, known = self.primary.link, self.internal.catalog.checkpoints
+        time_ms = (facts.clock.now_ms() // NAME_MS + 1) * NAME_MS
+        head, schema = branch_prefix(rule.service) + horizon.as_digits(time_ms), facts.schema(rule)
+        last, new_count = known.get((schema, rule.service), ("", 0))
+        if last and new_count <= 1:  # A busy database is not worth the second round trip.
+            ((snapshot, started),) = await link.run(self.primary.planned_once(_POSITION))
+            _, first_unfinished, running = snapshot.split(":")
+            ended = int(first_unfinished) - (len(running.split(",")) if running else 0)
+            if last == f"{head}{started[-7:].upper()}{(ended - 1) % 16**9:09X}":
+                known[schema, rule.service] = last, 0
+                return last
+        query = _SHARED_CHECKPOINT.format(head=literals([head]), table=link.dialect.table(schema))
+        ((branch_id, _),) = await link.run(self.primary.planned_once(query, _PREPARED))
+        known[schema, rule.service] = branch_id, 0 if branch_id == last else new_count + 1
+        return branch_id
 
 
 def _as_failure(target: Target, error: Exception) -> NoCheckpoint:
@@ -542,27 +560,6 @@ async def _set_up(primary: PrimaryConnection, timeout_s: float) -> None:
 async def _takes_writes(internal: InternalStatements) -> bool:
     rows = await internal.ask(internal.dialect.is_read_only)
     return bool(rows and rows[0][0] == "0")
-
-
-async def _write_shared(
-    rule: Rule, primary: PrimaryConnection, internal: InternalStatements
-) -> str:
-    """Returns a checkpoint of PostgreSQL, which is new only if something else has committed."""
-    link, facts, known = primary.link, await internal.facts(), internal.catalog.checkpoints
-    time_ms = (facts.clock.now_ms() // NAME_MS + 1) * NAME_MS
-    head, schema = branch_prefix(rule.service) + horizon.as_digits(time_ms), facts.schema(rule)
-    last, new_count = known.get((schema, rule.service), ("", 0))
-    if last and new_count <= 1:  # A busy database is not worth the second round trip.
-        ((snapshot, started),) = await link.run(primary.planned_once(_POSITION))
-        _, first_unfinished, running = snapshot.split(":")
-        ended = int(first_unfinished) - (len(running.split(",")) if running else 0)
-        if last == f"{head}{started[-7:].upper()}{(ended - 1) % 16**9:09X}":
-            known[schema, rule.service] = last, 0
-            return last
-    query = _SHARED_CHECKPOINT.format(head=literals([head]), table=link.dialect.table(schema))
-    ((branch_id, _),) = await link.run(primary.planned_once(query, _PREPARED))
-    known[schema, rule.service] = branch_id, 0 if branch_id == last else new_count + 1
-    return branch_id
 
 
 @asynccontextmanager

@@ -168,19 +168,14 @@ class Replica(ABC):
 
     identity: Hashable
     """Changes when the server may follow another primary."""
+    position: Position | None = None
+    """Only a PostgreSQL standby has one, and only if it shows its replication."""
     remedy = NAME_THE_PAIR
     """What helps against `ProofResult.UNKNOWN`."""
 
     def __init__(self, internal: InternalStatements, schema: str) -> None:
         self._internal, self._table = internal, internal.dialect.table(schema)
         self._newest = ""
-
-    def is_promising(self, _: StandbyProof, /) -> bool:
-        """Returns whether a proof that has failed would probably succeed now."""
-        return False
-
-    def renew(self, _: StandbyProof, /) -> None:  # noqa: B027 - only PostgreSQL has positions
-        """Adds what the replica has just shown to a proof that holds."""
 
     @abstractmethod
     async def follows(
@@ -296,13 +291,11 @@ def _plain(*places: str) -> list[str]:
 class _Standby(Replica):
     """A standby of PostgreSQL."""
 
-    _position: Position | None
-
     @classmethod
     async def on(cls, internal: InternalStatements, schema: str) -> Replica | None:
         self = cls(internal, schema)
         try:
-            one = self._position = await _position(internal.ask_if_allowed, _OF_STANDBY)
+            one = self.position = await _position(internal.ask_if_allowed, _OF_STANDBY)
         except NotItsPrimary:
             return None
         if one is not None:
@@ -314,17 +307,10 @@ class _Standby(Replica):
             return None
         return self
 
-    def is_promising(self, proof: StandbyProof, /) -> bool:
-        return self._position is not None and proof.has_seen(self._position.lsn)
-
-    def renew(self, proof: StandbyProof, /) -> None:
-        if self._position is not None:
-            proof.renew(self._position, clock.monotonic())
-
     async def follows(
         self, ask_primary: Ask, proof: StandbyProof, *, is_named: bool, written: Sequence[str] = ()
     ) -> ProofResult:
-        if (before := self._position) and (primary := await _position(ask_primary, _OF_PRIMARY)):
+        if (before := self.position) and (primary := await _position(ask_primary, _OF_PRIMARY)):
             if proof.holds(before, primary, before, clock.monotonic()):
                 return ProofResult.FOLLOWS
             after = await _position(self._internal.ask_if_allowed, _OF_STANDBY)

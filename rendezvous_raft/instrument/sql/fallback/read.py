@@ -378,7 +378,8 @@ class FallbackRead:
         attempts = route.attempts_of(_request())
         if attempts.proof_backoff.is_active and route.primary_of(self._identity) is None:
             replica = await self._ask_replica(rule)
-            if replica is None or not replica.is_promising(route.proof):
+            # A distant standby stands at a known position only briefly, so the proof cannot wait.
+            if not (replica and replica.position and route.proof.has_seen(replica.position.lsn)):
                 return False
         if (primary := await self._take(address, route)) is None:
             return False
@@ -531,8 +532,8 @@ class FallbackRead:
     async def _prove(self, rule: Rule, primary: PrimaryConnection, route: Route) -> bool:
         """Step 3. Sends nothing if the process has a recent proof for both servers."""
         if route.primary_of(self._identity) == primary.identity:
-            if self._replica is not None:
-                self._replica.renew(route.proof)
+            if self._replica and self._replica.position:
+                route.proof.renew(self._replica.position, clock.monotonic())
             return True
         if (replica := await self._ask_replica(rule)) is None:
             return False
