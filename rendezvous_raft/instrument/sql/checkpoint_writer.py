@@ -28,25 +28,13 @@ from functools import cache, lru_cache, partial
 from typing import NamedTuple, TypeVar
 
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql.connection.factories import (
-    RepeatedCall,
-    Target,
-    factories_of,
-    is_refusal,
-)
+from rendezvous_raft.instrument.sql.connection import factories, replication_proof
+from rendezvous_raft.instrument.sql.connection.factories import RepeatedCall, Target
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.known_primaries import NamedPrimary
 from rendezvous_raft.instrument.sql.connection.link import Address, Link, Status
 from rendezvous_raft.instrument.sql.connection.marker_table import explain, origin_of_write, tidy
-from rendezvous_raft.instrument.sql.connection.replication_proof import (
-    NotItsPrimary,
-    ProofResult,
-    Replica,
-    StandbyProof,
-    as_replica,
-    is_named,
-    is_named_as_replica,
-)
+from rendezvous_raft.instrument.sql.connection.replication_proof import ProofResult, Replica
 from rendezvous_raft.instrument.sql.connection.tracked import OwningInstrumentor
 from rendezvous_raft.instrument.sql.connection.transaction import TransactionState
 from rendezvous_raft.instrument.sql.language.catalog import DatabaseFacts, Rows
@@ -144,7 +132,8 @@ class SqlCheckpointWriter:
         """See `CheckpointWriter.is_primary`."""
         if not await self._follows_nobody(rule):
             return False
-        if is_named_as_replica(rule, self.key) and not self._tracked.peer.seen.is_primary:
+        is_named_replica = replication_proof.is_named_as_replica(rule, self.key)
+        if is_named_replica and not self._tracked.peer.seen.is_primary:
             if await self._has_named_primary(rule):
                 return False
             _warn_of_promotion(self.key.server)
@@ -164,7 +153,7 @@ class SqlCheckpointWriter:
             return named.takes_writes
         if named.until_s > -math.inf:  # Other reads keep the last answer meanwhile.
             named.until_s = clock.monotonic() + CHOICE_S
-        attempt = self._ask_named_primary(rule, named, list(self._candidates(rule)))
+        attempt = self._ask_named(rule, named, list(self._candidates(rule)))
         if not named.is_silent:
             await attempt
             return named.takes_writes
@@ -176,9 +165,7 @@ class SqlCheckpointWriter:
                 threading.Thread(target=run, name="rendezvous-connect", daemon=True).start()
         return False
 
-    async def _ask_named_primary(
-        self, rule: Rule, named: NamedPrimary, targets: list[Target]
-    ) -> None:
+    async def _ask_named(self, rule: Rule, named: NamedPrimary, targets: list[Target]) -> None:
         """Updates `named`. Sends nothing on the application's connection."""
         identity, began_s = self._tracked.peer.seen.identity, clock.monotonic()
         answer, is_silent, self._timeout_s = False, False, checkpoints.ANSWER_S
@@ -216,11 +203,9 @@ class SqlCheckpointWriter:
             return await _takes_writes(internal)
         now_s = clock.monotonic()
         if internal.dialect.is_mysql and now_s >= known.independent_until_s.get(seen.identity, 0):
-            if (
-                await internal.would_fix_snapshot()
-                or await as_replica(internal, rule)
-                or internal.fatal
-            ):
+            if await internal.would_fix_snapshot():
+                return False
+            if await replication_proof.as_replica(internal, rule) or internal.fatal:
                 return False
             known.independent_until_s[seen.identity] = now_s + CHOICE_S
         return True
@@ -290,7 +275,7 @@ class SqlCheckpointWriter:
 
         replica = None
         if not await self._internal.would_fix_snapshot():
-            replica = await as_replica(self._internal, rule)
+            replica = await replication_proof.as_replica(self._internal, rule)
         best, best_rank = None, -1
         self._tried &= {(one.address.server, one.factory.user) for one in failures}
         for target in self._untried(sorted(self._candidates(rule), key=order)):
@@ -309,7 +294,7 @@ class SqlCheckpointWriter:
         return best
 
     def _is_named(self, rule: Rule, target: Target) -> bool:
-        return is_named(rule, primary=target.address, replica=self.key)
+        return replication_proof.is_named(rule, primary=target.address, replica=self.key)
 
     def _untried(self, targets: Iterable[Target]) -> Iterator[Target]:
         """Leaves out the old arguments of a login that a factory has just tried."""
@@ -336,7 +321,7 @@ class SqlCheckpointWriter:
             aliases = (name for name in names if name and set(name).isdisjoint("*?["))
             without_factory += (Address(*place, name, "") for name in (real, *aliases))
         for address in without_factory:
-            yield from (Target(address, one) for one in factories_of(self._link, own))
+            yield from (Target(address, one) for one in factories.factories_of(self._link, own))
 
     async def _rank(self, rule: Rule, replica: Replica | None, target: Target) -> int:
         """Returns how likely the reader's server follows another one. Raises if it cannot."""
@@ -348,14 +333,13 @@ class SqlCheckpointWriter:
         own, server = self._internal, target.address.server
         try:
             if replica is not None:
-                is_pair = self._is_named(rule, target)
-                result = await replica.follows(ask, StandbyProof(), is_named=is_pair)
+                proof, is_pair = replication_proof.StandbyProof(), self._is_named(rule, target)
+                result = await replica.follows(ask, proof, is_named=is_pair)
                 return _PROVEN if result is ProofResult.FOLLOWS else _POSSIBLE
-        except NotItsPrimary as error:
+        except replication_proof.NotItsPrimary as error:
             # The others can get markers by way of a third server.
-            if not (
-                own.dialect.is_mysql or (await own.facts()).is_subscriber or own.catalog.is_split
-            ):
+            is_logical = own.dialect.is_mysql or (await own.facts()).is_subscriber
+            if not (is_logical or own.catalog.is_split):
                 raise NoCheckpoint(f"{server}: {error}") from None
         if not await own.would_fix_snapshot():
             origin = await self._on(target, lambda one: origin_of_write(one.internal, rule))
@@ -400,7 +384,7 @@ class SqlCheckpointWriter:
                 self._known.abandoned.add(address.server)
             if shared_pool.may_retry(primary, error):
                 return await self._on_connection(target, step)
-            if is_refusal(error) or is_full(error):
+            if factories.is_refusal(error) or is_full(error):
                 self._tried.add(login)
             raise _as_failure(target, error) from None
         shared_pool.give_back(primary)
@@ -454,7 +438,8 @@ class _Candidate(NamedTuple):
         """Raises `NoCheckpoint` unless the server takes writes, and follows no other server."""
         await self.require_writes(rule)
         if (await self.internal.facts()).is_subscriber or (
-            self.internal.dialect.is_mysql and await as_replica(self.internal, rule)
+            self.internal.dialect.is_mysql
+            and await replication_proof.as_replica(self.internal, rule)
         ):
             raise NoCheckpoint("it is a replica")
 

@@ -136,11 +136,8 @@ class StandbyProof:
         """
         if before.data != primary.data:
             raise NotItsPrimary("it holds another database")
-        if (
-            before.timeline > primary.timeline
-            or before.checkpoint_s > primary.checkpoint_s
-            or before.lsn > primary.lsn
-        ):
+        is_ahead = before.lsn > primary.lsn or before.checkpoint_s > primary.checkpoint_s
+        if is_ahead or before.timeline > primary.timeline:
             self._accepted = None
             raise NotItsPrimary(_OTHER_HISTORY)
         if self._processes != (processes := (after.process, primary.process)):

@@ -28,17 +28,8 @@ from weakref import WeakKeyDictionary, ref
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql.connection import database_aliases, replication_proof
-from rendezvous_raft.instrument.sql.connection.factories import (
-    Factory,
-    RepeatedCall,
-    Target,
-    UnsuitableFactory,
-    check_suitable,
-    factories_of,
-    is_refusal,
-    made_by,
-)
+from rendezvous_raft.instrument.sql.connection import database_aliases, factories, replication_proof
+from rendezvous_raft.instrument.sql.connection.factories import Factory, RepeatedCall, Target
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.known_primaries import Route
 from rendezvous_raft.instrument.sql.connection.link import Address, Link, PeerState, Status
@@ -50,11 +41,7 @@ from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.statements import Kind
 from rendezvous_raft.instrument.sql.marker_check import SqlMarkerCheck
 from rendezvous_raft.instrument.sql.pool import session_settings
-from rendezvous_raft.instrument.sql.pool.connection_budget import (
-    BUDGET_EXHAUSTED,
-    BudgetExhausted,
-    is_full,
-)
+from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted, is_full
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
 from rendezvous_raft.instrument.sql.pool.primary_pool import Wanted, shared_pool
 from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer, SessionSettings
@@ -339,7 +326,7 @@ class FallbackRead:
 
     def _may_lead_elsewhere(self, factory: Factory) -> bool:
         """Returns whether a pooler or a connector may give the reader's address another server."""
-        is_own = factory is made_by.get(self._link.of_driver().connection)
+        is_own = factory is factories.made_by.get(self._link.of_driver().connection)
         return not is_own and (factory.is_opaque or factory.user != self._tracked.address.user)
 
     async def _examine(self, rule: Rule) -> bool:
@@ -457,7 +444,7 @@ class FallbackRead:
                 raise
             except Exception as error:  # noqa: BLE001 - the application's code can raise anything
                 errors.append(error)
-                if is_refusal(error):
+                if factories.is_refusal(error):
                     refused.add(factory.user)
                     if factory == route.factory:
                         break
@@ -465,7 +452,7 @@ class FallbackRead:
             try:
                 with primary.within(self._step_s()):
                     await self._admit(primary, factory)
-            except UnsuitableFactory as error:
+            except factories.UnsuitableFactory as error:
                 errors.append(error)
                 primary.close()
             else:
@@ -473,8 +460,10 @@ class FallbackRead:
                 shared_pool.admit(primary)
                 return
         if any(map(is_full, errors)):
-            raise BudgetExhausted(BUDGET_EXHAUSTED)
-        cause = next(filter(is_refusal, errors), errors[0] if errors else "no factory leads there")
+            raise BudgetExhausted
+        cause = next(
+            filter(factories.is_refusal, errors), errors[0] if errors else "no factory leads there"
+        )
         raise ResultMayDiffer(str(cause).partition("\n")[0] + f". {NO_LOGIN}")
 
     def _factories_for(self, address: Address, last: Factory | None) -> list[Factory]:
@@ -489,7 +478,9 @@ class FallbackRead:
         mappers = [one for one in theirs if not isinstance(one, RepeatedCall)]
         alike = [one for one in mappers if one.user in {"", own.user}]
         is_unknown = not address.host and any(one.is_opaque for one in theirs)
-        ours = [] if is_unknown or address.server == own.server else factories_of(link, own)
+        ours = (
+            [] if is_unknown or address.server == own.server else factories.factories_of(link, own)
+        )
         others = [one for one in theirs if one.user != own.user]
         return sorted(dict.fromkeys([*alike, *ours, *others]), key=lambda one: one != last)
 
@@ -498,7 +489,7 @@ class FallbackRead:
         owner, link = self._owner, primary.link
         if factory != RepeatedCall(self._link, self._tracked.address):
             added = owner.tracked(link).peer.variables - self._tracked.peer.variables
-            check_suitable(link, self._link, added)
+            factories.check_suitable(link, self._link, added)
         await self._link.copy_conversions(link)
         primary.is_pooled = primary.address.server in owner.pooled
         await self._settings.admit(primary)
@@ -547,8 +538,8 @@ class FallbackRead:
         if result is ProofResult.FOLLOWS_UNLESS_RIVAL:
             if clock.monotonic() >= route.rival[1]:
                 writer = SqlMarkerCheck(self._owner, self._link, self._internal).checkpoint_writer()
-                marker_query = replica.newest_marker_query()
-                rival = await writer.rival_of(rule, primary, marker_query, ATTEMPT_S_MIN)
+                query = replica.newest_marker_query()
+                rival = await writer.rival_of(rule, primary, query, ATTEMPT_S_MIN)
                 # A silent server counts as a rival, so the answer lasts as long as a back-off.
                 route.rival = rival, clock.monotonic() + PAUSE_S_MAX
             doubt = route.rival[0] and f"the replica may also follow {route.rival[0]}"
@@ -562,7 +553,7 @@ class FallbackRead:
         return max(self._deadline_s - clock.monotonic(), ATTEMPT_S_MIN)
 
     def _note_exhausted(self, address: Address, route: Route) -> None:
-        route.cause = f"{address.server}: {BUDGET_EXHAUSTED}"
+        route.cause = f"{address.server}: {BudgetExhausted()}"
         _warn_once(self._tracked.address.server, route.cause)
 
     def _note_failure(self, primary: PrimaryConnection, route: Route, error: Exception) -> None:
@@ -570,7 +561,7 @@ class FallbackRead:
         if isinstance(error, TimeoutError):
             cause = "it has not answered within the time that the request had left"
             if primary.has_yielded:
-                cause = BUDGET_EXHAUSTED
+                cause = str(BudgetExhausted())
             elif primary.address.server in self._owner.pooled:
                 cause += ". Its pooler may have no free connection"
             route.attempts_of(_request()).backoff.note_timeout()

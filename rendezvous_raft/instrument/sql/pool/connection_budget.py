@@ -11,8 +11,6 @@ from dataclasses import dataclass, field
 
 from rendezvous_raft.tracking.backoff import Backoff
 
-BUDGET_EXHAUSTED = "few of its connections are left. Raise its limit, or use a pooler"
-
 # Each expression returns `USED/LIMIT` for every limit that applies to the connection.
 POSTGRES_USAGE = """(SELECT concat_ws(' ',
   count(*) || '/' || current_setting('max_connections')::int
@@ -33,6 +31,9 @@ _FULL = re.compile(r"(?i)too many (conn|clients)|connection slots|max_(user|clie
 
 class BudgetExhausted(Exception):
     """The server needs its remaining connections for the application."""
+
+    def __str__(self) -> str:
+        return "few of its connections are left. Raise its limit, or use a pooler"
 
 
 @dataclass(eq=False, slots=True)

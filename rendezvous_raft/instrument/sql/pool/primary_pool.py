@@ -22,13 +22,8 @@ from contextvars import Context
 from typing import Any, NamedTuple
 
 from rendezvous_raft.instrument.sql.connection.link import Address, Status
-from rendezvous_raft.instrument.sql.pool import policy
-from rendezvous_raft.instrument.sql.pool.connection_budget import (
-    BUDGET_EXHAUSTED,
-    BudgetExhausted,
-    ConnectionBudget,
-    is_full,
-)
+from rendezvous_raft.instrument.sql.pool import connection_budget, policy
+from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted, ConnectionBudget
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
@@ -123,7 +118,7 @@ class PrimaryPool:
             if best is not None:
                 best.idle_since_s = None
         if choice is policy.PoolChoice.GIVE_UP:
-            raise BudgetExhausted(BUDGET_EXHAUSTED)
+            raise BudgetExhausted
         if replaced:
             self._retire([replaced])
         return best
@@ -135,7 +130,7 @@ class PrimaryPool:
             others = [one for one in there if one.is_admitted and not one.is_unwanted]
             spare = [] if policy.fits(primary, others) else policy.spare_for(primary, others)
             if not policy.fits(primary, [one for one in others if one not in spare]):
-                raise BudgetExhausted(BUDGET_EXHAUSTED)
+                raise BudgetExhausted
             primary.is_admitted = True
             primary.budget.refusals.clear()
         self._retire(spare)
@@ -186,7 +181,7 @@ class PrimaryPool:
         if failed.is_admitted or failed.was_lost or isinstance(error, TimeoutError):
             return failed.was_lost
         with self._lock:
-            if (has_others := self._has_others(failed)) or is_full(error):
+            if (has_others := self._has_others(failed)) or connection_budget.is_full(error):
                 # Without a connection, reads can be stale during the pause, so it begins short.
                 cost_s = clock.monotonic() - failed.created_s if has_others else 0.0
                 failed.budget.refusals.setdefault(has_others, Backoff()).note_failure(cost_s)
