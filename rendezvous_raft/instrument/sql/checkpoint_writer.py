@@ -1,15 +1,23 @@
-"""Finds the primary behind a SQL connection, and commits checkpoints there.
+"""Finds the primary of a SQL replica, and commits checkpoints there.
 
-A checkpoint runs on a connection from `pool/primary_pool.py`, so it joins no transaction of the application.
-That connection comes from the application's factory for the primary, because the role for a replica
-often may not write. No statement of the application ever runs on it.
+A checkpoint is a marker without data. A replica that shows it also has every earlier commit, which
+is the evidence for a fresh read. `tracking/checkpoints.py` decides when a read needs one.
 
-A wrong choice among several primaries cannot make a read stale: the replica would never show that
-checkpoint. Only a replica that accepts writes could, so a server that follows another is refused.
+The invariant is that a checkpoint never goes to a server that follows another one, because a
+writable replica would show the checkpoint at once. A wrong choice among real primaries is safe: the
+replica never shows that checkpoint, so the read times out.
 
-A backend that waits does not notice that we have closed its connection. So a checkpoint waits for
-no standby of PostgreSQL, the server limits its wait for locks, and a process that has given one up
-sends no other while a marker is still stuck.
+For example, an application has two shards, and reads the replica of the second. `commit` connects
+to each *candidate* among the application's servers, and drops the replicas. The replication proof
+rules out the first primary and confirms the second, which gets all checkpoints for `CHOICE_S`.
+
+A checkpoint runs on a connection from `pool/primary_pool.py`, so it joins no transaction of the
+application. That connection comes from the application's factory for the primary, because the
+replica's user often may not write. No statement of the application ever runs on it.
+
+A waiting server process does not notice that its client has gone, so checkpoints that time out
+could fill the server. Therefore a checkpoint waits for no synchronous standby of PostgreSQL, the
+server limits its wait for locks, and no new checkpoint is sent while an earlier one is stuck.
 """
 # ruff: noqa: S608 - only constants and numbers
 
@@ -52,15 +60,17 @@ from rendezvous_raft.tracking.sources import AbsenceReason, NoCheckpoint, SeenMa
 from rendezvous_raft.tracking.sync_async import run_now
 
 CHOICE_S = 5.0
-"""How long a process relies on its choice of a primary, and on a primary following nobody."""
+"""How long a process relies on what it knows about a server's role. Asking takes more statements
+than a checkpoint does, but reads must be fresh again soon after a failover."""
 LOCK_S_MAX = 3_600
 """The longest wait of a checkpoint for a lock. Servers refuse very large limits."""
 NAME_MS = 60_000
-"""For this time, the checkpoints of PostgreSQL have the same time in their ids."""
+"""The time in the id of a PostgreSQL checkpoint is rounded up to this, so that all processes
+compute the same id. The horizon needs a time in each id."""
 
 # The number of finished transactions is the server's position, and ends the id of a checkpoint. If
 # the checkpoint of the previous position is visible, only that checkpoint has finished since. It
-# then serves again, for all processes, and a database without writes gets none from us.
+# then serves again, for all processes, and an idle database gets no further write.
 _SHARED_CHECKPOINT = """WITH ids AS (
   SELECT head || upper(lpad(to_hex(ended & 68719476735), 9, '0')) AS this,
     head || upper(lpad(to_hex((ended - 1) & 68719476735), 9, '0')) AS previous
@@ -76,7 +86,8 @@ _POSITION = (
     "SELECT txid_current_snapshot()::text,"
     " encode(timestamptz_send(pg_postmaster_start_time()), 'hex')"
 )
-"""Much cheaper to plan. It only tells whether the last checkpoint still serves."""
+"""Tells whether the last checkpoint still serves. On a quiet primary, planning the statement above
+would cost more than the rest of a fresh read, and asyncpg and poolers plan it each time."""
 _PREPARED = "rendezvous_checkpoint"
 # Both return a row for each statement on the markers that is stuck.
 _STUCK_IN_POSTGRES = f"""SELECT pid::text
@@ -108,11 +119,18 @@ _log = Logger("rendezvous_raft.instrument.sql.upstream")  # the released name
 
 
 class _NoMarkers(NoCheckpoint):
-    """The server lacks the database, or the table of markers."""
+    """The server lacks the database or the marker table."""
 
 
 class SqlCheckpointWriter:
-    """See `CheckpointWriter`. It belongs to one call of the application."""
+    """The `CheckpointWriter` for one read. What outlasts the read is in `KnownPrimaries`.
+
+    Args:
+        owner: The instrumentor.
+        link: The application's connection, on which the read runs.
+        internal: Runs Rendezvous's statements on that connection.
+        identify: Asks that connection for its server's identity.
+    """
 
     def __init__(
         self,
@@ -129,7 +147,7 @@ class SqlCheckpointWriter:
         """Each server and user whose login has got an answer."""
 
     async def is_primary(self, rule: Rule) -> bool:
-        """See `CheckpointWriter.is_primary`."""
+        """Returns whether the read itself goes to a primary, and so needs no checkpoint."""
         if not await self._follows_nobody(rule):
             return False
         is_named_replica = replication_proof.is_named_as_replica(rule, self.key)
@@ -185,6 +203,7 @@ class SqlCheckpointWriter:
         named.until_s = clock.monotonic() + (CHOICE_S if answer else 0.0)
 
     async def _follows_nobody(self, rule: Rule) -> bool:
+        """Returns whether the reader's server takes writes, and shows no sign of a source."""
         internal, seen, known = self._internal, self._tracked.peer.seen, self._known
         if seen.is_primary:  # A fallback can lead to one of several primaries.
             return not (internal.dialect.is_mysql and (await internal.facts()).is_galera)
@@ -211,7 +230,10 @@ class SqlCheckpointWriter:
         return True
 
     async def commit(self, rule: Rule, timeout_s: float) -> str:
-        """See `CheckpointWriter.commit`."""
+        """Commits a checkpoint and returns its id, or raises `NoCheckpoint`.
+
+        The timeout applies to each wait for a server's answer, and not to the whole call.
+        """
         if (facts := self._internal.catalog.known_facts) and facts.is_unordered_group:
             raise NoCheckpoint(_SEVERAL_PRIMARIES)
         self._timeout_s, key = timeout_s, (self.key, rule.service)
@@ -233,10 +255,11 @@ class SqlCheckpointWriter:
     async def rival_of(
         self, rule: Rule, primary: PrimaryConnection, marker_query: str, timeout_s: float
     ) -> str:
-        """Returns another server of a rule that could be the source of the reader's server.
+        """Returns a server other than `primary` that the reader's server could follow, or "".
 
-        Such a server takes writes, and `marker_query` finds a row there. One that does not answer may be
-        one too. Empty: there is none.
+        A fallback read asks this if only markers show whom its replica follows. Such a *rival*
+        takes writes, and `marker_query` finds the replica's newest marker there. A server that
+        cannot be asked counts as a rival too.
         """
 
         async def is_rival(one: _Candidate) -> bool:
@@ -297,13 +320,17 @@ class SqlCheckpointWriter:
         return replication_proof.is_named(rule, primary=target.address, replica=self.key)
 
     def _untried(self, targets: Iterable[Target]) -> Iterator[Target]:
-        """Leaves out the old arguments of a login that a factory has just tried."""
+        """Yields the targets, but no `RepeatedCall` of a login that a factory has just tried.
+
+        Its password may be an expired token, and failed logins can lock an account.
+        """
         for one in dict.fromkeys(targets):
             is_old = isinstance(one.factory, RepeatedCall)
             if not (is_old and (one.address.server, one.factory.user) in self._tried):
                 yield one
 
     def _candidates(self, rule: Rule, *, has_named: bool = True) -> Iterator[Target]:
+        """Yields the rule's servers that the application knows, and then the rule's `primary`."""
         own, is_mysql = self.key, self._link.dialect.is_mysql
         real = self._owner.real_names.get(own.server, own.server).rpartition("/")[2]
         without_factory = []
@@ -324,7 +351,7 @@ class SqlCheckpointWriter:
             yield from (Target(address, one) for one in factories.factories_of(self._link, own))
 
     async def _rank(self, rule: Rule, replica: Replica | None, target: Target) -> int:
-        """Returns how likely the reader's server follows another one. Raises if it cannot."""
+        """Returns how likely a target is the primary. Raises `NoCheckpoint` if it cannot be."""
 
         async def ask(query: str) -> Rows | None:
             return await self._on(target, lambda one: one.internal.ask_if_allowed(query))
@@ -337,7 +364,7 @@ class SqlCheckpointWriter:
                 result = await replica.follows(ask, proof, is_named=is_pair)
                 return _PROVEN if result is ProofResult.FOLLOWS else _POSSIBLE
         except replication_proof.NotItsPrimary as error:
-            # The others can get markers by way of a third server.
+            # Only a physical standby is ruled out. Others can get markers through a third server.
             is_logical = own.dialect.is_mysql or (await own.facts()).is_subscriber
             if not (is_logical or own.catalog.is_split):
                 raise NoCheckpoint(f"{server}: {error}") from None
@@ -348,7 +375,7 @@ class SqlCheckpointWriter:
         return _DOUBTFUL
 
     async def _on(self, target: Target, step: _Step[ResultT]) -> ResultT:
-        """Runs a step on a twin, within the time limit. Raises `NoCheckpoint`.
+        """Runs a step on a connection to a target, within the time limit, or raises `NoCheckpoint`.
 
         If only one of the reader and the factory uses asyncio, the step runs in another thread.
         """
@@ -506,6 +533,7 @@ def _warn_of_promotion(server: str) -> None:
 
 @cache
 def _own_loop(_pid: int) -> asyncio.AbstractEventLoop:
+    """Returns the event loop on which synchronous readers use a factory for asyncio."""
     loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="rendezvous-checkpoints", daemon=True).start()
     return loop
@@ -517,7 +545,7 @@ def _keep_late_login(primary: PrimaryConnection) -> None:
 
 
 async def _admit(primary: PrimaryConnection) -> None:
-    """Raises `BudgetExhausted` if a new twin has to close. Closing frees nothing behind a pooler."""
+    """Raises `BudgetExhausted` if the server is too full. Behind a pooler, it does not ask."""
     if not (primary.is_pooled or primary.budget.is_hidden):
         try:
             await primary.check_usage()
@@ -530,10 +558,10 @@ async def _admit(primary: PrimaryConnection) -> None:
 
 
 async def _set_up(primary: PrimaryConnection, timeout_s: float) -> None:
-    """Prepares a twin for checkpoints with this time limit."""
+    """Prepares a connection for checkpoints with this time limit."""
     link, primary.state = primary.link, timeout_s
     await primary.identify()
-    lock_s = math.ceil(min(timeout_s, LOCK_S_MAX)) + 1  # after we have given up
+    lock_s = math.ceil(min(timeout_s, LOCK_S_MAX)) + 1  # after the connection's time limit
     if link.dialect.is_mysql:
         limits = f"lock_wait_timeout = {lock_s}, innodb_lock_wait_timeout = {lock_s}"
         await link.run("SET autocommit = 1" + ("" if primary.is_pooled else f", {limits}"))
@@ -554,6 +582,6 @@ async def _writing(link: Link) -> AsyncGenerator[None]:
         await link.run(
             "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE; SET LOCAL synchronous_commit = local"
         )
-    yield  # After an error, the twin is closed.
+    yield  # After an error, the connection is closed.
     if not link.dialect.is_mysql:
         await link.run("COMMIT")

@@ -1,4 +1,4 @@
-"""Our connections leave room for the application's, and reach a distant primary.
+"""Primary connections give way to the application's, and reach a distant primary.
 
 Drivers, servers and PgBouncer are real. A relay that delays packets stands in for the distance.
 """
@@ -113,7 +113,7 @@ def test_the_application_gets_every_connection_of_its_limit(rig, account, patien
 
 
 @using(["postgresql+psycopg", "postgresql+psycopg2"])
-def test_idle_connections_plan_their_check_for_room_once(rig, account, patient):
+def test_idle_connections_plan_their_usage_check_once(rig, account, patient):
     instrument(rig, is_in_driver=False)
     account.connect(1)
     rig.servers.unseen(BUMP)
@@ -177,7 +177,7 @@ def test_a_slow_fallback_gives_its_connection_to_a_login(rig, account, patient, 
 
 
 @using(BOTH)
-def test_a_server_that_is_full_without_us_delays_only_one_login(rig, account, monkeypatch):
+def test_a_server_that_is_full_for_other_reasons_delays_only_one_login(rig, account, monkeypatch):
     monkeypatch.setattr(pool_policy, "LOGIN_WAIT_S", 240.0)
     monkeypatch.setattr(backoff, "PAUSE_S_MAX", 240.0)
     proxy = rig.enter_context(Proxy(account.primary))
@@ -200,7 +200,7 @@ def test_a_server_that_is_full_without_us_delays_only_one_login(rig, account, mo
     rig.connect(url=proxy.url)
     assert refusal() == (plain, 1)
 
-    # After the overload, our connections in other processes may be what fills the server.
+    # After the overload, fallbacks in other processes may be what fills the server.
     later_s = backoff.clock.monotonic() + 241
     monkeypatch.setattr(backoff, "clock", SimpleNamespace(monotonic=lambda: later_s))
     assert refusal() == (plain, 3)
@@ -292,7 +292,7 @@ def pgbouncer(rig, url, settings):
 
 @pytest.mark.parametrize("is_other_process", [False, True])
 @using([DJANGO])
-def test_a_session_pooler_serves_the_application_in_spite_of_our_connection(
+def test_a_session_pooler_serves_the_application_in_spite_of_a_fallback_connection(
     rig, account, patient, monkeypatch, is_other_process
 ):
     url = pgbouncer(rig, account.primary, "pool_mode = session\ndefault_pool_size = 2")

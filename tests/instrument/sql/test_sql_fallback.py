@@ -1,4 +1,4 @@
-"""A read that moves to the primary differs only in its server. Drivers and servers are real."""
+"""A fallback read differs only in its server. Drivers and servers are real."""
 # ruff: noqa: S608
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ ENGINES = [one for one in SQLALCHEMY if not one.endswith(("pg8000", "asyncmy"))]
 POSTGRES = {
     "schema": [
         "CREATE TABLE secrets AS SELECT 'hash' AS hash",
-        "CREATE ROLE guest; CREATE ROLE reports LOGIN IN ROLE guest; GRANT guest TO app",
+        "CREATE ROLE visitor; CREATE ROLE reports LOGIN IN ROLE visitor; GRANT visitor TO app",
         "ALTER ROLE reports SET statement_timeout = '90s'",
         "CREATE TABLE notes AS SELECT unnest(ARRAY['red', 'blue']) AS tenant",
         "ALTER TABLE notes ENABLE ROW LEVEL SECURITY",
@@ -58,15 +58,15 @@ POSTGRES = {
         """CREATE FUNCTION enter(text) RETURNS text STABLE
         RETURN set_config('app.' || 'tenant', $1, false)""",
         "CREATE SCHEMA archive CREATE VIEW items AS SELECT id, -n AS n FROM public.items",
-        "GRANT USAGE ON SCHEMA archive TO guest",
-        "GRANT SELECT ON items, archive.items, notes, rendezvous_branches TO guest",
+        "GRANT USAGE ON SCHEMA archive TO visitor",
+        "GRANT SELECT ON items, archive.items, notes, rendezvous_branches TO visitor",
         "ALTER SYSTEM SET IntervalStyle = 'iso_8601'",  # only on the primary
         "SELECT pg_reload_conf()",
     ],
     "options": [{}, {"search_path": "archive,public"}, {"app.tenant": "red", "work_mem": "77kB"}],
     "settings": [
-        "SET ROLE guest",
-        "SET LOCAL ROLE guest",
+        "SET ROLE visitor",
+        "SET LOCAL ROLE visitor",
         "SET search_path = archive, public",
         "SET TIME ZONE 'Asia/Tokyo'",
         "SET LOCAL statement_timeout = '80s'",
@@ -126,7 +126,7 @@ def application(rig, monkeypatch):
 
 
 @using([DJANGO, *ENGINES])
-def test_a_moved_read_equals_the_same_read_of_a_replica_that_has_caught_up(rig, application):
+def test_a_fallback_read_equals_the_same_read_of_a_replica_that_has_caught_up(rig, application):
     kind, (writes, reads) = MYSQL if rig.servers.is_mysql else POSTGRES, rig.servers.urls.values()
 
     @settings(max_examples=6, deadline=None, suppress_health_check=list(HealthCheck), database=None)
@@ -157,15 +157,15 @@ def test_a_moved_read_equals_the_same_read_of_a_replica_that_has_caught_up(rig, 
                 writer(BUMP), writer("COMMIT"), writer("BEGIN")
                 with use_session(new_request()):
                     writer("INSERT INTO posts VALUES ('open', '')")
-                moved = read(app)
+                on_primary = read(app)
             writer("COMMIT")
             del engines
         assert rig.sql("SELECT id FROM posts") == [("open",)], "the open transaction has survived"
-        assert counts["moved"] >= sum(" FROM " in text for text, _ in moved)
+        assert counts["moved"] >= sum(" FROM " in text for text, _ in on_primary)
         assert counts["guessed"] <= texts.count("SELECT enter('red')"), "only that call returns"
         rig.servers.replicate()
         with application() as app:
-            assert moved == read(app)
+            assert on_primary == read(app)
 
     compare()
 
@@ -183,7 +183,7 @@ def timeless(monkeypatch):
 
 
 def as_if_pooled(monkeypatch):
-    """A stand-in for a pooler before the primary: a twin's handshake has another id."""
+    """A stand-in for a pooler before the primary: the handshake has another id."""
     real = primary_connection.PrimaryConnection.note_backend
     monkeypatch.setattr(
         primary_connection.PrimaryConnection,
@@ -192,13 +192,11 @@ def as_if_pooled(monkeypatch):
     )
 
 
-def note_questions(monkeypatch):
-    """Returns a list that grows with each question about a slow query."""
-    questions, real = [], progress.ProgressChecks.start
-    monkeypatch.setattr(
-        progress.ProgressChecks, "start", lambda one: (questions.append(1), real(one))
-    )
-    return questions
+def note_progress_checks(monkeypatch):
+    """Returns a list that grows with each progress check on a slow query."""
+    checks, real = [], progress.ProgressChecks.start
+    monkeypatch.setattr(progress.ProgressChecks, "start", lambda one: (checks.append(1), real(one)))
+    return checks
 
 
 @pytest.mark.parametrize(
@@ -209,7 +207,7 @@ def note_questions(monkeypatch):
     ],
     indirect=["rig"],
 )
-def test_a_request_moves_once(rig, application, timeless, monkeypatch, is_pooled):
+def test_a_request_falls_back_once(rig, application, timeless, monkeypatch, is_pooled):
     to_primary, to_replica = (rig.enter_context(Proxy(url)) for url in rig.servers.urls.values())
     app, is_mysql = application(), rig.servers.is_mysql
     writer, reader = app.add(to_primary.url), app.add(to_replica.url, autocommit=False)
@@ -226,11 +224,11 @@ def test_a_request_moves_once(rig, application, timeless, monkeypatch, is_pooled
         return to_primary.round_trips - reads, to_replica.round_trips
 
     added_round_trips(10)
-    (few, looks), (many, more_looks) = added_round_trips(2), added_round_trips(30)
-    # This database of PostgreSQL has a function that sets, so each request resets the twin.
+    (few, checks), (many, more_checks) = added_round_trips(2), added_round_trips(30)
+    # This database of PostgreSQL has a function that sets, so each request resets settings.
     direct = 0 if is_mysql else 1 if "psycopg" in rig.driver else 2
     assert many == few == ((3 if is_mysql else 4) if is_pooled else direct)
-    assert more_looks <= looks
+    assert more_checks <= checks
 
 
 @pytest.mark.parametrize(
@@ -264,7 +262,7 @@ def test_a_request_that_needs_a_new_connection_to_mysql_adds_few_statements(
 
 @pytest.mark.parametrize("is_pooled", [False, True])
 @using(["mysql+pymysql"])
-def test_a_twin_of_mysql_is_read_only_and_sees_each_new_commit(
+def test_a_primary_connection_of_mysql_is_read_only_and_sees_each_new_commit(
     rig, application, timeless, monkeypatch, is_pooled
 ):
     writer, reader = map(application().add, rig.servers.urls.values())
@@ -286,7 +284,9 @@ def test_a_twin_of_mysql_is_read_only_and_sees_each_new_commit(
 
 
 @using(["mysql+pymysql"])
-def test_an_idle_twin_of_mysql_keeps_no_lock_behind_a_proxy(rig, application, monkeypatch):
+def test_an_idle_primary_connection_of_mysql_keeps_no_lock_behind_a_proxy(
+    rig, application, monkeypatch
+):
     as_if_pooled(monkeypatch)
     keep_idle_connections(monkeypatch)
     writer, reader = map(application().add, rig.servers.urls.values())
@@ -341,12 +341,12 @@ def test_a_stream_keeps_no_lock_and_no_old_time(rig, application, monkeypatch):
 
 @pytest.mark.parametrize("is_pooled", [False, True])
 @using([DJANGO, "postgresql+asyncpg"])
-def test_each_moved_read_has_the_current_settings(
+def test_each_fallback_read_has_the_current_settings(
     rig, application, timeless, monkeypatch, is_pooled
 ):
     writer, reader = map(application().add, rig.servers.urls.values())
     query = "SELECT current_setting('work_mem'), current_setting('transaction_read_only'), user"
-    steps = ["SET work_mem = 77", "BEGIN", "SET LOCAL ROLE guest", "SET LOCAL work_mem = 88"]
+    steps = ["SET work_mem = 77", "BEGIN", "SET LOCAL ROLE visitor", "SET LOCAL work_mem = 88"]
     if is_pooled:
         as_if_pooled(monkeypatch)
 
@@ -375,7 +375,7 @@ def test_tenants_who_share_a_connection_do_not_fill_it_with_prepared_statements(
     assert sum(b"PREPARE" in one for one in sent) == 1
 
 
-DOORS = """CREATE SCHEMA doors; GRANT USAGE ON SCHEMA doors TO guest;
+DOORS = """CREATE SCHEMA doors; GRANT USAGE ON SCHEMA doors TO visitor;
 SET search_path = doors, public;
 CREATE VIEW entrance AS SELECT enter('red');
 CREATE VIEW "Porch" AS SELECT * FROM entrance;
@@ -384,7 +384,7 @@ CREATE TABLE guarded AS SELECT 1 AS n; ALTER TABLE guarded ENABLE ROW LEVEL SECU
 CREATE POLICY own ON guarded USING (enter('red') > '');
 CREATE FUNCTION knock(items) RETURNS text STABLE LANGUAGE sql AS 'TABLE doors."Porch"';
 CREATE FUNCTION run(text) RETURNS int STABLE LANGUAGE plpgsql AS 'BEGIN EXECUTE $1; RETURN 1; END';
-GRANT SELECT ON ALL TABLES IN SCHEMA doors TO guest; RESET search_path"""
+GRANT SELECT ON ALL TABLES IN SCHEMA doors TO visitor; RESET search_path"""
 TENANTS = "SELECT tenant FROM notes"
 
 
@@ -451,7 +451,7 @@ def test_what_a_view_sets_reaches_no_other_request(rig, application, timeless):
 
 
 @using([DJANGO, "postgresql+psycopg2"])
-def test_an_idle_twin_frees_the_connection_of_a_pooler(rig, application, monkeypatch):
+def test_an_idle_primary_connection_frees_the_connection_of_a_pooler(rig, application, monkeypatch):
     as_if_pooled(monkeypatch)
     keep_idle_connections(monkeypatch)
     writer, reader = map(application().add, rig.servers.urls.values())
@@ -463,7 +463,7 @@ def test_an_idle_twin_frees_the_connection_of_a_pooler(rig, application, monkeyp
 
 
 @using([DJANGO, "postgresql+asyncpg", "mysql+pymysql"])
-def test_a_twin_that_was_lost_while_idle_is_replaced(rig, application, timeless):
+def test_a_primary_connection_that_was_lost_while_idle_is_replaced(rig, application, timeless):
     writer, reader = map(application().add, rig.servers.urls.values())
     own, end = "pg_backend_pid", "SELECT pg_terminate_backend({}, 60000)"
     if rig.servers.is_mysql:
@@ -476,21 +476,26 @@ def test_a_twin_that_was_lost_while_idle_is_replaced(rig, application, timeless)
 
 
 @using([DJANGO, "postgresql+asyncpg", "mysql+pymysql"])
-def test_a_moved_query_lasts_while_the_primary_works_on_it(rig, application, timeless, monkeypatch):
+def test_a_fallback_query_lasts_while_the_primary_works_on_it(
+    rig, application, timeless, monkeypatch
+):
     writer, reader = map(application().add, rig.servers.urls.values())
-    slow, questions = "SLEEP" if rig.servers.is_mysql else "pg_sleep", note_questions(monkeypatch)
+    slow, checks = (
+        "SLEEP" if rig.servers.is_mysql else "pg_sleep",
+        note_progress_checks(monkeypatch),
+    )
     with request() as counts:
         writer(BUMP), reader(READ)
         monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 0.3)
         monkeypatch.setattr(progress, "ANSWER_STEPS", 100)
         assert reader(f"SELECT n, {slow}(1.5) FROM items")[0][0][0] == 1
     assert counts == {"moved": 2}
-    assert 1 <= len(questions) <= 4
+    assert 1 <= len(checks) <= 4
 
 
-@pytest.mark.parametrize("share", [0.5, 0.0], ids=["with room", "crowded"])
+@pytest.mark.parametrize("share", [0.5, 0.0], ids=["ample", "crowded"])
 @using(["postgresql+psycopg2"])
-def test_concurrent_reads_all_move(rig, application, timeless, monkeypatch, share):
+def test_concurrent_reads_all_fall_back(rig, application, timeless, monkeypatch, share):
     app, (writes, reads) = application(), rig.servers.urls.values()
     monkeypatch.setattr(pool_policy, "FEW_CONNECTIONS", 2)
     monkeypatch.setattr(pool_policy, "AMPLE_SHARE_MAX", share)
@@ -514,14 +519,14 @@ def test_a_silent_primary_costs_a_request_one_attempt(rig, application, monkeypa
     plain = {"ssl_disabled": True} if "pymysql" in rig.driver else {}
     writer, reader = (app.add(url, options=plain) for url in (proxy.url, rig.servers.urls["us"]))
     monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 0.3)
-    questions = note_questions(monkeypatch)
+    checks = note_progress_checks(monkeypatch)
     with request() as counts:
         writer(BUMP)
         proxy.silent_from = silent_from
         assert [reader(READ)[0] for _ in range(3)] == [ROWS] * 3
     proxy.silent_from = None
     assert counts["guessed"] >= 3
-    assert proxy.connections <= 2 + len(questions)
+    assert proxy.connections <= 2 + len(checks)
     assert sum(READ.encode() in one for one in sent) <= 1
 
 
@@ -581,7 +586,7 @@ def test_the_warning_about_a_failed_query_quotes_no_data(rig, application, caplo
 
 
 @using([DJANGO])
-def test_a_closed_cursor_refuses_to_fetch_a_moved_result(rig, application):
+def test_a_closed_cursor_refuses_to_fetch_a_fallback_result(rig, application):
     writer, _ = map(application().add, rig.servers.urls.values())
     with request() as counts:
         writer(BUMP)
@@ -613,7 +618,7 @@ def test_a_read_tries_no_other_server_while_it_knows_the_primary(rig, applicatio
     with request() as counts:
         writer(BUMP), reader(READ)
         take, port = primary_pool.shared_pool.take, urlsplit(other.url).port
-        monkeypatch.setattr(  # a stand-in for other requests that use all twins of the primary
+        monkeypatch.setattr(  # a stand-in for other requests that use all primary connections
             primary_pool.shared_pool,
             "take",
             lambda wanted, waited_s: (
@@ -685,9 +690,9 @@ def test_with_greenlets_a_fork_is_quiet_and_a_blocking_driver_is_interrupted(rig
 
 
 @using([DJANGO, "postgresql+psycopg_async"])
-def test_moved_reads_share_a_connection_that_closes_when_idle(rig, application, monkeypatch):
+def test_fallback_reads_share_a_connection_that_closes_when_idle(rig, application, monkeypatch):
     monkeypatch.setattr(pool_policy, "IDLE_S", 1.0)
-    app, ours = application(), "SELECT pid FROM pg_stat_activity WHERE usename = 'reports'"
+    app, held = application(), "SELECT pid FROM pg_stat_activity WHERE usename = 'reports'"
     writer, reader = (
         app.add(rig.servers.urls["eu"]),
         app.add(rig.servers.urls["us"], user="reports"),
@@ -697,7 +702,7 @@ def test_moved_reads_share_a_connection_that_closes_when_idle(rig, application, 
         backends = {reader("SELECT n, pg_backend_pid() FROM items")[0][0] for _ in range(10)}
     assert {n for n, _ in backends} == {1}
     assert len(backends) < 10
-    until_sync(lambda: not rig.sql(ours))
+    until_sync(lambda: not rig.sql(held))
 
 
 @using([DJANGO])
@@ -727,7 +732,7 @@ def test_a_read_leaves_the_last_connections_of_mysql_to_the_application(
 
 
 @using([DJANGO])
-def test_only_a_short_stream_moves(rig, application, monkeypatch):
+def test_only_a_short_stream_falls_back(rig, application, monkeypatch):
     monkeypatch.setattr(fallback_cursor, "STREAMED_ROWS_MAX", 3)
     writer, reader = map(application().add, rig.servers.urls.values())
     with request() as counts:

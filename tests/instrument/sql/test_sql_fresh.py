@@ -79,7 +79,7 @@ def reading_user(rig):
 
 
 @using(WITH_PRIMARY_POOL, always="mysqlclient")
-def test_a_user_who_may_only_read_sees_the_writes_of_strangers(rig, costs):
+def test_a_user_who_may_only_read_sees_the_writes_of_other_clients(rig, costs):
     url = reading_user(rig)
     rig.instrument(standalone=True, fresh=True)
     _unused, reader = rig.connect(), rig.connect(url=url)
@@ -262,7 +262,7 @@ def test_reads_of_a_promoted_replica_are_counted_while_its_primary_takes_writes(
 
 @using(["postgresql+psycopg"])
 @pytest.mark.parametrize("is_paired", [False, True])
-def test_a_logical_subscriber_is_a_replica_whose_reads_never_move(
+def test_a_logical_subscriber_is_a_replica_whose_reads_never_fall_back(
     rig, subscriber, costs, is_paired
 ):
     pairs = [[rig.servers.pair[0], address_of(subscriber.url)]] * is_paired

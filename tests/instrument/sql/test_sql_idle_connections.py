@@ -40,15 +40,12 @@ def test_only_a_tight_server_gets_its_idle_connection_back_at_once(pool):
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
-def test_a_twin_waits_for_its_request_only_while_that_runs(pool, has_ended):
+def test_a_primary_connection_waits_for_its_request_only_while_that_runs(pool, has_ended):
     request = new_request()
     connection = pool.take(Wanted(PRIMARY))
     connection.link = SimpleNamespace(status=lambda: Status.IDLE)  # stands in for a driver
-    connection.state, connection.user, connection.request = (
-        "first",
-        lambda: "one reader",
-        lambda: request,
-    )
+    connection.state = "first"
+    connection.user, connection.request = lambda: "one reader", lambda: request
     pool.give_back(connection)
     if has_ended:
         request.end()

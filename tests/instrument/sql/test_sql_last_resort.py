@@ -101,12 +101,12 @@ def test_a_page_does_not_wait_for_the_outer_transaction_of_a_test(rig, costs):
 @using([*BOTH, "asyncpg", "postgresql+psycopg"])
 def test_a_missing_table_costs_one_warning(rig, costs):
     rig.instrument(standalone=True, is_in_driver=True, **generated())
-    rig.sql("ALTER TABLE rendezvous_branches RENAME TO set_aside")
-    rig.callback(rig.sql, "ALTER TABLE set_aside RENAME TO rendezvous_branches")
+    rig.sql("ALTER TABLE rendezvous_branches RENAME TO renamed")
+    rig.callback(rig.sql, "ALTER TABLE renamed RENAME TO rendezvous_branches")
     rig.servers.replicate()
     _, message = post(rig.connect())
     recent_writes.__init__()  # as in another process
-    on_replica = ROWS if "+" in rig.driver else []  # only SQLAlchemy can move
+    on_replica = ROWS if "+" in rig.driver else []  # only SQLAlchemy can fall back
     for region, rows in [("eu", ROWS), ("us", on_replica)] * 2:
         with receiving(message):
             assert rig.connect(region).execute(READ) == rows

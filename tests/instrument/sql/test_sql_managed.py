@@ -53,7 +53,7 @@ MAPPERS = [DJANGO, "mysql+pymysql"]
 POSITIONS = "FUNCTION pg_last_wal_receive_lsn, pg_current_wal_flush_lsn"
 RESTORE_MARKERS = """ALTER TABLE rendezvous_branches RENAME TO dumped;
 CREATE TABLE rendezvous_branches AS TABLE dumped"""
-MOVED, STAYED = {"moved": 1}, {"guessed": 1}
+FELL_BACK, STAYED = {"moved": 1}, {"guessed": 1}
 
 
 @pytest.fixture
@@ -94,7 +94,7 @@ def hidden(rig, monkeypatch):
 
 
 @using([*MAPPERS, long("postgresql+asyncpg")])
-def test_reads_move_once_a_marker_has_arrived(rig, hidden, start, monkeypatch, caplog):
+def test_reads_fall_back_once_a_marker_has_arrived(rig, hidden, start, monkeypatch, caplog):
     monkeypatch.setattr(catalog, "FRESH_S", 0.0)
     proxy, add = rig.enter_context(Proxy(rig.servers.urls["us"], sent := [])), start()
     plain = {"ssl_disabled": True} if rig.servers.is_mysql else {}
@@ -102,15 +102,15 @@ def test_reads_move_once_a_marker_has_arrived(rig, hidden, start, monkeypatch, c
     assert visit(writer, reader) == visit(writer, reader) == STAYED
     assert caplog.text.count("name both servers in the rule's `pairs`") == 1
     rig.servers.replicate()
-    assert visit(writer, reader) == MOVED
+    assert visit(writer, reader) == FELL_BACK
     refused = b"receive_lsn", b"REPLICA STATUS", b"SLAVE STATUS"
     assert sum(name in one for one in sent for name in refused) == 2, "each wording once"
 
 
 @using([DJANGO])
-def test_a_checkpoint_that_has_arrived_lets_reads_move(rig, hidden, start):
+def test_a_checkpoint_that_has_arrived_lets_reads_fall_back(rig, hidden, start):
     _unused, reader = map(start(fresh=True), rig.servers.urls.values())
-    for n, expected in enumerate((STAYED, MOVED)):
+    for n, expected in enumerate((STAYED, FELL_BACK)):
         rig.servers.unseen(BUMP)
         with request() as counts:
             assert reader(READ)[0] == [(1, 2 * n)]
@@ -119,9 +119,9 @@ def test_a_checkpoint_that_has_arrived_lets_reads_move(rig, hidden, start):
 
 
 @using(MAPPERS)
-def test_a_named_pair_moves_until_the_replica_has_another_history(rig, hidden, start, caplog):
+def test_a_named_pair_falls_back_until_the_replica_has_another_history(rig, hidden, start, caplog):
     writer, reader = map(start(pairs=[rig.servers.pair]), rig.servers.urls.values())
-    assert visit(writer, reader) == MOVED
+    assert visit(writer, reader) == FELL_BACK
     rig.servers.replicate()
     rig.sql("DELETE FROM rendezvous_branches WHERE branch_id LIKE 'shop%'")
     assert visit(writer, reader) == STAYED
@@ -130,7 +130,12 @@ def test_a_named_pair_moves_until_the_replica_has_another_history(rig, hidden, s
 
 @pytest.mark.parametrize(
     ("pairs", "expected"),
-    [(["PA", "BR"], STAYED), (["AP", "AR"], MOVED), (["RP"], MOVED), (["PA", "AR"], MOVED)],
+    [
+        (["PA", "BR"], STAYED),
+        (["AP", "AR"], FELL_BACK),
+        (["RP"], FELL_BACK),
+        (["PA", "AR"], FELL_BACK),
+    ],
     ids=["two shards", "after a failover", "after a switchover", "a chain"],
 )
 @using([DJANGO])
@@ -147,7 +152,7 @@ def test_the_replica_of_a_recent_copy_never_gets_the_rows_of_the_original(rig, h
     add(rig.servers.urls["eu"].rpartition("/")[0] + "/template1")
     add(rig.enter_context(Proxy(rig.servers.urls["eu"])).url)
     visit(writer, reader), rig.servers.replicate()
-    assert visit(writer, reader) == MOVED, "other data and a second address are no rivals"
+    assert visit(writer, reader) == FELL_BACK, "other data and a second address are no rivals"
     add(copy := copy_of(rig, rig.servers.urls["eu"], follows=False))
     assert visit(writer, add(copy_of(rig, copy, follows=True))) == STAYED
 
@@ -188,7 +193,7 @@ def test_a_named_dump_never_gets_the_rows_of_the_original(rig, start, tmp_path, 
     assert (counts, "another history" in caplog.text) == (STAYED, True)
 
 
-@pytest.mark.parametrize(("table", "expected"), [("mysql.rds_x", MOVED), ("app.notes", STAYED)])
+@pytest.mark.parametrize(("table", "expected"), [("mysql.rds_x", FELL_BACK), ("app.notes", STAYED)])
 @pytest.mark.parametrize("rig", ["mysql+pymysql"], indirect=True)
 def test_only_a_filter_of_the_applications_data_keeps_reads_back(rig, start, table, expected):
     def ignore(name):
@@ -204,7 +209,7 @@ def test_only_a_filter_of_the_applications_data_keeps_reads_back(rig, start, tab
 def test_reads_fall_back_although_the_primary_has_another_connection_limit(rig, start):
     rig.sql("ALTER USER app WITH MAX_USER_CONNECTIONS 100")
     rig.callback(rig.sql, "ALTER USER app WITH MAX_USER_CONNECTIONS 0")
-    assert visit(*map(start(), rig.servers.urls.values())) == MOVED
+    assert visit(*map(start(), rig.servers.urls.values())) == FELL_BACK
 
 
 @pytest.mark.parametrize(
@@ -216,7 +221,7 @@ def test_reads_fall_back_although_the_primary_has_another_connection_limit(rig, 
     ],
 )
 @using([DJANGO])
-def test_a_read_that_cannot_move_says_once_why(rig, start, caplog, setting, query, remedy):
+def test_a_read_that_cannot_fall_back_says_once_why(rig, start, caplog, setting, query, remedy):
     forget_warnings(marker_check)
     reader = start(fresh=True, primary=rig.servers.pair[0], servers=rig.servers.pair[1:])(
         rig.servers.urls["us"]
@@ -310,7 +315,7 @@ def test_a_write_to_a_replica_gets_no_marker(rig, urls, caplog):
     assert (rig.servers.markers("us"), counts, caplog.text) == (set(), {}, "")
 
 
-# Our own connections
+# Logins to the primary
 
 
 class Tokens:
@@ -349,7 +354,7 @@ class Tokens:
 @using(
     [*MAPPERS, "postgresql+asyncpg", long("postgresql+psycopg_async"), long("postgresql+psycopg2")]
 )
-def test_our_connections_get_a_new_token(rig, start, monkeypatch, reading_user):
+def test_primary_connections_get_a_new_token(rig, start, monkeypatch, reading_user):
     tokens, add, real = (
         Tokens(rig),
         start(pairs=[rig.servers.pair]),
@@ -370,7 +375,7 @@ def test_our_connections_get_a_new_token(rig, start, monkeypatch, reading_user):
     with request() as counts, fresh():
         reader(READ)
     assert len(rig.servers.markers()) == 1
-    assert counts == visit(writer, reader) == MOVED
+    assert counts == visit(writer, reader) == FELL_BACK
 
 
 @using(["psycopg", *MYSQL])
@@ -414,7 +419,7 @@ def test_a_listener_may_set_the_address_together_with_the_token(rig, start):
     for engine in add.__self__.engines:
         sqlalchemy.event.listen(engine, "do_connect", partial(log_in, engine.url))
     writer(READ), reader(READ), tokens.renew()
-    assert visit(writer, reader) == MOVED
+    assert visit(writer, reader) == FELL_BACK
 
 
 @using(["postgresql+psycopg"])
@@ -440,7 +445,7 @@ def connected(rig, creator):
 
 
 @pytest.mark.parametrize("rig", ["mysql+pymysql", "postgresql+asyncpg"], indirect=True)
-def test_a_connector_that_was_never_used_serves_checkpoints_and_moved_reads(rig, start):
+def test_a_connector_that_was_never_used_serves_checkpoints_and_fallback_reads(rig, start):
     def connect(url):
         """A stand-in for the connector of Cloud SQL, whose socket does not go to the named port."""
         if not rig.servers.is_mysql:
@@ -458,7 +463,7 @@ def test_a_connector_that_was_never_used_serves_checkpoints_and_moved_reads(rig,
     rig.servers.unseen(BUMP)
     with request() as counts, fresh():
         assert rig.done(reader.exec_driver_sql(READ)).all() == [(1, 1)]
-    assert (counts, len(rig.servers.markers())) == (MOVED, 1)
+    assert (counts, len(rig.servers.markers())) == (FELL_BACK, 1)
 
 
 @pytest.mark.parametrize("was_used", [False, True])
@@ -471,12 +476,12 @@ def test_a_creator_that_shares_one_connection_keeps_it(rig, start, was_used):
     with request() as counts, fresh():
         assert reader(READ)[0] == ROWS
     shared_pool.close_idle()
-    assert (counts, rig.sql(READ), shared.execute(READ).fetchall()) == (MOVED, ROWS, [(1, 1)])
+    assert (counts, rig.sql(READ), shared.execute(READ).fetchall()) == (FELL_BACK, ROWS, [(1, 1)])
 
 
 @pytest.mark.parametrize("is_option", [False, True])
 @using(["postgresql+psycopg"])
-def test_a_moved_read_gains_nothing_from_the_factory_of_the_primary(rig, start, is_option):
+def test_a_fallback_read_gains_nothing_from_the_factory_of_the_primary(rig, start, is_option):
     def connect():
         connection = psycopg.connect(rig.servers.urls["eu"], options="-capp.tenant=all" * is_option)
         connection.execute("SET work_mem = 77" + "; SET app.tenant = 'all'" * (not is_option))
@@ -487,8 +492,8 @@ def test_a_moved_read_gains_nothing_from_the_factory_of_the_primary(rig, start, 
     query = "SELECT current_setting('app.tenant', true), current_setting('work_mem') FROM items"
     with request() as counts:
         writer.exec_driver_sql(BUMP), writer.commit()
-        moved = reader(query)[0]
-    assert (moved, counts) == (reader(query)[0], MOVED)
+        on_primary = reader(query)[0]
+    assert (on_primary, counts) == (reader(query)[0], FELL_BACK)
 
 
 @pytest.mark.parametrize(
@@ -520,4 +525,4 @@ def test_a_pooler_may_choose_the_server_by_the_user(rig, start, monkeypatch):
     monkeypatch.setattr(psycopg, "connect", route)
     monkeypatch.setattr(PsycopgLink, "address", named)
     add = start()
-    assert visit(add(writes, user="app.eu"), add(writes, user="app.us")) == MOVED
+    assert visit(add(writes, user="app.eu"), add(writes, user="app.us")) == FELL_BACK

@@ -1,4 +1,4 @@
-"""The rules for our connections to a primary hold for any usage and any set of connections."""
+"""The rules for connections to a primary hold for any usage and any set of connections."""
 
 from __future__ import annotations
 
@@ -133,7 +133,9 @@ def test_another_process_frees_its_idle_connection_before_the_last_retry(used, b
 
 
 @given(st.floats(0, 1), st.booleans(), st.booleans(), st.booleans())
-def test_a_refused_login_waits_briefly_and_only_for_our_connections(attempt_s, own, others, blocks):
+def test_a_refused_login_waits_briefly_and_only_for_primary_connections(
+    attempt_s, own, others, blocks
+):
     facts = {"has_released": own, "others_may_hold": others, "blocks_loop": blocks}
     pauses, waited_s = [], 0.0
     while (pause_s := policy.retry_pause_s(len(pauses), waited_s, **facts)) is not None:

@@ -100,7 +100,7 @@ def test_a_standby_at_a_known_position_renews_the_proof(standby, holds):
         (at(40, receiver=""), False, False),
     ],
 )
-def test_a_late_standby_differs_from_that_of_another_primary(standby, has_standbys, expected):
+def test_a_lagging_standby_differs_from_that_of_another_primary(standby, has_standbys, expected):
     proof, primary = StandbyProof(), at(50, time_s=100, has_standbys=has_standbys)
     assert not proof.holds(standby, primary, standby, 0)
     assert proof.has_other_source(standby, primary) is expected

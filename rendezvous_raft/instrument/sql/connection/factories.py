@@ -1,9 +1,13 @@
-"""Opens our own connections in the way in which the application opens its own.
+"""Opens Rendezvous's connections in the way in which the application opens its own.
 
-A login is more than a user and a password. A token expires, and a connector brings its own socket.
-So we ask the application's factory for each connection: an engine of SQLAlchemy, or a database of
-Django. We bypass its pool, which may be exhausted, and its callbacks for new connections, which may
-write. A bare driver has no factory, so there we repeat the call that has opened its connection.
+A login is more than a user and a password: a token expires, and a connector brings its own socket.
+So each connection comes from one of the application's *factories*, which is a SQLAlchemy engine or
+a Django database. A bare driver has no factory, so `RepeatedCall` repeats its last `connect`.
+
+The invariant is that the application never has the same connection. So a factory bypasses the
+application's pool, which may also be exhausted, and its callbacks for new connections, which may
+write. For example, an engine with `creator=lambda: shared` returns one connection twice. Rendezvous
+leaves that connection alone, and never asks this engine again.
 """
 
 from __future__ import annotations
@@ -32,7 +36,8 @@ from rendezvous_raft.tracking.blocks import suppress
 
 DRIVERS = ("psycopg", "psycopg2", "asyncpg", "pymysql", "MySQLdb")
 CALLS_MAX = 32
-"""Unfinished calls of one factory. We cannot end a call that has no time limit."""
+"""The unfinished calls of one factory. Nothing can end a call that has no time limit, so this
+bounds the threads that a dead server ties up."""
 _ENCRYPTION = (
     *("sslmode", "sslrootcert", "sslcrl", "sslcrldir", "ssl_min_protocol_version"),
     *("channel_binding", "gssencmode"),
@@ -56,7 +61,7 @@ class Factory(ABC):
     is_opaque = False
     """Whether it is a function without arguments, which alone knows its server."""
     is_usable = True
-    """False: its connections would not be ours alone, or their driver has no adapter."""
+    """False: it shares its connections with the application, or their driver has no adapter."""
 
     @property
     @abstractmethod
@@ -69,7 +74,7 @@ class Factory(ABC):
 
     @abstractmethod
     def open(self, address: Address | None) -> AbstractAsyncContextManager[Link]:
-        """Opens a new connection to any address. None: to its own one."""
+        """Opens a new connection to an address, or with None to the factory's own server."""
 
 
 class Target(NamedTuple):
@@ -95,20 +100,20 @@ class RepeatedCall(Factory):
 
     @property
     def user(self) -> str:
-        """See `Factory.user`."""
+        """The user of the original connection."""
         return self._address.user
 
     def addresses(self) -> list[Address]:
-        """See `Factory.addresses`."""
+        """Returns the address of the original connection."""
         return [self._address._replace(role="")]
 
     def open(self, address: Address | None) -> AbstractAsyncContextManager[Link]:
-        """See `Factory.open`."""
+        """Repeats the driver's call, with another address if one is given."""
         return self._open(address)
 
 
 class MapperFactory(Factory):
-    """An engine of SQLAlchemy, or a database of Django."""
+    """The factory of an object-relational mapper: a SQLAlchemy engine or a Django database."""
 
     def __init__(self, *, is_mysql: bool, is_async: bool) -> None:
         self.is_mysql, self.is_async = is_mysql, is_async
@@ -122,11 +127,11 @@ class MapperFactory(Factory):
 
     @abstractmethod
     async def connect(self, address: Address | None) -> Link | None:
-        """Calls the application's code. None: it has lent a connection, and has it back."""
+        """Calls the application's code. None: that code only lends connections from a pool."""
 
     @property
     def user(self) -> str:
-        """See `Factory.user`."""
+        """The user of the last connection, or else the configured one."""
         return self.reached.user if self.reached else str(self.options().get("user") or "")
 
     def note(self, link: Link) -> None:
@@ -134,7 +139,7 @@ class MapperFactory(Factory):
         made_by[link.connection], self.reached = self, link.address()
 
     def addresses(self) -> list[Address]:
-        """See `Factory.addresses`."""
+        """Returns where the last connection has gone, or else the configured servers."""
         given = list(addresses_in(self.options(), is_mysql=self.is_mysql))
         if self.reached is None or len(given) > 1:
             return given
@@ -143,7 +148,7 @@ class MapperFactory(Factory):
 
     @asynccontextmanager
     async def open(self, address: Address | None) -> AsyncGenerator[Link]:
-        """See `Factory.open`. Raises `UnsuitableFactory`, or whatever the application's code raises."""
+        """Opens a connection. Raises `UnsuitableFactory`, or any error of the application."""
         own, *others = self.addresses()
         is_own = address is None or (
             not others and address[:2] == own[:2] and own.database in {"", address.database}
@@ -201,7 +206,10 @@ def reopener(link: Link) -> Reopen:
 
 
 def check_suitable(primary: Link, reader: Link, added: Collection[str]) -> None:
-    """Raises `UnsuitableFactory` if a new connection differs from a reader in what no statement can undo."""
+    """Raises `UnsuitableFactory` if no statement can make a new connection like the reader's.
+
+    `added` has the variables that the factory's own statements have set, and the reader lacks.
+    """
 
     def variables(link: Link) -> set[str]:
         return set(_custom_variables(link.address().role.partition(" ")[2].lower()))
@@ -245,7 +253,10 @@ def addresses_in(options: Mapping[str, Any], *, is_mysql: bool) -> Iterator[Addr
 
 @asynccontextmanager
 async def _reopen(factory: Factory, address: Address, repeat: Reopen) -> AsyncGenerator[Link]:
-    """Prefers the factory. That may need a request, or choose another tenant than last time."""
+    """Connects with the factory, and repeats the original call if the factory does not work.
+
+    The factory may need a current request, or may choose another tenant than last time.
+    """
     async with AsyncExitStack() as stack:
         link = None
         try:

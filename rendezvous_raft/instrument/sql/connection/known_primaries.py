@@ -1,6 +1,14 @@
-"""What a process knows about the servers that may be primaries, and about its ways to them.
+"""What a process remembers about the servers that may be primaries. This module sends nothing.
 
-`checkpoint_writer.py` uses it for checkpoints, and `fallback/read.py` for moved reads. It sends nothing.
+The rules need not say which server is a replica's primary, and a failover can change that. So every
+server that the application has configured or connected to is a candidate. The invariant is that a
+server's role is trusted for a few seconds at most, and is then checked again.
+
+For example, a Django project has the databases `default` and `replica`. `KnownPrimaries.targets`
+lists both, each with the factory that can log in there. `checkpoint_writer.py` finds that `default`
+is the primary, and notes that in `chosen`. `fallback/read.py` keeps a `Route` from `replica` to
+`default`, with the replication proof and the back-off after a failure. `RouteAttempts` holds what
+concerns only one request, so that one request's timeout does not stop the others.
 """
 
 from __future__ import annotations
@@ -21,10 +29,12 @@ from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.sources import SeenMarkers
 
 SERVERS_MAX = 1_000
-"""Servers that a process remembers."""
+"""The servers that a process remembers. This bounds the memory."""
 SAMPLE_S = 60.0
 SAMPLES_MAX = 60
-"""A process remembers one of its markers for each minute, for as long as markers are kept."""
+"""A process remembers one of its markers for each `SAMPLE_S`, for as long as markers are kept. If
+the servers hide their replication, a replica that has one of them can fall back, even if it has
+been stuck for most of an hour."""
 
 
 @dataclass(slots=True)
@@ -40,22 +50,24 @@ class NamedPrimary:
 
 @dataclass(slots=True)
 class KnownPrimaries:
-    """What an instrumentor knows about all of these servers."""
+    """The candidates for primaries that one instrumentor knows, and its findings about them."""
 
     configured: Callable[[], Iterable[Factory]]
     """Returns the databases and engines of the application, the most likely primary first."""
     chosen: dict[tuple[Address, str], tuple[Target, float]] = field(default_factory=dict)
     """By replica and service: where checkpoints go, and until when."""
     independent_until_s: dict[str, float] = field(default_factory=dict)
-    """Each `SeenMarkers.identity` of MySQL that follows no other server."""
+    """By the identity of a MySQL server: until when it is known to follow no other server."""
     named: dict[tuple[Address, str], NamedPrimary] = field(default_factory=dict)
     """By replica and service."""
     with_replicas: set[str] = field(default_factory=set)
-    """The poolers that have led to a replica."""
+    """The poolers that have led to a replica. No read through them counts as a primary's."""
     abandoned: set[str] = field(default_factory=set)
-    """Each `Address.server` where a checkpoint that we have given up may still be waiting."""
+    """Each `Address.server` where a checkpoint that has timed out may still be waiting."""
     _calls: dict[tuple[Address, bool], RepeatedCall] = field(default_factory=dict)
+    """The application's last login, by its address and by whether its driver uses asyncio."""
     _with_factory: dict[tuple[Address, bool], Factory] = field(default_factory=dict)
+    """The logins that a factory can repeat, so a new connection need not copy its arguments."""
     _samples: dict[tuple[str, str], tuple[float, list[str]]] = field(default_factory=dict)
 
     def note(self, link: Link, address: Address | None = None) -> None:
@@ -71,7 +83,7 @@ class KnownPrimaries:
                 self._with_factory[key] = factory
 
     def targets(self, own: Address, *, is_mysql: bool) -> Iterator[Target]:
-        """Yields the application's servers of one kind, as a reader at an address needs them."""
+        """Yields the application's MySQL or PostgreSQL servers, for a reader at `own`."""
         for factory in (*self.configured(), *list(self._calls.values())):
             for one in factory.addresses() if factory.is_mysql == is_mysql else ():
                 # In MySQL, the database is a setting. In PostgreSQL, it can be a pooler's alias.
@@ -88,7 +100,7 @@ class KnownPrimaries:
             self._samples[identity, service] = now_s + SAMPLE_S, samples
 
     def markers(self, identity: str, service: str) -> list[str]:
-        """Returns some of these markers."""
+        """Returns a sample of the markers that this process has committed on a server."""
         return self._samples.get((identity, service), (0.0, []))[1]
 
 
@@ -99,37 +111,38 @@ class RouteAttempts:
     backoff: Backoff = field(default_factory=Backoff)
     """Active after the request has run out of time here, even if the server answers others."""
     proof_backoff: Backoff = field(default_factory=Backoff)
+    """Active after a proof without a result, so a waiting read does not keep asking the primary."""
     seen_by_server: dict[str, SeenMarkers] = field(default_factory=dict)
-    """By `PrimaryConnection.identity`. What one twin has found holds for all twins to that server."""
+    """The markers found there, by the server's identity. They hold for all direct connections."""
 
 
 @dataclass(slots=True)
 class Route:
-    """What a process knows about the way from one replica to one other server."""
+    """What a process knows about falling back from one replica to one other server."""
 
     proof: StandbyProof = field(default_factory=StandbyProof)
     backoff: Backoff = field(default_factory=Backoff)
     """Active after the server has not qualified, or has not answered."""
     factory: Factory | None = None
-    """What has opened the last twin."""
+    """The factory that has opened the last connection."""
     chosen_s: float = -math.inf
-    """When a read has last moved there."""
+    """When a read has last fallen back to the server."""
     cause: str = ""
-    """Why the last read has not moved."""
+    """Why the last attempt has failed, for the warning."""
     answered_s: float = -math.inf
-    """When it has last answered a moved read, or admitted a twin."""
+    """When the server has last answered a fallback read or accepted a login."""
     rival: tuple[str, float] = ("", -math.inf)
-    """The result of `SqlCheckpointWriter.rival_of`, and until when it holds."""
+    """Another server that the replica may follow, or "", and until when that answer holds."""
     proven: dict[Hashable, tuple[str, float]] = field(default_factory=dict)
-    """By the `identity` of a replica: the `PrimaryConnection.identity` of its primary, and until when."""
+    """By `Replica.identity`: the identity of its proven primary, and until when that holds."""
     by_request: WeakKeyDictionary[Session, RouteAttempts] = field(default_factory=WeakKeyDictionary)
 
     def attempts_of(self, request: Session) -> RouteAttempts:
-        """Returns what a request knows about it."""
+        """Returns what a request knows about this route."""
         return self.by_request.get(request) or self.by_request.setdefault(request, RouteAttempts())
 
     def is_open(self, request: Session) -> bool:
-        """Returns whether a request may try it."""
+        """Returns whether neither the process nor the request is backing off from the server."""
         return not (self.backoff.is_active or self.attempts_of(request).backoff.is_active)
 
     def primary_of(self, replica: Hashable) -> str | None:

@@ -1,10 +1,14 @@
-"""Proves that one server replicates another one now. See `fallback/read.py`.
+"""Proves that a replica follows a certain primary now, so that its reads may fall back there.
+
+A read must never get another database's rows. For example, a shard is split by promoting a copy of
+its primary. Both shards then have the same tables, ids and old markers, but the new shard's replica
+must not fall back to the old primary.
 
 A dump, a disk image and a promoted standby inherit every id of their original, and so do their own
 replicas. An address proves nothing either. So the proof has two layers.
 
 The first is the state of the replication, as far as the servers show it. A sign of another history
-forbids a move, and this allows it:
+forbids a fallback, and this allows one:
 
 - PostgreSQL: the standby has received the log up to the very byte at which the primary has just
   stood, or which the primary lists for one of its standbys. A standby whose replay is paused or
@@ -46,15 +50,19 @@ from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import clock
 
 PROOF_S = 5.0
-"""How long a proof holds while the standby receives more. Busy servers rarely show one position."""
+"""How long a common position counts as proof while the standby receives more. Busy servers rarely
+show the same position, but a standby can get another primary, so the time is short."""
 SHARED_S = 1.0
-"""How long the requests of a process share a proof without asking the primary again."""
+"""How long the requests of a process share a proof. A proof for each request would cost the primary
+more than most queries do."""
 RENEWAL_SHARE = 0.5
-"""For this last part of `PROOF_S`, a process asks the primary often, to find a common position."""
+"""For this last part of `PROOF_S`, a process asks the primary often, to find a common position. If
+the proof ran out, reads of a busy, distant standby could time out before the next one."""
 POSITIONS_MAX = 256
-"""Recent positions of a primary, which a distant standby reaches only later."""
+"""The recent positions of a primary that a process remembers. A distant standby reaches a position
+only later, and the limit bounds the memory."""
 KEPT_S = (horizon.AGE_MS - horizon.STEP_MS) // 1_000
-"""No writer has deleted a marker that is younger."""
+"""No writer has deleted a younger marker, so a primary that lacks one has another history."""
 NAME_THE_PAIR = "If it is the replica's primary, name both servers in the rule's `pairs`"
 _OTHER_HISTORY = "the replica has another history. Give a copy its own rule"
 _NO_PRIMARY = "it is no primary"
@@ -96,7 +104,12 @@ class Position(NamedTuple):
 
 @dataclass(slots=True)
 class StandbyProof:
-    """What a process has seen of one standby and one primary of PostgreSQL."""
+    """The log positions that a process has seen of one PostgreSQL standby and one primary.
+
+    For example, the standby has received the log up to byte 40, the primary then reports 50, and
+    the standby then reports 60. The standby has passed the primary's position in that moment, which
+    an unrelated server is very unlikely to do.
+    """
 
     _processes: tuple[str, str] = ("", "")
     _recent: deque[Position] = field(default_factory=lambda: deque(maxlen=POSITIONS_MAX))
@@ -181,13 +194,13 @@ class Replica(ABC):
         """Compares the replica with another server.
 
         Args:
-            ask_primary: `InternalStatements.ask_if_allowed` of that server.
+            ask_primary: Runs a query on that server, and returns None if the server refuses it.
             proof: What the process has seen of both.
             is_named: Whether the rules name them as a pair.
             written: Markers that this process has written on that server.
 
         Raises:
-            NotItsPrimary: A read must not move there.
+            NotItsPrimary: A read must not fall back to that server.
         """
 
     def newest_marker_query(self) -> str:
@@ -221,7 +234,7 @@ class Replica(ABC):
 
 
 class _Markers(NamedTuple):
-    """What the markers of a replica demand of its primary."""
+    """The columns to select on a server, and the values that the replica's primary must return."""
 
     columns: str
     expected: tuple[str, str]
@@ -436,7 +449,8 @@ _MARKERS = f"""SELECT {{database}},
     AND {_IS_KEPT} ORDER BY written_at DESC LIMIT 1), ''),
   COALESCE((SELECT MIN(branch_id) FROM {{table}}
     WHERE branch_id IN ({{own}}) AND {_IS_KEPT}), '')"""
-"""The name and the id of a replica's data, its newest marker, and one of ours that has arrived."""
+"""Returns the name and the id of a replica's data, its newest marker, and one of this process's
+markers if any has arrived."""
 _DATABASE = "CONCAT(current_database(), '/', '{}'::regclass::oid)"
 """A standby has the same id for each table as its primary. A restored dump assigns new ones."""
 _HISTORY = (

@@ -1,7 +1,7 @@
-"""The cursor that Django and SQLAlchemy get for a moved read. See `read.py`.
+"""The cursor that Django and SQLAlchemy get for a read that has fallen back to the primary.
 
-A moved read fetches its whole result at once. So its twin is free again when the call returns, and
-a primary that fails cannot leave the application with half of the rows.
+A fallback read fetches its whole result at once. So the primary connection is free again when the
+call returns, and a primary that fails cannot leave the application with half of the rows.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _PARAMETER_ERRORS = {"DataError", "LookupError", "ProgrammingError", "TypeError"
 
 @dataclass(slots=True)
 class QueryResult:
-    """What a query has left in a cursor."""
+    """The result of a query on the primary, with the DB-API's methods for reading it."""
 
     rows: Any = ()
     """A list or a tuple, as the driver has it."""
@@ -48,29 +48,36 @@ class QueryResult:
     is_closed: bool = False
 
     def fetchone(self) -> Any:
+        """Returns the next row, or None."""
         return next(iter(self.fetchmany(1)), None)
 
     def fetchmany(self, size: int | None = None) -> Any:
+        """Returns the next rows, by default `arraysize` of them."""
         first = self.rownumber
         rows = self.rows[first : first + (size or self.arraysize)]
         self.rownumber += len(rows)
         return rows
 
     def fetchall(self) -> Any:
+        """Returns the remaining rows."""
         return self.fetchmany(len(self.rows))
 
     def scroll(self, value: int, mode: str = "relative") -> None:
+        """Goes to another row. Raises `IndexError` if there is no such row."""
         position = value + (self.rownumber if mode == "relative" else 0)
         if not 0 <= position < len(self.rows):
             raise IndexError("position out of bound")
         self.rownumber = position
 
     def nextset(self) -> None:
-        """Returns None, because only single statements move."""
+        """Returns None, because only single statements fall back."""
 
 
 def fetch(primary: Link, cursor: Any, like: Any, execute: Callable[[Any], Any]) -> QueryResult:
-    """Runs a query with a new cursor of a twin, which gets the options of the application's."""
+    """Runs a query with a new cursor of the primary, and returns the whole result.
+
+    The cursor first gets the options of the application's cursor, `like`.
+    """
     kind = type(unwrapped(like)).__name__
     if type(unwrapped(cursor)).__name__ != kind:
         raise ResultMayDiffer(f"the connection makes cursors of the class {kind}")
@@ -96,7 +103,7 @@ def fetch(primary: Link, cursor: Any, like: Any, execute: Callable[[Any], Any]) 
 
 
 class FallbackCursor:
-    """Serves the result of a moved read. Everything else goes to the application's own cursor.
+    """Serves the result of a fallback read. Everything else goes to the application's cursor.
 
     Args:
         own: That cursor.

@@ -1,13 +1,16 @@
-"""Tells a slow moved query from one that will not end. See `read.py`.
+"""Tells a slow fallback query from one that will never end.
 
-The connection of the query is silent in both cases. TCP notices only a dead host, and neither a
-frozen server, a proxy without its server, nor a lock that the reading request itself holds. So a
-second connection asks the primary, at growing intervals, whether it still works on the query. Each
-yes extends the twin's time limit. A query that ends before the first question costs nothing.
+The query's connection is silent in both cases. TCP notices a dead host, but not a frozen server, a
+proxy without its server, or a lock that the reading request itself holds. So a second connection
+checks, at growing intervals, whether the primary still works on the query. The query's time limit
+always ends when the answer to the next check is due.
 
-The intervals grow over all queries of a request, so a report with many slow queries asks no more
-often than one long query does. A server that is too full for the question needs the twin's
-connection, so the query is given up.
+For example, a report takes 20 s, and the rule's `timeout` is 5 s. Checks after about 3 s and 12 s
+find the query running, so the report completes. Had the primary frozen at the start, the first
+check would have got no answer, and the read would have returned to its replica after 5 s.
+
+A query that ends before the first check costs nothing. If the server is too full for a check, the
+application needs the query's connection, so the query is given up.
 """
 
 from __future__ import annotations
@@ -28,13 +31,15 @@ from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.sync_async import run_now
 
 INTERVAL_S_MAX = 10.0
-"""The longest pause between two questions."""
+"""The longest pause between two checks. It bounds how long a dead primary stalls a read."""
 GROWTH = 3
-"""A pause lasts so many times as long as the primary has worked for the request."""
+"""A pause lasts this many times as long as the query has run. Each check is a login, and an
+overloaded primary with many slow queries must not get ever more of those."""
 ANSWER_STEPS = 2
-"""The time for a question: one step to connect, and one to answer."""
+"""The time for a check, in units of `step_s`: one to connect, and one to answer."""
 POOLED_ANSWER_STEPS = 10
-"""The same behind a pooler, where the question may have to wait for a free connection."""
+"""The same behind a pooler. A check that waits for a free connection must not end a healthy
+query."""
 
 # A row says that the query runs, or that its result may be on the way. '1': it waits for a lock.
 _POSTGRES = """SELECT (pg_blocking_pids(pid) <> '{{}}')::int::text FROM pg_catalog.pg_stat_activity

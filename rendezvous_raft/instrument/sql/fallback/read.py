@@ -1,19 +1,26 @@
-"""Runs a query on the primary while its replica is late. The read differs only in its server.
+"""Runs a query on the primary while its replica lags, for Django and SQLAlchemy.
 
-No connection of the application is used, so a moved read can neither gain its rights nor touch its
-transactions.
+The invariant is that a fallback read differs from the replica's read only in its server. It uses no
+connection of the application, so it can neither gain a writer's privileges nor touch a writer's
+transaction.
 
-1. `pool/primary_pool.py` has a connection to another of the application's servers, as the reader's user.
-2. `pool/session_settings.py` gives it the role and the settings of that connection, and makes it read-only.
-3. `connection/replication_proof.py` proves that the replica follows this server.
-4. The read looks for its markers there, and `cursor.py` fetches its result.
+For example, a page reads an order whose marker has not reached the replica. `tracking/reads.py`
+decides to fall back, and calls `FallbackRead._choose`. Any other server of the application may be
+the primary, so the read tries the `Route` to each one, the most likely first:
 
-A request pays for these steps once. The twin keeps its settings, the process shares the proof, and
-the request remembers what both servers have shown. So a further read sends only its query.
+1. It takes a connection to that server from `pool/primary_pool.py`, as the reader's user.
+2. It copies the reader's role and settings, and makes the connection read-only
+   (`pool/session_settings.py`).
+3. It proves that the replica follows this server (`connection/replication_proof.py`).
+4. It checks for the request's markers there, and fetches the whole result (`cursor.py`).
+
+A request pays for these steps once. The connection keeps its settings, the process shares the
+proof, and the request remembers both servers' answers. So the page's next read sends only its
+query.
 
 If a step fails or the time runs out, the read returns to its replica, and waits there. The query
 itself may take as long as the primary works on it (`progress.py`). The application sees an error of
-the primary only if the query itself is its cause.
+the primary only if the replica would raise that error too.
 """
 
 from __future__ import annotations
@@ -54,10 +61,13 @@ from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
 
 ROUTES_MAX = 1_000
+"""The pairs of servers that a process remembers. This bounds the memory."""
 QUEUE_S = 1.0
-"""How long a read waits for a busy twin before it looks at its replica again."""
+"""How long a read waits for a busy connection. It then checks its replica, which may have caught
+up."""
 TRANSACTION_S_MAX = 1.0
-"""How long further reads join the transaction of a twin, which keeps its locks."""
+"""How long further reads may join a transaction on the primary. The transaction keeps its locks, so
+a long one would block migrations, and the writers that queue behind them."""
 NO_PROOF = "nothing shows that the replica follows it"
 NO_LOGIN = "The replica's user must be able to log in there"
 NO_ROUTE = (
@@ -81,6 +91,7 @@ _TRANSACTION_TIMES = frozenset(
     {"now", "age", "transaction_timestamp", "localtime", "localtimestamp"}
     | {"current_date", "current_time", "current_timestamp"}
 )
+"""Functions that return the time at which the transaction began, so they need a new one."""
 _OUTDATED_PLAN = "0A000"
 """The error of a prepared statement whose table has changed."""
 _QUERY_ERRORS = re.compile(r"(?!08|0A|25P|26|28|40|5[3578]|XX)").match
@@ -97,26 +108,28 @@ _MYSQL_SERVER_ERRORS = {
 _log = Logger("rendezvous_raft.instrument.sql.primary")  # the released name
 
 Send = Callable[[Link], QueryResult | Awaitable[QueryResult]]
-"""Runs the application's query on a twin."""
+"""Runs the application's query on a primary connection."""
 
 
 @dataclass(slots=True)
 class _ReplicaFindings:
-    """What a connection to a replica has told one request. They keep neither of them alive."""
+    """What one request has learned from one replica connection, so that its reads ask only once."""
 
     request: ref[Session]
     until_s: float
     replica: Hashable
-    """Its `identity`. None: the server is no replica."""
+    """The `Replica.identity`. None: the server is no replica."""
     settings: SessionSettings | None = None
+    """None: they cannot be copied."""
     settings_key: Hashable = None
+    """Changes when the settings may have changed."""
 
 
 _findings: WeakKeyDictionary[PeerState, _ReplicaFindings] = WeakKeyDictionary()
 
 
 def may_fall_back(owner: OwningInstrumentor, connection: object = None) -> bool:
-    """Returns whether a read on a connection may have to wait. It is quicker than a `FallbackRead`."""
+    """Returns False if a read has nothing to wait for, and so needs no `FallbackRead`."""
     if (tracked := owner.known(connection)) is not None and tracked.is_settled(owner):
         return False
     session = current_session()
@@ -124,7 +137,7 @@ def may_fall_back(owner: OwningInstrumentor, connection: object = None) -> bool:
 
 
 class FallbackRead:
-    """One query of the application, which may move.
+    """One query of the application, which falls back to the primary if its replica lags.
 
     Args:
         owner: The instrumentor.
@@ -139,7 +152,7 @@ class FallbackRead:
         self._internal = _internal_statements(owner, link)
         self._settings: SessionSettings
         self._check = ""
-        """See `PostgresSettings.check_for`."""
+        """A query that reveals whether this one has changed a setting. Empty: it cannot."""
         self._replica: Replica | None = None
         """What the replica has said during the current attempt, if it was asked."""
         self._chosen: tuple[PrimaryConnection, Route, Rule] | None = None
@@ -147,13 +160,13 @@ class FallbackRead:
         self._obstacle: str | None = None
         """Why no server will do for this query. Empty: that is not worth a warning."""
         self._factories: dict[str, list[Factory]] = {}
-        """Those of the application, by `Address.server`."""
+        """The application's factories, by `Address.server`."""
         self._rules: Sequence[Rule] = ()
         self._streams = self._has_settings = False
         self._deadline_s = 0.0
 
     async def is_due(self) -> bool:
-        """Waits as long as the rules say, and returns whether the read should move."""
+        """Waits as long as the rules say, and returns whether the read should fall back."""
 
         async def interrupt(*_: object) -> bool:
             raise _FallbackDue
@@ -250,7 +263,7 @@ class FallbackRead:
         return result
 
     async def _wait(self, fall_back: Callable[..., Awaitable[bool]]) -> Sequence[Rule]:
-        """Looks and waits on the replica until `fall_back` succeeds. Returns the rules of the read."""
+        """Waits until the replica has the writes or `fall_back` succeeds. Returns the rules."""
         link, tracked, internal = self._link, self._tracked, self._internal
         if self._statement.only_kind is not Kind.QUERY or tracked.writes or not internal.is_free():
             return ()
@@ -268,7 +281,10 @@ class FallbackRead:
         return rules
 
     async def _choose(self, rule: Rule, left_s: float) -> bool:
-        """See `Source.move`."""
+        """Tries to find the primary in the time that is left, and returns whether it has.
+
+        This is the `Source.move` that `tracking` calls, again after each marker check that fails.
+        """
         if self._obstacle is None:
             if self._statement.keeps_state or any(map(_is_bound_name, self._statement.words)):
                 self._obstacle = IS_BOUND
@@ -294,7 +310,7 @@ class FallbackRead:
                 if clock.monotonic() < self._deadline_s and await self._try(rule, address, route):
                     return True
                 if route.is_open(_request()) and now_s < route.chosen_s + replication_proof.PROOF_S:
-                    break  # this is the primary, and its twins are only busy
+                    break  # This is the primary, and its connections are only busy.
         if left_s <= 0 or not open_routes:
             _warn_once(server, "; ".join(filter(None, (one.cause for one in routes.values()))))
         return False
@@ -330,7 +346,7 @@ class FallbackRead:
         return not is_own and (factory.is_opaque or factory.user != self._tracked.address.user)
 
     async def _examine(self, rule: Rule) -> bool:
-        """Asks the application's connection what the request does not know. False: do not move."""
+        """Learns the replica's identity and settings. False: the read cannot fall back."""
         link, peer, session = self._link, self._tracked.peer, _request()
         known, now_s, self._replica = _findings.get(peer), clock.monotonic(), None
         if known is None or known.request() is not session or now_s >= known.until_s:
@@ -361,7 +377,7 @@ class FallbackRead:
         return self._replica
 
     async def _try(self, rule: Rule, address: Address, route: Route) -> bool:
-        """Steps 1 to 3. Returns whether it has chosen a twin."""
+        """Runs steps 1 to 3 for one server. Returns whether `_chosen` has its connection."""
         attempts = route.attempts_of(_request())
         if attempts.proof_backoff.is_active and route.primary_of(self._identity) is None:
             replica = await self._ask_replica(rule)
@@ -418,16 +434,19 @@ class FallbackRead:
         return None
 
     def _state(self, *, in_transaction: bool) -> tuple[Hashable, ...]:
-        """Returns the `PrimaryConnection.state` or the `PrimaryConnection.transaction` that the read needs."""
+        """Returns what an earlier read must have in common with this one to spare it step 2.
+
+        With `in_transaction`, both reads can also share a transaction.
+        """
         settings, session = self._settings, _request()
         if in_transaction:  # The time of the transaction must not precede a write that it shows.
             block = session.fresh_block
             return settings, ref(session), session.changes, block and block.began_s
-        # What code has set must not reach another request. It can be newer than the `setters`.
+        # Each request resets the settings, because a new, unknown function may have changed one.
         return settings, ref(session)
 
     async def _connect(self, primary: PrimaryConnection, route: Route) -> None:
-        """Opens a new twin with the first factory that makes a fitting connection."""
+        """Opens a new connection with the first factory that makes a suitable one."""
         errors: list[Exception] = []
         refused: set[str] = set()
 
@@ -478,14 +497,17 @@ class FallbackRead:
         mappers = [one for one in theirs if not isinstance(one, RepeatedCall)]
         alike = [one for one in mappers if one.user in {"", own.user}]
         is_unknown = not address.host and any(one.is_opaque for one in theirs)
-        ours = (
+        own_ways = (
             [] if is_unknown or address.server == own.server else factories.factories_of(link, own)
         )
         others = [one for one in theirs if one.user != own.user]
-        return sorted(dict.fromkeys([*alike, *ours, *others]), key=lambda one: one != last)
+        return sorted(dict.fromkeys([*alike, *own_ways, *others]), key=lambda one: one != last)
 
     async def _admit(self, primary: PrimaryConnection, factory: Factory) -> None:
-        """Examines a new twin. Raises `UnsuitableFactory`, `ResultMayDiffer`, or the error of the driver."""
+        """Checks that a new connection can behave like the reader's.
+
+        Raises `UnsuitableFactory` if another factory may do better, and any other error if not.
+        """
         owner, link = self._owner, primary.link
         if factory != RepeatedCall(self._link, self._tracked.address):
             added = owner.tracked(link).peer.variables - self._tracked.peer.variables
@@ -498,7 +520,7 @@ class FallbackRead:
             owner.pooled.update((primary.address.server, owner.tracked(link).address.server))
 
     async def _prepare(self, primary: PrimaryConnection) -> None:
-        """Step 2. Sends nothing if the twin has the settings already."""
+        """Step 2. Sends nothing if the connection has the settings already."""
         settings, owner, link = self._settings, self._owner, primary.link
         state, tracked = self._state(in_transaction=primary.is_pooled), owner.tracked(link)
         asks_time = not _TRANSACTION_TIMES.isdisjoint(self._statement.words)
@@ -557,6 +579,7 @@ class FallbackRead:
         _warn_once(self._tracked.address.server, route.cause)
 
     def _note_failure(self, primary: PrimaryConnection, route: Route, error: Exception) -> None:
+        """Keeps the cause for the warning. After a timeout, the request avoids the server."""
         cause = str(error).partition("\n")[0]
         if isinstance(error, TimeoutError):
             cause = "it has not answered within the time that the request had left"
@@ -569,7 +592,7 @@ class FallbackRead:
 
 
 class _FallbackDue(Exception):
-    """The read should move."""
+    """Ends the wait of `is_due` at the moment when the read should fall back."""
 
 
 def _request() -> Session:
@@ -581,7 +604,7 @@ def _request() -> Session:
 def _internal_statements(
     owner: OwningInstrumentor, link: Link, *, is_ours: bool = False
 ) -> InternalStatements:
-    """Returns what runs our statements on a connection that is not within a call."""
+    """Returns the `InternalStatements` of a connection that is not within a `Call`."""
     tracked = owner.tracked(link)
     tracked.conclude(tracked.state.observe(link.status()))
     catalog = owner.catalog(link.dialect, tracked.address)

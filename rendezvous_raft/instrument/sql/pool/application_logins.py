@@ -45,9 +45,10 @@ async def log_in(
     is_async: bool = False,
     sleep: Callable[[float], None] | None = None,
 ) -> Any:
-    """Returns the result of a driver's `connect`. Without asyncio, it never suspends.
+    """Calls a driver's `connect`, and repeats it if Rendezvous may have filled the server.
 
-    `sleep` pauses a synchronous caller in a way that lets its event loop run.
+    Without asyncio, the coroutine never suspends. `sleep` pauses a synchronous caller in a way that
+    lets its event loop run, as in SQLAlchemy's greenlets.
     """
     if is_in_login.get():
         return await connect() if is_async else connect()
@@ -86,7 +87,7 @@ def _addresses(servers: Servers) -> list[Address]:
 def _vacate(
     owner: OwningInstrumentor, named: Servers, refusals_s: list[float], *, blocks: bool
 ) -> float | None:
-    """Closes our connections after a refusal. Returns the pause before a retry, if one follows."""
+    """Closes the pool's connections after a refusal. Returns the pause before a retry, if any."""
     servers = _addresses(named)
     blocks_loop = blocks and asyncio._get_running_loop() is not None  # noqa: SLF001 - never raises
     places, retries = frozenset(one.place for one in servers), len(refusals_s) - 1
@@ -121,7 +122,7 @@ def _may_use(rule: Rule, servers: list[Address]) -> bool:
 
 @lru_cache(maxsize=BUDGETS_MAX)
 def _overload_of(_places: frozenset[str]) -> Backoff:
-    """Returns what remembers that these servers are full without any connection of ours."""
+    """Returns the back-off that is active while other clients keep these servers full."""
     return Backoff()
 
 

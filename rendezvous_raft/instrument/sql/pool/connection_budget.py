@@ -41,12 +41,14 @@ class ConnectionBudget:
     """What a process knows about the limits for one user and one database of a server."""
 
     share: float = 0.0
-    """The part of the connections that is in use."""
+    """The part of the connections that all clients use, for the limit that is closest to full."""
     limit: float = math.inf
+    """The lowest of the limits of the server, the database and the user."""
     checked_s: float = -math.inf
     is_hidden: bool = False
     """Whether the server has refused to show its connections."""
     is_pooled: bool = False
+    """Whether the address belongs to a pooler or a proxy, such as PgBouncer."""
     multiplexed_s: float = -math.inf
     """When the pooler was last seen to share its server connections among clients."""
     login_s: float = 0.0
@@ -74,6 +76,6 @@ def mysql_usage(*, is_mariadb: bool) -> str:
 
 
 def is_full(error: BaseException) -> bool:
-    """Returns whether a login has failed for lack of room. libpq gives no code for that error."""
+    """Returns whether a connection limit has refused a login. libpq gives no code for that."""
     is_known = isinstance(error, BudgetExhausted) or getattr(error, "sqlstate", None) == "53300"
     return is_known or bool(_FULL.search(str(error)))

@@ -1,8 +1,12 @@
-"""Finds out whether a query of MySQL may run a stored function through a view. See `session_settings.py`.
+"""Finds out whether a MySQL query may run a stored function through a view.
 
 Such a function can read and set the user variables of its connection, although the query names
 none. Applications use that in place of row security. A query that names a variable or a function
 itself never falls back, so a view is the only other way to them.
+
+For example, the view `own_orders` filters by `tenant()`, which returns `@tenant`. A connection to
+the primary lacks that variable, and would return other rows. So `session_settings.py` lets a query
+of that view fall back only if the reader's connection has no user variables.
 """
 # ruff: noqa: S608 - only constants, and values that `literals` has checked
 
@@ -18,7 +22,8 @@ from rendezvous_raft.instrument.sql.language.catalog import NAMES_MAX, Catalog
 from rendezvous_raft.instrument.sql.language.dialects import batches, literals
 
 DEPTH_MAX = 8
-"""Views within views. A deeper one counts as running a function."""
+"""How deeply views may be nested. A deeper view counts as running a function, so the recursion ends
+also if cached definitions form a circle."""
 
 # Names travel in hexadecimal, because they can contain any character. LIMIT overrides a setting.
 _NAME = "HEX(LOWER({}))"
@@ -41,7 +46,8 @@ _has_unquoted_source = re.compile(r"(?:from|join) \(*+\w++\.").search
 _sources = re.compile(rf"(?:from|join) \(*+{_QUOTED}\.{_QUOTED}(?!\.)").findall
 
 _answers: WeakKeyDictionary[Catalog, dict[tuple[str, str], list[str]]] = WeakKeyDictionary()
-"""By database and name, what the server has said. The databases themselves have an empty key."""
+"""The server's answers by database and name, so that a fallback read does not repeat the queries.
+The list of databases is stored under an empty database."""
 
 
 async def may_run_function(internal: InternalStatements, words: Collection[str]) -> bool:
@@ -62,6 +68,7 @@ class _NoAnswer(Exception):
 
 
 async def _is_opaque(internal: InternalStatements, definition: str, depth: int) -> bool:
+    """Returns whether a view's definition is hidden, or may lead to a stored function."""
     if definition == _TABLE:
         return False
     text = bytes.fromhex(definition).decode(errors="replace")
@@ -78,7 +85,10 @@ async def _is_opaque(internal: InternalStatements, definition: str, depth: int) 
 
 
 async def _look_up(internal: InternalStatements, schema: str, words: Collection[str]) -> list[str]:
-    """Returns the definitions of the tables with these names. No schema: such databases."""
+    """Returns the definitions of a schema's tables with these names.
+
+    With an empty `schema`, it returns the databases with these names instead.
+    """
     known = _answers.get(internal.catalog)
     if known is None or len(known) > NAMES_MAX:
         known = _answers[internal.catalog] = {}

@@ -7,14 +7,14 @@ asks the server how full it is (`connection_budget.py`), and follows the same ru
 2. A read reuses an idle connection, opens one if rule 1 allows that, or waits (`choose`).
 3. An idle connection closes after `IDLE_S`, and at once if the server is tight (`must_close`).
 4. If the server refuses a login of the application, the process closes its connections there. It
-   repeats the login for at most `LOGIN_WAIT_S`, if ours can be the cause (`retry_pause_s`).
+   repeats the login for at most `LOGIN_WAIT_S`, if Rendezvous may be the cause (`retry_pause_s`).
 
 The invariant is that rule 3 is faster than rule 4. For example, process A has an idle connection to
 a small server, and a burst of requests in process B fills that server. A asks the server within
 `QUICK_CHECK_S`, finds it tight, and closes the connection. B's last attempt then succeeds.
 
-`primary_pool.py` and `application_logins.py` carry the decisions out. Each constant names the goal that it protects:
-*right rows*, *no harm* to requests that work without Rendezvous, or *fresh reads*.
+`primary_pool.py` and `application_logins.py` carry the decisions out. Each constant says what it
+protects: *right rows*, *no harm* to requests that work without Rendezvous, or *fresh reads*.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ from rendezvous_raft.instrument.sql.pool.connection_budget import ConnectionBudg
 
 # Each share counts all clients of the server, against the limit that is closest to being reached.
 AMPLE_SHARE_MAX = 0.5
-"""Up to here, a process may have `CONNECTIONS_MAX`. No harm: the application keeps the rest."""
+"""Up to here, the server is *ample*, and a process may have `CONNECTIONS_MAX`. No harm: the
+application keeps the rest."""
 FEW_SHARE_MAX = 0.7
 """Up to here, `FEW_CONNECTIONS`. Above, the server is *tight*. Fresh reads: the remaining places go
 to processes that have no connection yet."""
@@ -62,8 +63,8 @@ DISTANT_LOGINS = 5
 """`IDLE_S` and `TURN_S` last at least this many logins. Fresh reads: requests would otherwise use
 up their time on logins to a distant primary."""
 SHARING_S = 0.1
-"""How long a read waits for a busy connection, unless the server is known to be roomy. No harm: a
-burst of quick reads takes one place."""
+"""How long a read waits for a busy connection, unless the server is known to be ample. No harm: a
+burst of quick reads takes one connection."""
 STALLED_S = 0.5
 """Fresh reads: a login or a usage check that takes longer does not hold other reads back."""
 CHECK_S = 1.5
@@ -88,7 +89,7 @@ class Slot:
     """Whether it commits checkpoints. All other connections run the application's queries."""
     created_s: float = 0.0
     is_admitted: bool = False
-    """Whether it has logged in, and its server has turned out to have room for it."""
+    """Whether it has logged in, and has passed rule 1 with the usage that the server reported."""
     is_unwanted: bool = False
     """Whether it has to close after its current read."""
     is_in_upkeep: bool = False
@@ -121,7 +122,7 @@ def fits(slot: Slot, others: Collection[Slot]) -> bool:
     budget, has_few = slot.budget, len(others) < FEW_CONNECTIONS
     is_first = _is_first(slot, others)
     if budget.is_pooled and (has_few or is_first):
-        return True  # The usage includes the pooler's idle connections, and ours borrow those.
+        return True  # The usage includes the pooler's idle connections, which a fallback reuses.
     if is_first:
         share_max = CHECKPOINT_SHARE_MAX if slot.is_for_checkpoints else FALLBACK_SHARE_MAX
     else:
@@ -148,7 +149,7 @@ def choose(
         slots: All connections of the process to that server.
         now_s: The time.
         waited_s: How long the read has been waiting for a connection.
-        is_paused: Whether the server has had no room a moment ago.
+        is_paused: Whether the server has refused a connection a moment ago.
     """
     alike = [one for one in slots if one.is_like(new)]
     if is_paused:
@@ -218,7 +219,7 @@ def may_fill(budget: ConnectionBudget) -> bool:
 
 
 def may_queue(budget: ConnectionBudget, now_s: float) -> bool:
-    """Returns whether a pooler may make the application wait for an idle connection of ours."""
+    """Returns whether a pooler may be in session mode, where an idle connection blocks others."""
     return budget.is_pooled and now_s >= budget.multiplexed_s + LIFE_S
 
 

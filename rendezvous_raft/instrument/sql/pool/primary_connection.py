@@ -1,9 +1,15 @@
-"""One connection of ours to a primary, and the time limits of its login and its statements.
+"""One connection that Rendezvous opens to a primary, and the time limits of its calls.
 
-A twin comes from one of the application's factories (`connection/factories.py`), and `primary_pool.py` keeps it.
+The connection comes from one of the application's factories (`connection/factories.py`), and
+`primary_pool.py` keeps it between reads.
 
-Drivers have no common way to limit the time of a call, and none that works with a silent server.
-So `PrimaryConnection.within` shuts the socket down, which ends the call of any driver with an error.
+A dead primary must not hang a read that its replica could answer. But drivers have no common way to
+limit the time of a call, and none that works if the server never answers. So a login runs in
+another thread or task, and each statement runs in a `PrimaryConnection.within` block.
+
+For example, a primary freezes during a block with a limit of one second. A second after the
+server's last packet, the watchdog thread sets `has_expired` and shuts the socket down. That ends
+the call of any driver with an error.
 """
 
 from __future__ import annotations
@@ -36,7 +42,7 @@ from rendezvous_raft.tracking.primary_liveness import wait_for_login
 from rendezvous_raft.tracking.sync_async import run_now
 
 CHECKPOINTS = "checkpoints"
-"""The `Address.role` of the twins for checkpoints."""
+"""The `Address.role` of the connections for checkpoints, which never run an application's query."""
 LOGIN_S_MAX = 15.0
 """How long a login with asyncio may continue after its read has given up. Fresh reads: a slow login
 serves the next request. No harm: logins to a silent server must not pile up."""
@@ -48,7 +54,8 @@ _IDENTIFY = """SELECT pg_backend_pid()::text,
 """PostgreSQL's `Dialect.identify`, in a form that also works in a read-only transaction."""
 
 is_in_login: ContextVar[bool] = ContextVar("rendezvous_login", default=False)
-"""Whether `application_logins.py` leaves a login alone: it is ours, or an outer hook has seen it."""
+"""True during Rendezvous's own logins, and during those that an outer hook already handles.
+`application_logins.py` does not repeat such a login."""
 
 
 @dataclass(slots=True)
@@ -65,20 +72,24 @@ class TimeLimit:
 
 @dataclass(eq=False, slots=True)
 class PrimaryConnection(policy.Slot):
-    """A connection that Rendezvous opens to a primary, for fallback reads or checkpoints."""
+    """A connection that Rendezvous opens to a primary, for fallback reads or checkpoints.
+
+    For fallback reads, it has the user and the settings of the replica's connection, so a query
+    returns the same rows on both.
+    """
 
     address: Address = field(repr=False)
     loop: asyncio.AbstractEventLoop | None
     factory: Factory | None = None
-    """What has opened it. None: it is not open."""
+    """The factory that has opened the connection. None: the connection is not open."""
     link: Link = field(init=False)
     reopen: Reopen = field(init=False, repr=False)
     state: Hashable = field(default=None, repr=False)
-    """What its last user has prepared it for. None: nothing."""
+    """What the session is set up for: a request and its settings, or a checkpoint's time limit."""
     user: Callable[[], object] = lambda: None
-    """A weak reference to that user."""
+    """A weak reference to the application's connection for which the last read has run."""
     request: Callable[[], Session | None] = lambda: None
-    """A weak reference to the request of that user."""
+    """A weak reference to the request of that read."""
     transaction: Hashable = field(default=None, repr=False)
     """What reads must have in common to share its open transaction. None: it has none."""
     began_s: float = 0.0
@@ -86,20 +97,23 @@ class PrimaryConnection(policy.Slot):
     checked: tuple[str, Rows] | None = field(default=None, repr=False)
     """A query of its settings, and what that query returns in this transaction."""
     defaults: dict[str, str | None] = field(default_factory=dict)
-    """The settings that undo the configuration of its server."""
+    """PostgreSQL's built-in value of each setting that the primary's configuration has changed."""
     statements: dict[str, str] = field(default_factory=dict, repr=False)
-    """The names of the statements that we have prepared on it, by their text."""
+    """The names of the statements that `planned_once` has prepared, by their text."""
     identity: str = ""
-    """See `SeenMarkers.identity`."""
+    """Names the server and the database. It changes with a restart or a failover."""
     backend: int = 0
-    """The id that its server knows it by. 0: not known."""
+    """The id of the server process that has last answered, also behind a pooler. 0: not known."""
     is_pooled: bool = False
     has_yielded: bool = False
-    """Whether its query was given up to free a connection for the application."""
+    """Whether the application needs its place on the server. Any thread may set this, and the
+    watchdog then breaks a running statement."""
     is_blocked: bool = False
     """Whether its query was last seen waiting for a lock."""
     is_new: bool = True
+    """Whether no caller has given it back to the pool yet."""
     has_expired: bool = False
+    """Whether the watchdog has shut its socket down."""
     was_lost: bool = False
     """Whether it had worked before, and then failed because the server had closed it."""
     _stack: AsyncExitStack = field(default_factory=AsyncExitStack)
@@ -125,7 +139,7 @@ class PrimaryConnection(policy.Slot):
         Args:
             target: The server, and the way to it.
             timeout_s: How long the server may be silent.
-            keep: Gets another twin with the connection, if the login succeeds too late.
+            keep: Gets the connection as a new object, if the login succeeds after the timeout.
 
         Raises:
             TimeoutError: The server was silent.
@@ -187,7 +201,7 @@ class PrimaryConnection(policy.Slot):
         return login
 
     def note_backend(self, backend: str) -> None:
-        """Takes the id of the connection as its server knows it. A pooler invents another one."""
+        """Notes the server's id for the connection. If the handshake gave another, it is pooled."""
         self.is_pooled |= self.link.backend() != int(backend)
         self.backend, self.budget.is_pooled = int(backend), self.is_pooled
 
@@ -213,9 +227,10 @@ class PrimaryConnection(policy.Slot):
         self.budget.note_usage(answer, clock.monotonic())
 
     def planned_once(self, query: str, prefix: str = "rendezvous") -> str:
-        """Returns what runs a query as a prepared statement, because planning costs the most.
+        """Returns the text that runs a query as a prepared statement, where that is possible.
 
-        The caller must close the twin after an error, since the statement may not exist then.
+        Planning these queries costs more than running them. The caller must close the connection
+        after an error, because the statement may not exist then.
         """
         if self.is_pooled or not self.link.runs_prepared:
             return query
@@ -307,7 +322,10 @@ def unpatched(name: str) -> Any:
 
 
 def _keep_alive(socket: _socket.socket) -> None:
-    """Makes TCP notice within 20 s that the network has dropped this one connection."""
+    """Makes TCP notice within 20 s that the network has dropped this one connection.
+
+    The progress checks cannot notice that, because they use other connections.
+    """
     with ignore(OSError, AttributeError):  # a Unix socket, or a system without these options
         socket.setsockopt(_socket.SOL_SOCKET, _socket.SO_KEEPALIVE, 1)
         for name, value in (("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3), ("TCP_KEEPIDLE", 5)):

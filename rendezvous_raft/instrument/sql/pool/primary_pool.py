@@ -1,10 +1,16 @@
-"""Keeps our own connections to primaries, for `fallback/read.py` and `checkpoint_writer.py`.
-
-A read has a twin for one statement, and leaves it prepared for the next read with the same
-settings. So a process needs no more twins than it has connections with late reads.
+"""The pool of connections that Rendezvous opens to primaries, for fallback reads and checkpoints.
 
 All connections to one server share one budget, whatever their database, user or purpose.
 `policy.py` decides when a connection opens or closes, and this module carries that out.
+
+The invariant is that a connection is either idle, or belongs to exactly one caller, who must give
+it back or discard it. Any other thread can only mark a busy connection as unwanted.
+
+For example, a page's first fallback read calls `acquire`, and gets a connection that is not open
+yet. The read logs in, asks how full the server is, calls `admit`, runs its query, and calls
+`give_back`. The page's second read gets the same connection, which still has the right settings.
+Afterwards, a background thread does the *upkeep*: it ends the connection's transaction, keeps
+asking how full the server is, and closes the connection when the policy says so.
 """
 
 from __future__ import annotations
@@ -56,7 +62,7 @@ class Wanted(NamedTuple):
 
 
 class PrimaryPool:
-    """The twins of a process. Threads and event loops can share it."""
+    """All primary connections of a process. Threads and event loops can share the pool."""
 
     def __init__(self) -> None:
         self._all: list[PrimaryConnection] = []
@@ -66,7 +72,7 @@ class PrimaryPool:
         self._tasks: set[asyncio.Task[None]] = set()
         self._budgets: dict[tuple[Address, Hashable], ConnectionBudget] = {}
         self._vacated_until_s: dict[str, float] = {}
-        """By `Address.place`: until when the places that we have freed are for the application."""
+        """By `Address.place`: until when the pool opens nothing, so the application can log in."""
 
     async def acquire(self, wanted: Wanted, timeout_s: float) -> PrimaryConnection | None:
         """Repeats `take` until it has a connection. Returns None if the time runs out."""
@@ -124,7 +130,7 @@ class PrimaryPool:
         return best
 
     def admit(self, primary: PrimaryConnection) -> None:
-        """Takes a new twin whose `ConnectionBudget` is up to date. Raises `BudgetExhausted` if it is one too many."""
+        """Accepts a new connection that has updated its budget, or raises `BudgetExhausted`."""
         with self._lock:
             there = self._at({primary.address.place})
             others = [one for one in there if one.is_admitted and not one.is_unwanted]
@@ -136,24 +142,24 @@ class PrimaryPool:
         self._retire(spare)
 
     def give_back(self, primary: PrimaryConnection) -> None:
-        """Keeps a twin for the next read, if it is fit for one."""
+        """Keeps a connection for the next read, or closes it if it cannot serve one."""
         now_s, budget = clock.monotonic(), primary.budget
         # A pooler in session mode never gives one server connection to two open clients.
         others = (one for one in self._all.copy() if one is not primary and one.budget is budget)
         if primary.is_pooled and any(0 != primary.backend == one.backend for one in others):
             budget.multiplexed_s = now_s
         primary.is_new = primary.is_blocked = False
-        self._shelve(primary, now_s)
+        self._make_idle(primary, now_s)
         if policy.is_check_due(budget, now_s - SWEEP_S):  # The sweep has found no idle connection.
             self._begin_upkeep(primary)
 
     def keep_late_login(self, primary: PrimaryConnection) -> None:
-        """Keeps a twin whose login has outlasted its read. The next read still has to admit it."""
+        """Keeps a connection whose login has outlasted its read. The next read must admit it."""
         with self._lock:
             has_idle = any(one.budget is primary.budget and one.is_idle for one in self._all)
             primary.is_unwanted = has_idle or self._is_vacated(primary.address.place)
             self._all.append(primary)
-        self._shelve(primary, clock.monotonic())
+        self._make_idle(primary, clock.monotonic())
 
     @contextmanager
     def closing_on_error(self, primary: PrimaryConnection) -> Generator[None]:
@@ -190,8 +196,8 @@ class PrimaryPool:
     def give_way(self, places: Callable[[], Collection[str]]) -> None:
         """Closes one connection before the application logs in to a pooler in session mode.
 
-        Such a pooler refuses no login, but queues it in silence. The connection for checkpoints
-        stays, or every login of the application would cause one of ours.
+        Such a pooler refuses no login, but queues it. The connection for checkpoints stays, or
+        every login of the application would make Rendezvous log in again too.
         """
         now_s = clock.monotonic()
         if pooled := [one for one in self._all.copy() if policy.may_queue(one.budget, now_s)]:
@@ -214,13 +220,13 @@ class PrimaryPool:
         return any(map(self._is_vacated, places))
 
     def discard(self, primary: PrimaryConnection) -> None:
-        """Closes a twin that the caller has taken."""
+        """Closes a connection that the caller has taken."""
         with self._lock, ignore(ValueError):
             self._all.remove(primary)
         primary.close()
 
     def close_idle(self, address: Address | None = None) -> None:
-        """Closes the idle twins to an address, or all idle ones."""
+        """Closes the idle connections to an address, or all idle connections."""
         self._close(lambda one: address in (None, one.address))
         self._vacated_until_s = {}
         with self._lock:
@@ -228,7 +234,7 @@ class PrimaryPool:
             self._budgets = {key: budget for key, budget in self._budgets.items() if budget in used}
 
     def leave_to_parent(self) -> None:
-        """Starts anew in a child process. Freeing a parent's twin would end its connection."""
+        """Empties the pool after a fork. Freeing the parent's connections would end them."""
         self._of_parent += self._all
         self._all, self._lock, self._is_sweeping = [], threading.Lock(), False
 
@@ -241,11 +247,11 @@ class PrimaryPool:
     def _is_vacated(self, place: str) -> bool:
         return clock.monotonic() < self._vacated_until_s.get(place, -math.inf)
 
-    def _shelve(self, primary: PrimaryConnection, idle_since_s: float) -> None:
-        """Makes a twin available, or closes one that cannot serve again."""
+    def _make_idle(self, primary: PrimaryConnection, idle_since_s: float) -> None:
+        """Makes a connection available, or closes one that cannot serve again."""
         status = primary.link.status()
-        lingers = primary.transaction is not None and status in {Status.OPEN, Status.READY}
-        is_fit = lingers or (status in {Status.IDLE, Status.READY} and not primary.must_close())
+        stays_open = primary.transaction is not None and status in {Status.OPEN, Status.READY}
+        is_fit = stays_open or (status in {Status.IDLE, Status.READY} and not primary.must_close())
         if primary.has_expired or primary.has_yielded or not is_fit:
             self.discard(primary)
             return
@@ -261,7 +267,7 @@ class PrimaryPool:
             self.close_idle()
 
     def _retire(self, chosen: Collection[PrimaryConnection]) -> None:
-        """Closes twins as soon as they are idle, and their transactions have ended."""
+        """Closes connections as soon as they are idle, and their transactions have ended."""
         for primary in chosen:
             primary.is_unwanted = True
         self._close(lambda one: one in chosen and one.transaction is None)
@@ -290,7 +296,7 @@ class PrimaryPool:
                     return
 
     def _begin_upkeep(self, primary: PrimaryConnection) -> None:
-        """Runs `_keep_up` in the background, unless a read takes the twin first."""
+        """Starts `_run_upkeep` in the background, unless a read takes the connection first."""
 
         def take() -> Coroutine[Any, Any, None] | None:
             with self._lock:
@@ -299,7 +305,7 @@ class PrimaryPool:
                 primary.idle_since_s, primary.is_in_upkeep = None, True
                 if checks := policy.is_check_due(primary.budget, clock.monotonic()):
                     primary.budget.checked_s = clock.monotonic()
-            return self._keep_up(primary, since_s, checks=checks)
+            return self._run_upkeep(primary, since_s, checks=checks)
 
         async def in_task() -> None:
             await resolved(take())
@@ -309,7 +315,7 @@ class PrimaryPool:
             task.add_done_callback(self._tasks.discard)
 
         if primary.loop is not None:
-            with ignore(RuntimeError):  # The loop has closed, so a sweep closes the twin.
+            with ignore(RuntimeError):  # The loop has closed, so a sweep closes the connection.
                 primary.loop.call_soon_threadsafe(start_task, context=Context())
         elif steps := take():
             try:
@@ -318,8 +324,10 @@ class PrimaryPool:
                 steps.close()
                 self.discard(primary)
 
-    async def _keep_up(self, primary: PrimaryConnection, since_s: float, *, checks: bool) -> None:
-        """Ends the transaction of an idle twin, and may ask its server for room."""
+    async def _run_upkeep(
+        self, primary: PrimaryConnection, since_s: float, *, checks: bool
+    ) -> None:
+        """Ends an idle connection's transaction. With `checks`, also asks for the usage."""
         # tidy: allow swallowing: no read is waiting for the result
         with ignore(Exception), self.closing_on_error(primary):
             with primary.within(ATTEMPT_S_MIN):
@@ -327,7 +335,7 @@ class PrimaryPool:
                 if checks:
                     await primary.check_usage()
                     self._retire(policy.surplus(primary.budget, self._at({primary.address.place})))
-            self._shelve(primary, since_s)
+            self._make_idle(primary, since_s)
 
 
 def _serves_request(primary: PrimaryConnection) -> bool:
@@ -343,7 +351,10 @@ def _must_roll_back(primary: PrimaryConnection) -> bool:
 
 
 def _closes_without_rollback(primary: PrimaryConnection) -> bool:
-    """A rollback comes first where possible, or a pooler would drop its server connection."""
+    """Returns whether the sweep closes an idle connection at once.
+
+    Where possible, the upkeep rolls back first, or a pooler would drop its server connection.
+    """
     if primary.loop is not None and primary.loop.is_closed():
         return True
     if primary.transaction is None:

@@ -1,8 +1,15 @@
-"""Gives a twin the role and the settings that a replica's connection has now. See `fallback/read.py`.
+"""Copies the role and the settings of a replica's connection to a primary connection.
 
-A request asks the replica for the values in effect, and again after any statement that could change
-them. So it does not matter whether they come from the server's configuration, the role, the options
-of the connection, or a statement. A twin keeps them, and gets others only if they differ.
+A fallback read must return what the replica would, had it caught up. So the read either runs with
+the same user, role and settings, or raises `ResultMayDiffer` and stays on the replica.
+
+The values come from the replica itself. So it does not matter whether the server's configuration,
+the role, the connection's options or a statement has set them.
+
+For example, the application runs `SET app.tenant = 'blue'`, and a row security policy uses that
+setting. `read` finds the value on the replica. `admit` checks once that the new primary connection
+has the same user, and `apply` sets the tenant there. If the query might choose another tenant,
+`check_for` returns a query that would reveal the change.
 """
 # ruff: noqa: S608 - only constants, plain names, and values in hexadecimal
 
@@ -31,26 +38,34 @@ _OTHER_USER = "the connection has another user there"
 
 
 class ResultMayDiffer(Exception):
-    """The read could have another result on the twin."""
+    """The query could have another result on the primary, so it stays on the replica."""
 
 
 @dataclass(frozen=True, slots=True)
 class PostgresSettings:
-    """Behind a pooler, the settings last for one transaction, so they reach no other client."""
+    """The settings of a PostgreSQL session.
+
+    Behind a pooler, `apply` sets them for one transaction only, so they reach no other client.
+    """
 
     values: str
     """A JSON object, in hexadecimal."""
     role: str
     """The role of SET ROLE, in hexadecimal."""
     kind: tuple[str, ...]
-    """The users, and which custom variables exist: a connection never forgets such a name."""
+    """What reads must have in common to share a connection: the users, and the names of the custom
+    variables. A connection never forgets such a name."""
     query: str
     """Reads the settings again."""
     setters: frozenset[str]
-    """What may change a setting. See `_SETTERS`. Empty: no query can."""
+    """The functions, views and tables through which a query may change a setting."""
 
     async def admit(self, primary: PrimaryConnection) -> None:
-        """Examines a new twin. Raises `ResultMayDiffer`, or the error of the driver."""
+        """Asks a new connection for its usage, defaults and identity.
+
+        Raises:
+            UnsuitableFactory: The connection has another user.
+        """
         ((user, used, defaults),) = await primary.link.run(_ADMISSION)
         if user != self.kind[0]:
             raise UnsuitableFactory(_OTHER_USER)
@@ -59,9 +74,9 @@ class PostgresSettings:
         await primary.identify()
 
     async def apply(self, primary: PrimaryConnection) -> None:
-        """Gives a twin without a transaction these settings, and makes it read-only.
+        """Gives a connection without a transaction these settings, and makes it read-only.
 
-        Behind a pooler, it begins a transaction.
+        Behind a pooler, this begins a transaction.
         """
         values = primary.defaults | json.loads(bytes.fromhex(self.values))
         values |= _IDLE_LIMIT if primary.is_pooled else _IDLE_LIMIT | _FOR_SESSION
@@ -82,10 +97,9 @@ class PostgresSettings:
         primary.backend = int(backend)
 
     async def check_for(self, _: InternalStatements, statement: Statement) -> str:
-        """Returns a query whose result differs if a statement has changed a setting, if it can.
+        """Returns a query that reads the settings, or "" if the statement cannot change them.
 
-        Raises:
-            ResultMayDiffer: The statement may depend on a part of the session that a twin lacks.
+        The caller compares the query's results before and after the statement.
         """
         names = HIDDEN, *statement.words, *(f"{one}(" for one in statement.calls)
         return "" if self.setters.isdisjoint(names) else self.query
@@ -93,7 +107,10 @@ class PostgresSettings:
 
 @dataclass(frozen=True, slots=True)
 class MysqlSettings:
-    """MySQL has no settings for one transaction, so a twin keeps those of its first read."""
+    """The settings of a MySQL session.
+
+    MySQL cannot set them for one transaction, so a connection keeps those of its first read.
+    """
 
     values: tuple[tuple[str, str], ...]
     rights: tuple[str, ...]
@@ -101,14 +118,17 @@ class MysqlSettings:
 
     @property
     def kind(self) -> Hashable:
-        """What reads on one twin must have in common."""
+        """What reads must have in common to share a connection: all settings and grants."""
         return self
 
     async def admit(self, primary: PrimaryConnection) -> None:
-        """See `PostgresSettings.admit`. It also applies the settings.
+        """Gives a new connection these settings, and asks for its usage and identity.
 
-        It sets only the variables that have differed on this server, because a proxy may pin its
-        connection for any other one. The query that follows compares them all.
+        It sets only the variables that differ, because a proxy may pin its connection for each one.
+
+        Raises:
+            UnsuitableFactory: The connection has another user.
+            ResultMayDiffer: The grants or settings stay different, or the server is no primary.
         """
         run, wanted = primary.link.run, dict(self.values)
         is_mariadb = "max_statement_time" in wanted
@@ -140,14 +160,18 @@ class MysqlSettings:
             )
 
     async def apply(self, primary: PrimaryConnection) -> None:
-        """See `PostgresSettings.apply`. All twins of one `kind` have the same settings already."""
-        if primary.is_pooled:  # A proxy keeps one server for a transaction, so one look serves it.
+        """Begins a transaction behind a proxy. `admit` has applied the settings already."""
+        if primary.is_pooled:  # A proxy keeps one server for a transaction, and so for its reads.
             await primary.link.run("BEGIN")
 
     async def check_for(self, internal: InternalStatements, statement: Statement) -> str:
-        """See `PostgresSettings.check_for`. Here, the check must return no rows.
+        """Returns a query that lists user variables, or "" if the statement cannot reach any.
 
-        The reader's server is asked each time, because any query of a view can set a variable.
+        After the statement, that query must return no rows. The reader's server is asked each time,
+        because any query of a view can set a variable.
+
+        Raises:
+            ResultMayDiffer: The statement may read a variable that a primary connection lacks.
         """
         if not await mysql_views.may_run_function(internal, statement.words):
             return ""
@@ -205,7 +229,7 @@ FROM (
   WHERE (context = 'user' OR source = 'session') AND {_IS_COPIED} OR name = 'search_path'
   UNION SELECT name, current_setting(name, true) FROM unnest(ARRAY[{{names}}]::text[]) name
 ) one"""
-"""A variable that the replica lacks is null, which resets what a factory has set on the twin."""
+"""A variable that the replica lacks is null, which resets what a factory has set on the primary."""
 BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED, READ ONLY"
 _FOR_SESSION = {
     "default_transaction_read_only": "on",
@@ -215,7 +239,7 @@ _IDLE_LIMIT = {"idle_in_transaction_session_timeout": "2s"}
 """Ends the transaction of a process that is frozen, or whose other threads cannot run."""
 _APPLY = """SELECT pg_backend_pid()::text, count(set_config(key, value, {is_local}))::text
 FROM json_each_text({values}::json) WHERE value IS DISTINCT FROM current_setting(key, true)"""
-# The check of the connection makes the server stop a query that we have given up.
+# `client_connection_check_interval` makes the server stop a query whose connection was broken.
 _ADMISSION = f"""
 SELECT session_user::text, {POSTGRES_USAGE}, (
   SELECT encode(convert_to(json_object_agg(name, CASE name WHEN 'client_encoding' THEN setting
@@ -290,7 +314,7 @@ _MYSQL_FOR_SESSION = {
     for prefix in ("tx", "transaction")
     for name, value in (("read_only", "1"), ("isolation", "READ-COMMITTED"))
 }
-"""What every twin gets. A server knows the old names, the new ones, or both."""
+"""What every fallback connection gets. A server knows the old names, the new ones, or both."""
 # SET timestamp stops the clock of a session, but not that of SYSDATE().
 _MYSQL_ACCOUNT = """CONCAT_WS(' ', CURRENT_USER(), DATABASE(),
   IF(@@time_zone = 'SYSTEM', @@system_time_zone, ''),
