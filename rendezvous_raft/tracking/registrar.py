@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -182,27 +182,14 @@ def _run(
 
 
 async def _register(batch: Sequence[Registration], timeout_s: float | None) -> None:
+    client, specs = batch[0].client, [one.spec for one in batch]
     # With `strict_names`, the branch is registered, and its readers get the error.
     with use_session(batch[0].request.restored()), suppress(UnknownName):
-        await resolved(_send(batch[0].client, batch, timeout_s))
-
-
-def _send(
-    client: Client | AsyncClient, batch: Sequence[Registration], timeout_s: float | None
-) -> object:
-    """Returns the result of the call that registers the branches, or its coroutine."""
-    if len(batch) > 1:
-        return client.register_branches([one.spec for one in batch], timeout=timeout_s)
-    spec = batch[0].spec
-    return client.register_branch(
-        spec.service,
-        regions=spec.regions,
-        branch_id=spec.branch_id,
-        tag=spec.tag,
-        monitored=spec.monitored,
-        locator=spec.locator,
-        timeout=timeout_s,
-    )
+        if len(specs) > 1:
+            await resolved(client.register_branches(specs, timeout=timeout_s))
+        else:  # A subclass may override only this method.
+            spec = asdict(specs[0])
+            await resolved(client.register_branch(spec.pop("service"), **spec, timeout=timeout_s))
 
 
 async def _close(batch: Sequence[Registration], timeout_s: float | None) -> None:

@@ -173,7 +173,7 @@ class Write:
             )
             if self._client is None:
                 continue
-            register = partial(self._register, self._client, rule, branch_id)
+            register = partial(self._register, rule, branch_id)
             # Only explicit waits use a tag, and readers that may not look need the monitors.
             is_asked_for = is_confirming() or rule.tag or not rule.trust_connection
             if is_asked_for or not self.session.defer(branch_id, register):
@@ -278,19 +278,11 @@ class Write:
     def _identity(self) -> str:
         return self.server if self.witness is None else self.witness.identity
 
-    def _register(
-        self,
-        client: Client | AsyncClient,
-        rule: RuleSettings,
-        branch_id: str,
-        *,
-        is_urgent: bool = False,
-    ) -> None:
+    def _register(self, rule: RuleSettings, branch_id: str, *, is_urgent: bool = False) -> None:
         spec = BranchSpec(rule.service, rule.regions, branch_id, rule.tag, locator=self._locator)
         self._is_confirmed |= is_urgent
-        self._branches.append(
-            _registrar().Registration(client, self.session, spec, is_urgent=is_urgent)
-        )
+        branch = _registrar().Registration(self._client, self.session, spec, is_urgent=is_urgent)
+        self._branches.append(branch)
         if self._is_withdrawn:  # by another thread, while this one began a deferred registration
             self._withdraw()
 

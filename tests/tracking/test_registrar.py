@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import contextmanager
+from dataclasses import fields
 from types import SimpleNamespace
 
 import pytest
@@ -35,8 +36,8 @@ class Cluster(Client):
         self.error, self.close_failures = None, []
         self.gate = threading.Lock()
 
-    def register_branch(self, service, *, timeout, **fields):
-        self.register_branches([BranchSpec(service, **fields)])
+    def register_branch(self, service, *, timeout, **options):
+        self.register_branches([BranchSpec(service, **options)])
 
     def register_branches(self, specs, **_):
         self.registrations.append(list(specs))
@@ -92,6 +93,12 @@ def test_writes_that_gather_share_one_call_in_their_request(cluster, caplog):
     assert cluster.requests == [cluster.writer.request_id] * 2
     assert [one.future().exception(0) for one in branches] == [None] * 3
     assert not logged(caplog)
+
+
+def test_a_single_registration_keeps_every_field_of_its_branch(cluster):
+    whole = BranchSpec(**{one.name: f"the-{one.name}" for one in fields(BranchSpec)})
+    registrar.confirm(registrar.Registration(cluster, cluster.writer, whole, is_urgent=False))
+    assert cluster.registrations == [[whole]]
 
 
 def test_a_writer_that_waits_does_not_queue_behind_its_earlier_writes(cluster):
