@@ -20,7 +20,7 @@ from rendezvous_raft.client.checks import wait_margin_s
 from rendezvous_raft.context import RendezvousContext, entered_session, use_session
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.propagation import lambda_events
-from rendezvous_raft.propagation.calls import IncomingCall
+from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.messages import find_context, parse_json
 from rendezvous_raft.tracking.waits import WaitBeforeRead
 
@@ -241,7 +241,7 @@ class _Events:
             _log.warning("Found no context for deleted data: %s", error)
             context = None
         call = IncomingCall(
-            {} if context is None else context.to_headers(),
+            CallDetails({} if context is None else context.to_headers()),
             on_dropped=None,
             start_request=self.client.request if self.start_request or faults else None,
         )

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterator, MutableMapping
 from typing import Any
 
 from rendezvous_raft.context import DropHook, serving
-from rendezvous_raft.propagation.calls import Admission, IncomingCall, RequestStarter
+from rendezvous_raft.propagation.calls import Admission, CallDetails, IncomingCall, RequestStarter
 from rendezvous_raft.propagation.cookie import TOKEN_HEADER
 from rendezvous_raft.propagation.dropped_contexts import counting_drops
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
@@ -71,13 +71,9 @@ class ContextMiddleware:
                 await call.hold.wait_async()
             if message["type"] == "http.response.start":
                 headers = list(message.get("headers", ()))
-                if ours := http_headers(
-                    call,
-                    is_secure=scope.get("scheme") == "https",
-                    method=scope.get("method", "GET"),
-                    own=_decoded(headers),
-                    measure=lambda: _size_of(scope),
-                ):
+                is_secure, method = scope.get("scheme") == "https", scope.get("method", "GET")
+                ours = http_headers(call, is_secure=is_secure, method=method, own=_decoded(headers))
+                if ours:
                     both = combined(list(_decoded(headers)), ours)
                     headers = [(name.encode("latin-1"), v.encode("latin-1")) for name, v in both]
                 message = {**message, "headers": headers}
@@ -92,26 +88,20 @@ class ContextMiddleware:
         tokens = _joined(scope, TOKEN_HEADER.encode(), b",")
         path = scope.get("path", "")
         paths = path, path.removeprefix(scope.get("root_path", ""))
-        if (outer := enclosing_call(scope)) and outer.absorb(
-            scope["headers"], admission=self._admission, cookies=cookies, tokens=tokens, paths=paths
-        ):
+        size = _size_of(scope, cookies)
+        details = CallDetails(scope["headers"], paths, _addresses(scope), cookies, tokens, size)
+        if (outer := enclosing_call(scope)) and outer.absorb(details, self._admission):
             return None
         return IncomingCall(
-            scope["headers"],
+            details,
             on_dropped=self._on_dropped,
             start_request=self._start_request,
             admission=self._admission,
-            cookies=cookies,
-            tokens=tokens,
-            paths=paths,
-            addresses=_addresses(scope),
-            measure=lambda: _size_of(scope),
         )
 
 
-def _size_of(scope: Scope) -> RequestSize:
-    cookies = _joined(scope, b"cookie", b";")
-    if not (buffer_bytes := uwsgi_buffer_bytes()):  # uWSGI can serve ASGI through a bridge.
+def _size_of(scope: Scope, cookies: str) -> RequestSize:
+    if not (buffer_bytes := uwsgi_buffer_bytes(scope)):  # uWSGI can serve ASGI through a bridge.
         return RequestSize(cookies=cookies)
     url_bytes = len(scope.get("path", "")) + len(scope.get("query_string", b""))
     header_bytes = sum(len(name) + len(value) + len(": \r\n") for name, value in scope["headers"])

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from rendezvous_raft.context import (
     UNCONFIRMED,
@@ -28,12 +28,12 @@ from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.context.session import hurry_hooks
 from rendezvous_raft.context.value import Headers
 from rendezvous_raft.propagation.dropped_contexts import counting_drops, report_drop
+from rendezvous_raft.propagation.header_limits import RequestSize
 from rendezvous_raft.system import Logger
 from rendezvous_raft.system.clock import monotonic
 
 if TYPE_CHECKING:
     from rendezvous_raft.propagation.cookie import BrowserCookie
-    from rendezvous_raft.propagation.header_limits import RequestSize
 
 RequestStarter = Callable[[], AbstractContextManager[object]]
 """Returns a block in which a new request is the current one, as `client.request` does."""
@@ -218,36 +218,42 @@ def _lineage_for_caller(lineage: Lineage, received: RendezvousContext) -> Lineag
     return Lineage(markers, lineage.unnamed, (), lineage.replaced, lineage.uncommitted)
 
 
+class CallDetails(NamedTuple):
+    """What a server knows about a received call, in the same form for every protocol."""
+
+    headers: Headers
+    """The headers that may have the context."""
+    paths: tuple[str, ...] = ()
+    """The path with and without the application's prefix, or the name of a gRPC method."""
+    addresses: Iterable[str] = ()
+    """The caller's address, and the addresses that proxies have added. Read them at most once."""
+    cookies: str = ""
+    """The `Cookie` header."""
+    tokens: str = ""
+    """The `rendezvous-token` headers, separated by commas."""
+    size: RequestSize = RequestSize()
+
+
 class IncomingCall:
     """A call that a server has received.
 
     Args:
-        headers: The received headers.
+        details: The call.
         on_dropped: Called with the reason if a context is ignored or cannot be returned.
         start_request: Starts a request for a call that has no context. None: it gets none.
         admission: Decides that instead.
-        cookies: The `Cookie` header of an HTTP request.
-        tokens: Its `rendezvous-token` headers, separated by commas.
-        paths: Its path with and without the prefix of the application, or a method of gRPC.
-        addresses: See `edge.is_among`.
-        measure: Returns the size of an HTTP request.
     """
 
     def __init__(
         self,
-        headers: Headers | None,
+        details: CallDetails,
         *,
         on_dropped: DropHook | None,
         start_request: RequestStarter | None,
         admission: Admission | None = None,
-        cookies: str = "",
-        tokens: str = "",
-        paths: Iterable[str] = (),
-        addresses: Iterable[str] = (),
-        measure: Callable[[], RequestSize] | None = None,
     ) -> None:
-        # `measure` refers to the whole request, which the call must not keep alive.
-        self._size = measure() if measure and admission else None
+        # The headers and addresses refer to the whole request, which this must not keep alive.
+        headers, self._paths, addresses, self._cookies, self._tokens, self._size = details
         self._on_dropped = on_dropped
         self._received, is_damaged = _read(headers, on_dropped) if headers else (None, False)
         self._sent, is_unreadable = self._received, is_damaged
@@ -256,7 +262,6 @@ class IncomingCall:
             if on_dropped is not None:
                 on_dropped("refused; see contexts_from in [[receive]]")
         self._cookie: BrowserCookie | None = None
-        self._cookies, self._tokens, self._paths = cookies, tokens, tuple(paths)
         self.hold: ResponseHold | None = None
         """What the response has to wait for."""
         self.session: Session | None = None
@@ -270,43 +275,30 @@ class IncomingCall:
                 self.session = current_session()
             if is_damaged and self.session is not None:
                 self.session.note_loss()
-        if admission is not None and self.session is not None:
-            self.session.paths = self._paths
-            self._admit(admission, self.session, self._paths)
+        if admission is None or self.session is None:
+            return
+        self.session.paths = self._paths
+        self._admit(admission, self.session, self._paths)
         # At the edge, an unreadable context starts a new request. Strangers get no checkpoint.
-        session = self.session if is_unreadable else None
-        if (
-            admission
-            and session
-            and session.is_blank
-            and admission.accepts(_ANY_CONTEXT, addresses)
-        ):
-            session.follow_unknown()
+        if is_unreadable and self.session.is_blank and admission.accepts(_ANY_CONTEXT, addresses):
+            self.session.follow_unknown()
 
-    def absorb(
-        self,
-        headers: Headers,
-        *,
-        admission: Admission | None,
-        cookies: str,
-        tokens: str,
-        paths: tuple[str, ...],
-    ) -> bool:
+    def absorb(self, inner: CallDetails, admission: Admission | None) -> bool:
         """Makes the call of an inner application part of this one, and applies its rules too.
 
         Returns False, and changes nothing, if that call names writes that this one does not.
         """
-        session, known = self.session, f"{self._cookies};{self._tokens}"
-        if session is None or _read(headers, None)[0] not in (None, self._sent):
+        session, known = self.session, set(_find_signatures(f"{self._cookies};{self._tokens}"))
+        if session is None or _read(inner.headers, None)[0] not in (None, self._sent):
             return False
-        if not set(_find_signatures(f"{cookies};{tokens}")) <= set(_find_signatures(known)):
+        if not known.issuperset(_find_signatures(f"{inner.cookies};{inner.tokens}")):
             return False
         if admission is not None:
-            if new := [path for path in paths if path not in session.paths]:
-                inner = (*session.paths[len(self._paths) :], *new)
-                session.paths = (*self._paths, *inner[-INNER_PATHS_MAX:])
+            if new := [path for path in inner.paths if path not in session.paths]:
+                added = (*session.paths[len(self._paths) :], *new)
+                session.paths = (*self._paths, *added[-INNER_PATHS_MAX:])
                 session.note_change()
-            self._admit(admission, session, paths)
+            self._admit(admission, session, inner.paths)
         return True
 
     def _admit(self, admission: Admission, session: Session, paths: tuple[str, ...]) -> None:
@@ -316,19 +308,14 @@ class IncomingCall:
             self._cookie = admission.cookie
             if self._tokens:
                 self._cookies = self._cookie.with_tokens(self._cookies, self._tokens)
-            elif self._size is not None:
+            else:
                 self._cookie._cover_unsent(self._size, session)  # noqa: SLF001 - not public
             if self._cookies:
                 self._cookies = self._cookie._with_lost(self._cookies)  # noqa: SLF001 - not public
                 self._cookie.receive(self._cookies, session)
 
     def cookie_headers(
-        self,
-        *,
-        is_secure: bool,
-        method: str,
-        own: Iterable[tuple[str, str]],
-        measure: Callable[[], RequestSize],
+        self, *, is_secure: bool, method: str, own: Iterable[tuple[str, str]]
     ) -> list[tuple[str, str]]:
         """Returns the cookie and the token if a user's request has written. See `http_headers`."""
         session = self.session
@@ -341,7 +328,7 @@ class IncomingCall:
             self._cookies, context, is_secure=is_secure, is_finished=is_finished
         )
         return self._cookie.headers(
-            cookie, method, own, self._cookies, has_token=bool(self._tokens), request=measure()
+            cookie, method, own, self._cookies, has_token=bool(self._tokens), request=self._size
         )
 
     def response_headers(self) -> dict[str, str]:

@@ -8,7 +8,7 @@ callers from outside. They still have the cookie and the token, which are signed
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import lru_cache
 from ipaddress import ip_address
 from typing import Literal
@@ -16,7 +16,7 @@ from typing import Literal
 from rendezvous_raft.context import RendezvousContext
 from rendezvous_raft.propagation.calls import IncomingCall
 from rendezvous_raft.propagation.dropped_contexts import report_drop
-from rendezvous_raft.propagation.header_limits import RequestSize, size_of, space_beside
+from rendezvous_raft.propagation.header_limits import size_of, space_beside
 
 Callers = Literal["anybody", "private", "nobody"]
 """Whose contexts count, from the widest choice to the narrowest."""
@@ -61,7 +61,6 @@ def http_headers(
     is_secure: bool,
     method: str = "POST",
     own: Iterable[tuple[str, str]] = (),
-    measure: Callable[[], RequestSize] = RequestSize,
 ) -> list[tuple[str, str]]:
     """Returns our headers for a response: the context for a service, or the cookie for a user.
 
@@ -70,10 +69,9 @@ def http_headers(
         is_secure: Whether the request came with HTTPS.
         method: The method of the request.
         own: The headers that the application has given the response.
-        measure: Returns the size of the request. Only a response with cookies calls it.
     """
     if not (headers := call.response_headers()):
-        return call.cookie_headers(is_secure=is_secure, method=method, own=own, measure=measure)
+        return call.cookie_headers(is_secure=is_secure, method=method, own=own)
     if size_of(headers.items()) > space_beside(own):
         report_drop("http", "the headers of the response leave too little room")
         return [(name, "cut") for name in headers]  # An unreadable context reports the loss.

@@ -28,6 +28,7 @@ from rendezvous_raft.context import DropHook, Session, current_session, serving
 from rendezvous_raft.propagation.baggage import in_metadata
 from rendezvous_raft.propagation.calls import (
     Admission,
+    CallDetails,
     IncomingCall,
     RequestStarter,
     context_to_send,
@@ -83,16 +84,14 @@ class _Server:
         function = getattr(handler, name)
         if getattr(function, "experimental_non_blocking", False):
             return handler  # It returns before it has done its work, as gRPC's health service does.
+        metadata = details.invocation_metadata
+        # An interceptor does not know its peer.
+        addresses = (str(value) for key, value in metadata if key in ADDRESS_HEADERS)
         call = IncomingCall(
-            details.invocation_metadata,
+            CallDetails(metadata, (details.method,), addresses),
             on_dropped=self._on_dropped,
             start_request=self._start_request,
             admission=self._admission,
-            paths=[details.method],
-            # An interceptor does not know its peer.
-            addresses=(
-                str(value) for key, value in details.invocation_metadata if key in ADDRESS_HEADERS
-            ),
         )
         return new_handler(
             _within(call, function, streams=handler.response_streaming),

@@ -62,8 +62,9 @@ class RequestSize(NamedTuple):
         return limit - others
 
 
-def uwsgi_buffer_bytes(default: int = 0) -> int:
+def uwsgi_buffer_bytes(request: Collection[str]) -> int:
     """Returns the `buffer-size` of the uWSGI that runs this process, or else the default."""
+    default = REQUEST_BUFFER_BYTES if "uwsgi.version" in request else 0
     size = getattr(sys.modules.get("uwsgi"), "buffer_size", None)
     return size if isinstance(size, int) else default
 

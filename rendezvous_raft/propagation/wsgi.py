@@ -18,15 +18,10 @@ from rendezvous_raft.context import (
     _current,
     _detached,
 )
-from rendezvous_raft.propagation.calls import Admission, IncomingCall, RequestStarter, ResponseHold
+from rendezvous_raft.propagation.calls import Admission, CallDetails, IncomingCall, RequestStarter
 from rendezvous_raft.propagation.dropped_contexts import counting_drops
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
-from rendezvous_raft.propagation.header_limits import (
-    REQUEST_BUFFER_BYTES,
-    RequestSize,
-    combined,
-    uwsgi_buffer_bytes,
-)
+from rendezvous_raft.propagation.header_limits import RequestSize, combined, uwsgi_buffer_bytes
 from rendezvous_raft.propagation.nested_applications import CallOwner, enclosing_call, is_marked
 
 if TYPE_CHECKING:
@@ -93,10 +88,9 @@ class ContextMiddleware:
                 is_secure=environ.get("wsgi.url_scheme") == "https",
                 method=environ.get("REQUEST_METHOD", "GET"),
                 own=headers,
-                measure=lambda: _size_of(environ),
             )
             write = start_response(status, combined(headers, new) if new else headers, *exc_info)
-            return write if call.hold is None else partial(_write_later, call.hold, write)
+            return write if call.hold is None else partial(_write_after, call.hold.wait, write)
 
         request = _Request(call.session)
         file_wrapper = environ.get("wsgi.file_wrapper")
@@ -129,28 +123,21 @@ class ContextMiddleware:
         cookies, tokens = environ.get("HTTP_COOKIE", ""), environ.get("HTTP_RENDEZVOUS_TOKEN", "")
         path = environ.get("PATH_INFO", "")
         paths = path, environ.get("SCRIPT_NAME", "") + path
-        if (outer := enclosing_call(environ)) and outer.absorb(
-            headers, admission=self._admission, cookies=cookies, tokens=tokens, paths=paths
-        ):
+        addresses, size = filter(None, map(environ.get, _ADDRESSES)), _size_of(environ, cookies)
+        details = CallDetails(headers, paths, addresses, cookies, tokens, size)
+        if (outer := enclosing_call(environ)) and outer.absorb(details, self._admission):
             return None
         return IncomingCall(
-            headers,
+            details,
             on_dropped=self._on_dropped,
             start_request=self._start_request,
             admission=self._admission,
-            cookies=cookies,
-            tokens=tokens,
-            paths=paths,
-            addresses=filter(None, map(environ.get, _ADDRESSES)),
-            measure=lambda: _size_of(environ),
         )
 
 
-def _size_of(environ: WSGIEnvironment) -> RequestSize:
+def _size_of(environ: WSGIEnvironment, cookies: str) -> RequestSize:
     """Measures a request as uWSGI does: each variable takes four bytes for its two lengths."""
-    cookies = environ.get("HTTP_COOKIE", "")
-    buffer_bytes = uwsgi_buffer_bytes(REQUEST_BUFFER_BYTES if "uwsgi.version" in environ else 0)
-    if not buffer_bytes:
+    if not (buffer_bytes := uwsgi_buffer_bytes(environ)):
         return RequestSize(cookies=cookies)
     sizes = [
         len(name) + len(value) + 4
@@ -160,8 +147,10 @@ def _size_of(environ: WSGIEnvironment) -> RequestSize:
     return RequestSize(sum(sizes), cookies, buffer_bytes)
 
 
-def _write_later(hold: ResponseHold, write: Callable[[bytes], object], part: bytes) -> object:
-    hold.wait()
+def _write_after(
+    wait: Callable[[], object], write: Callable[[bytes], object], part: bytes
+) -> object:
+    wait()
     return write(part)
 
 

@@ -14,7 +14,7 @@ from rendezvous_raft.context import value
 from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, Lineage
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
-from rendezvous_raft.propagation.calls import IncomingCall
+from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 
 ids = st.text("abc-", min_size=1, max_size=9)
 id_lists = st.lists(ids, max_size=6).map(tuple)
@@ -66,7 +66,8 @@ def test_an_origin_that_cannot_be_sent_on_counts_as_damaged():
 
 
 def test_a_response_admits_that_its_context_is_full():
-    call = IncomingCall({"rendezvous-context": "1;r=r;m=!a"}, on_dropped=None, start_request=None)
+    details = CallDetails({"rendezvous-context": "1;r=r;m=!a"})
+    call = IncomingCall(details, on_dropped=None, start_request=None)
     call.session.learn(RendezvousContext.decode("1;r=r;m=!b;u=+"))
     assert RendezvousContext.from_headers(call.response_headers()).lineage.unnamed == (CUT_OFF,)
 

@@ -9,7 +9,7 @@ from rendezvous_raft.context import LOST, Session
 from rendezvous_raft.instrument.receive import Reception
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.propagation import asgi, cookie, wsgi
-from rendezvous_raft.propagation.calls import IncomingCall, learn
+from rendezvous_raft.propagation.calls import CallDetails, IncomingCall, learn
 from rendezvous_raft.propagation.edge import http_headers
 from rendezvous_raft.protocol.ids import IdFactory
 
@@ -61,7 +61,9 @@ def test_unknown_callers_are_an_error():
 def write(own_bytes, headers=(), **given):
     """Returns the id of a request that writes, and what we add to its response."""
     arrivals = IncomingPolicy(start_requests=True, cookie=JAR)
-    call = IncomingCall(headers, on_dropped=None, start_request=None, admission=arrivals, **given)
+    call = IncomingCall(
+        CallDetails(headers, **given), on_dropped=None, start_request=None, admission=arrivals
+    )
     for service in ("orders", "cache"):
         call.session.name_marker(IdFactory().branch_id(service), "p.1.2.3", is_registered=False)
     own = iter([("link", "x" * own_bytes)])

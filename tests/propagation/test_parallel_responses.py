@@ -11,7 +11,7 @@ from support.cookies import backup_name
 from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.propagation import cookie, cookie_delivery, cookie_stamps
-from rendezvous_raft.propagation.calls import IncomingCall
+from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.edge import http_headers
 from rendezvous_raft.protocol.ids import IdFactory
 
@@ -33,7 +33,7 @@ def header_of(jar):
 def visit(jar, site=COOKIE):
     edge = IncomingPolicy(start_requests=True, cookie=site)
     return IncomingCall(
-        {}, on_dropped=None, start_request=None, admission=edge, cookies=header_of(jar)
+        CallDetails({}, cookies=header_of(jar)), on_dropped=None, start_request=None, admission=edge
     )
 
 

@@ -16,7 +16,7 @@ from rendezvous_raft.context import use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import Rule, fresh
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy, new_request
-from rendezvous_raft.propagation.calls import IncomingCall
+from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import checkpoints, reads, script_budget, startup_reads, unprotected
 from rendezvous_raft.tracking.script_session import ScriptSession
@@ -230,8 +230,9 @@ def test_a_generator_is_refused_rather_than_left_stale():
 @pytest.mark.parametrize(("address", "count"), [("127.0.0.1", 1), ("1.2.3.4", 0)])
 def test_the_edge_repairs_an_unreadable_context_only_for_its_own_callers(replica, address, count):
     edge = IncomingPolicy(start_requests=True, contexts_from="private")
-    options = {"on_dropped": None, "start_request": None, "admission": edge, "addresses": [address]}
-    with use_session(IncomingCall({"rendezvous-context": "cut"}, **options).session):
+    options = {"on_dropped": None, "start_request": None, "admission": edge}
+    details = CallDetails({"rendezvous-context": "cut"}, addresses=[address])
+    with use_session(IncomingCall(details, **options).session):
         replica.read(Rule(service="shop"))
     assert len(replica.committed_s) == count
 

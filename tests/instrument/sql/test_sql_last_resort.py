@@ -15,7 +15,7 @@ from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.instrument import receiving
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.propagation import context_headers, update_context
-from rendezvous_raft.propagation.calls import IncomingCall
+from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.cookie import BrowserCookie
 from rendezvous_raft.propagation.edge import http_headers
 from rendezvous_raft.tracking.writes import recent_writes
@@ -35,7 +35,7 @@ def costs(monkeypatch, caplog):
 @contextmanager
 def called(headers=(), cookies=""):
     call = IncomingCall(
-        headers, on_dropped=None, start_request=None, admission=EDGE, cookies=cookies
+        CallDetails(headers, cookies=cookies), on_dropped=None, start_request=None, admission=EDGE
     )
     with serving(call.session):
         yield call

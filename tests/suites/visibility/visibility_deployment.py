@@ -265,7 +265,7 @@ class Deployment(World):
     def visit(self, process, cookies=""):
         self.process = process
         options = {"on_dropped": None, "start_request": None, "admission": EDGE}
-        return Work(process, calls.IncomingCall({}, cookies=cookies, **options))
+        return Work(process, calls.IncomingCall(calls.CallDetails({}, cookies=cookies), **options))
 
     def cookie_of(self, work):
         with self.within(work):
@@ -277,7 +277,10 @@ class Deployment(World):
             return calls.context_to_send(blocks_loop=False).to_headers()
 
     def receive(self, process, headers):
-        return Work(process, calls.IncomingCall(headers, on_dropped=None, start_request=None))
+        return Work(
+            process,
+            calls.IncomingCall(calls.CallDetails(headers), on_dropped=None, start_request=None),
+        )
 
     def respond(self, callee, caller, *, is_released=False):
         headers = callee.call.response_headers()
