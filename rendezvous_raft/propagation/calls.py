@@ -309,9 +309,9 @@ class IncomingCall:
             if self._tokens:
                 self._cookies = self._cookie.with_tokens(self._cookies, self._tokens)
             else:
-                self._cookie._cover_unsent(self._size, session)  # noqa: SLF001 - not public
+                self._cookie.cover_unsent(self._size, session)
             if self._cookies:
-                self._cookies = self._cookie._with_lost(self._cookies)  # noqa: SLF001 - not public
+                self._cookies = self._cookie.with_lost(self._cookies)
                 self._cookie.receive(self._cookies, session)
 
     def cookie_headers(

@@ -77,7 +77,6 @@ LOST_ON_THE_WAY = (
 _NAMES_BYTES = len(f"{NAME}=; {NAME}-01234567=; ")
 _SMALLEST_BYTES = len(f"; {NAME}-01234567=") + BACKUP_BYTES_MIN
 _DELETED = "=; Max-Age=0; Path=/"
-_UNMEASURED = RequestSize()
 _find_values = re.compile(rf";\s*{NAME}=([^;\s]*)").findall
 
 
@@ -98,13 +97,13 @@ class BrowserCookie:
         default_factory=CookieDelivery, init=False, repr=False, compare=False
     )
 
-    def _cover_unsent(self, request: RequestSize, session: Session) -> None:
+    def cover_unsent(self, request: RequestSize, session: Session) -> None:
         """Gives a request fresh reads if its browser has no room for any cookie of ours."""
         if request.may_lack_space(_SMALLEST_BYTES, _names(self.secret)):
             session.follow_unknown()
             session.follow((), patience_s=self.timeout_s)
 
-    def _with_lost(self, header: str) -> str:
+    def with_lost(self, header: str) -> str:
         """Returns a `Cookie` header with the values that have not arrived. See `cookie_delivery.py`."""
         for token in self._delivery.lost(header, self._is_missing):
             if self._delivery.is_repeated(token, self._is_missing):
@@ -114,12 +113,10 @@ class BrowserCookie:
 
     def _is_missing(self, header: str, token: str) -> bool:
         """Returns False also if a later or a parallel response has replaced the value."""
-        lines, _, has_neighbour = self._read(header)
+        lines, _, lost_until_s = self._read(header)
         newest_s = lines[0].expires_s if lines else time()
         is_newer = any(one.expires_s > newest_s for one in _verified(self.secret, token).lines)
-        return is_newer and not cookie_stamps.lost_until_s(
-            header, self.secret, has_neighbour=has_neighbour
-        )
+        return is_newer and not lost_until_s
 
     def with_tokens(self, header: str, tokens: str) -> str:
         """Returns a `Cookie` header that also has the valid values of a token header."""
@@ -135,12 +132,11 @@ class BrowserCookie:
 
     def receive(self, header: str, session: Session) -> None:
         """Makes the reads of a new request wait for the requests that a `Cookie` header names."""
-        lines, cut_until_s, has_neighbour = self._read(header)
+        lines, cut_until_s, lost_until_s = self._read(header)
         sessions = [
             Session.finished(line.context) if line.is_finished else Session(line.context)
             for line in lines
         ]
-        lost_until_s = cookie_stamps.lost_until_s(header, self.secret, has_neighbour=has_neighbour)
         if cut_until_s > (now_s := time()) and not sessions:  # a backup without room for any
             session.follow_unknown()
         session.follow(sessions, patience_s=self.timeout_s)
@@ -187,7 +183,7 @@ class BrowserCookie:
         received: str,
         *,
         has_token: bool,
-        request: RequestSize = _UNMEASURED,
+        request: RequestSize,
     ) -> list[tuple[str, str]]:
         """Returns the headers that carry the result of `extend`, out of reach of shared caches.
 
@@ -259,14 +255,9 @@ class BrowserCookie:
             if value := self._shortened(token, alone, cut_s=ceil(self.max_age_s))[0]:
                 return [("set-cookie", f"{NAME}={value}{attributes}")]
             return self._only_cut(attributes, received, space=space, jar_space=jar_space)
-        pairs = cookie_stamps.new_stamps(
-            received,
-            self.secret,
-            now_s=(now_s := time()),
-            expires_s=ceil(now_s + self.max_age_s),
-            has_neighbour=self._read(received)[2],
-            dropped_until_s=dropped_until_s,
-        )
+        until_s = max(self._read(received)[2], dropped_until_s)
+        expires_s, until_s = ceil(time() + self.max_age_s), until_s if until_s > time() else 0
+        pairs = cookie_stamps.new_stamps(received, self.secret, expires_s, loss_until_s=until_s)
         # A wrapper that keeps only the first or the last cookie leaves one with the value.
         backup = f"{_backup_name(self.secret)}={self._backup(token, for_values - len(value))}"
         return [("set-cookie", one + attributes) for one in (f"{NAME}={value}", *pairs, backup)]
@@ -332,17 +323,15 @@ class BrowserCookie:
 
     def _signed(self, lines: list[str], cut_until_s: int) -> str:
         """Returns a value with as many of the first lines as fit. Empty: none fits."""
-        while lines and (len(lines) > REQUESTS_MAX or len("\n".join(lines)) > TEXT_BYTES_MAX):
+        while len(lines) > REQUESTS_MAX or len("\n".join(lines)) > TEXT_BYTES_MAX:
             expires_s, _, dropped = lines.pop().partition(" ")
             if not dropped.endswith(";m="):  # or later markers have replaced all that it names
                 began_s = int(expires_s) - ceil(self.max_age_s)
                 cut_until_s = max(cut_until_s, began_s + CUT_S)
-        if not lines:
-            return ""
         cut = [f"{cut_until_s} {CUT}"] if cut_until_s > time() else []
         return _encoded(self.secret, [*lines, *cut])
 
-    def _read(self, header: str) -> tuple[tuple[_Line, ...], int, bool]:
+    def _read(self, header: str) -> tuple[tuple[_Line, ...], int, int]:
         """Reads all our cookies. Damaged, foreign and expired ones have no entries.
 
         Returns:
@@ -350,7 +339,7 @@ class BrowserCookie:
             written the cookie `rendezvous`.
         """
         if NAME not in header:
-            return (), 0, False
+            return (), 0, 0
         header, now_s = f";{header}", time()
         texts, found = _find_values(header), _find_backup(self.secret)(header)
         saved = found[1] if found and len(found[1]) <= VALUE_BYTES_MAX else ""
@@ -361,7 +350,8 @@ class BrowserCookie:
             lines = lines[:-1]
         if lines and (len(texts) > VALUES_MAX or len(lines) > VALUES_MAX):
             lines, cut_until_s = lines[:VALUES_MAX], ceil(now_s) + CUT_S
-        return lines, cut_until_s, has_neighbour
+        lost_until_s = cookie_stamps.lost_until_s(header, self.secret, has_neighbour=has_neighbour)
+        return lines, cut_until_s, lost_until_s
 
 
 @dataclass(frozen=True, slots=True)
@@ -415,16 +405,13 @@ class _Value:
     cut_until_s: int = 0
 
 
-_NO_VALUE = _Value()
-
-
 @lru_cache(maxsize=256)  # a browser sends the same cookies with each request
 def _merged(secret: str, saved: str, *texts: str) -> tuple[tuple[_Line, ...], int, bool]:
     """See `BrowserCookie._read`. The entries include those that have expired."""
     texts = tuple(text for text in texts if len(text) <= VALUE_BYTES_MAX)[-VALUES_MAX:]
     ours = {text: value for text in texts if (value := _verified(secret, text)).lines}
     is_new = saved and saved not in map(_abridged, ours)
-    backup = _restored(secret, saved) if is_new else _NO_VALUE
+    backup = _restored(secret, saved) if is_new else _Value()
     # Our own cookie has the requests for which its backup had no room.
     cut_until_s = max(value.cut_until_s for value in ours.values() or [backup])
     lines: dict[str, _Line] = {}

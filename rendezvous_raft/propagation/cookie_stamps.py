@@ -33,7 +33,7 @@ _find_list = re.compile(
 ).search
 
 
-def lost_until_s(header: str, secret: str, *, has_neighbour: bool = False) -> int:
+def lost_until_s(header: str, secret: str, *, has_neighbour: bool) -> int:
     """Returns when the writes expire that the cookie in a `Cookie` header lacks. 0: it has all.
 
     All applications on a host name share the stamps. With `has_neighbour`, another one has written
@@ -49,23 +49,14 @@ def lost_until_s(header: str, secret: str, *, has_neighbour: bool = False) -> in
     return 0
 
 
-def new_stamps(
-    header: str,
-    secret: str,
-    *,
-    now_s: float,
-    expires_s: int,
-    has_neighbour: bool = False,
-    dropped_until_s: int = 0,
-) -> list[str]:
+def new_stamps(header: str, secret: str, expires_s: int, *, loss_until_s: int) -> list[str]:
     """Returns `name=value` of the cookies that go with a response to a `Cookie` header.
 
-    `dropped_until_s` is the expiry of the writes for which this response's cookie has no room.
+    `loss_until_s` is the expiry of the writes that this response's cookie lacks, or 0.
     """
-    stamp, until_s = os.urandom(3).hex(), lost_until_s(header, secret, has_neighbour=has_neighbour)
-    until_s = max(until_s, dropped_until_s)
+    stamp = os.urandom(3).hex()
     seen = [stamp, *dict.fromkeys(_find_stamps(header)[-len(LETTERS) :])]
-    text = f"{expires_s}.{until_s if until_s > now_s else 0}.{'-'.join(seen)}"
+    text = f"{expires_s}.{loss_until_s}.{'-'.join(seen)}"
     choices, turns = _choices(os.getpid())
     stamps = (f"rendezvous-{letter}={stamp}" for letter in choices[next(turns) % len(choices)])
     return [f"{SEEN}={text}.{_signature(secret, text)}", *stamps]
