@@ -242,10 +242,14 @@ class BrowserCookie:
         """
         budget = min(jar_space - GROWTH_BYTES, COOKIES_BYTES_MAX) - cookie_stamps.BYTES_MAX
         framing = (cookie_stamps.COPIES + 3) * len(f"set-cookie: {attributes}\r\n")
-        for_values = min(budget, space - framing - cookie_stamps.NEW_BYTES_MAX) - _NAMES_BYTES
+        for_response = space - framing - cookie_stamps.NEW_BYTES_MAX - _NAMES_BYTES
+        for_values = min(budget - _NAMES_BYTES, for_response)
         value, dropped_until_s = self._shortened(token, for_values - BACKUP_BYTES_MIN)
         if not value:
-            report_drop("cookie", NO_SPACE)
+            # A nearly full request needs no warning: the smallest cookie gives it fresh reads.
+            fits_response = self._shortened(token, for_response - BACKUP_BYTES_MIN)[0]
+            if not fits_response or jar_space < _SMALLEST_BYTES:
+                report_drop("cookie", NO_SPACE)
             # If only the response is full, the cookie can come alone. An old backup then stays.
             old = _find_backup(self.secret)(f";{received}")
             budget -= _NAMES_BYTES + len(old[1] if old else "")

@@ -142,6 +142,26 @@ def test_a_browser_with_room_needs_no_checkpoint(drops, other_bytes, server):
     assert (browser.protection(), drops) == ("markers", [])
 
 
+@pytest.mark.parametrize(
+    ("other_bytes", "server", "own_bytes", "warns"),
+    [
+        (7_100, {}, 0, False),
+        (8_000, {}, 0, False),
+        (3_000, UWSGI, 0, False),
+        (8_150, {}, 0, True),
+        (0, {}, 3_300, True),
+        (7_100, {}, 3_300, True),
+    ],
+)
+def test_large_headers_cause_a_warning_only_if_a_write_can_be_missed(
+    drops, other_bytes, server, own_bytes, warns
+):
+    browser = Browser(other_bytes, server=server)
+    browser.post(own=[("Link", "x" * own_bytes)])
+    assert browser.protection() != "none"
+    assert (("cookie", cookie.NO_SPACE) in drops) if warns else not drops
+
+
 def test_our_cookies_make_room_for_a_new_cookie_of_the_application_and_return(monkeypatch):
     browser, now_s = Browser(), cookie.time()
     browser.post(), browser.post(own=[("Set-Cookie", f"session={'x' * 3_400}; Path=/")])
