@@ -112,7 +112,7 @@ def context_with_space(*, blocks_loop: bool = False) -> RendezvousContext | None
         return None
     if session.earlier is not None and session.earlier.patience_s is None:
         report_drop("message", "several_requests")
-    if blocks_loop or not _is_on_loop():
+    if blocks_loop or asyncio._get_running_loop() is None:  # noqa: SLF001 - it does not raise
         _wait_for_space(session)
     return current_context()
 
@@ -142,14 +142,6 @@ def wait_until(is_done: Callable[[], bool], timeout_s: float) -> bool:
         if monotonic() >= deadline_s:
             return False
         time.sleep(POLL_S)  # not imported by name, because gevent may replace it later
-    return True
-
-
-def _is_on_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
     return True
 
 

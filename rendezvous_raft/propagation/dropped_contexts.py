@@ -22,19 +22,17 @@ def dropped_contexts() -> Counter | None:
     """
     try:
         from prometheus_client import Counter  # noqa: PLC0415  the SDK does not require it
-    except ImportError:
-        return None
-    try:
+
         return Counter(
             "rendezvous_context_dropped",
             "Contexts that could not be read, or did not fit into a message.",
             ["carrier"],
         )
-    except ValueError:  # after a reload of this module
+    except (ImportError, ValueError):  # ValueError: this module was reloaded
         return None
 
 
-def counting_drops(carrier: str, on_dropped: DropHook | None) -> DropHook | None:
+def counting_drops(carrier: str, on_dropped: DropHook | None) -> DropHook:
     """Returns a hook that counts ignored contexts and then calls `on_dropped`.
 
     Args:

@@ -97,8 +97,8 @@ def message_attributes(
         merged.pop(name, None)  # from a received message whose attributes are passed on
     if len(merged) < ATTRIBUTES_MAX:
         merged[CONTEXT_HEADER] = {"DataType": "String", "StringValue": context.encode()}
-    elif drop := counting_drops("message", on_dropped):
-        drop("attributes_full")
+    else:
+        counting_drops("message", on_dropped)("attributes_full")
     return merged
 
 
@@ -116,7 +116,7 @@ def find_context(
     """
     drop = counting_drops("message", on_dropped)
     content = _as_mapping(message)
-    if content is None and drop is not None:
+    if content is None:
         drop("shape")
     for carrier in _carriers(content, WRAPPERS_MAX):
         pairs = carrier.pairs if isinstance(carrier, _RepeatedFields) else carrier.items()

@@ -107,13 +107,8 @@ def note(finding: Finding, service: str, place: str = "", cause: str = "") -> No
     if finding not in {Finding.FRESH, Finding.UNCOVERED} and str(count).rstrip("0") == "1":
         what = f"{'read' if is_read else 'write'} is {finding}"
         what = f"write would be {finding}" if finding is Finding.REFUSED else what
-        _log.warning(
-            "Rendezvous observes: a %s at %s (%d so far)%s",
-            what,
-            place,
-            count,
-            cause and f": {cause}",
-        )
+        detail = cause and f": {cause}"
+        _log.warning("Rendezvous observes: a %s at %s (%d so far)%s", what, place, count, detail)
 
 
 def add_line(counts: Counter[Key], line: bytes) -> None:
