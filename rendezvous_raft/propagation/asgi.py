@@ -72,9 +72,9 @@ class ContextMiddleware:
             if message["type"] == "http.response.start":
                 headers = list(message.get("headers", ()))
                 is_secure, method = scope.get("scheme") == "https", scope.get("method", "GET")
-                ours = http_headers(call, is_secure=is_secure, method=method, own=_decoded(headers))
-                if ours:
-                    both = combined(list(_decoded(headers)), ours)
+                new = http_headers(call, is_secure=is_secure, method=method, own=_decoded(headers))
+                if new:
+                    both = combined(list(_decoded(headers)), new)
                     headers = [(name.encode("latin-1"), v.encode("latin-1")) for name, v in both]
                 message = {**message, "headers": headers}
             await send(message)
@@ -83,7 +83,7 @@ class ContextMiddleware:
             await self._app(scope, receive, send_with_context)
 
     def _receive(self, scope: Scope) -> IncomingCall | None:
-        """Returns the call, or None if it is part of one that a hook further out owns."""
+        """Returns the call, or None if the middleware of an outer application serves it."""
         cookies = _joined(scope, b"cookie", b";")
         tokens = _joined(scope, TOKEN_HEADER.encode(), b",")
         path = scope.get("path", "")

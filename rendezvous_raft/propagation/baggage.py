@@ -1,11 +1,12 @@
 """Keeps the context in the W3C baggage of an outgoing call up to date.
 
-OpenTelemetry forwards the baggage that a service has received. The context in it lacks the writes
-of this service, and a reader would take it for complete. So a call that has our member always gets
-the current context, and only adding the member is an option.
+OpenTelemetry forwards the baggage that a service has received. The context in that baggage lacks
+this service's writes, and a reader would take it for complete. So if a call's baggage has the
+member `rendezvous`, the member always gets the current context. Only adding the member is optional.
 
-OpenTelemetry patches the same clients. If its hook runs first, its baggage is in the header
-already. If it runs later, it overwrites the header from its own context variable. So both change.
+OpenTelemetry patches the same clients as Rendezvous. If its hook runs first, its baggage is already
+in the header. If its hook runs later, it overwrites the header from its own context variable. So
+this module updates both the header and that variable.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ Metadata = tuple[tuple[str, str | bytes], ...]
 
 
 def has_context(header: str | bytes) -> bool:
-    """Returns whether a `baggage` header has our member."""
+    """Returns whether a `baggage` header has the member `rendezvous`."""
     return bool(baggage.find(_text(header)))
 
 
@@ -34,8 +35,8 @@ def in_metadata(
 
     Args:
         metadata: The pairs of the call, with lower-case names. Send the call within the block.
-        context: None: nothing changes.
-        adds: Whether baggage without our member gets one too.
+        context: The context to send. None: nothing changes.
+        adds: Whether baggage without the member `rendezvous` gets one.
     """
     pairs = tuple(metadata)
     if context is None:
@@ -52,10 +53,10 @@ def in_metadata(
 
 @contextmanager
 def _in_opentelemetry(context: RendezvousContext, *, adds: bool) -> Generator[None]:
-    api = sys.modules.get("opentelemetry.baggage")  # We never import it for the application.
+    api = sys.modules.get("opentelemetry.baggage")  # only if the application has imported it
     members = api.get_all() if api else {}
-    # Without members, OpenTelemetry leaves the header alone. Ours would make it overwrite those
-    # that the application has put there.
+    # Without members, OpenTelemetry leaves the header alone. A new member would make it overwrite
+    # the members that the application has put there.
     if api is None or not members or not (adds or baggage.MEMBER in members):
         yield
         return

@@ -1,6 +1,6 @@
 """Says whether a shared cache, such as a CDN, may store an HTTP response (RFC 9111).
 
-A cache that stores our cookie would hand the writes of one user to all others.
+A cache that stores Rendezvous's cookie would hand the writes of one user to all others.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from rendezvous_raft.system.clock import time
 
 _STORED_METHODS = frozenset({"GET", "HEAD"})
 _OVERRIDING = ("-cache-control", "edge-control", "surrogate-control", "x-accel-expires")
-"""How the names of headers end that a CDN or nginx prefers to `Cache-Control`."""
+"""The endings of the header names that a CDN or nginx prefers to `Cache-Control`."""
 
 
 class Sharing(Enum):
     """What the headers of a response say to shared caches."""
 
     FORBIDDEN = auto()
-    """None may store it."""
+    """No shared cache may store the response."""
     POSSIBLE = auto()
-    """The application does not ask for it, but a cache may store it by its own rules."""
+    """The application does not ask for caching, but a cache may store the response anyway."""
     WANTED = auto()
-    """The application wants caches to serve it to everybody."""
+    """The application wants caches to serve the response to everybody."""
 
 
 def sharing_of(method: str, headers: Iterable[tuple[str, str]]) -> Sharing:

@@ -1,9 +1,14 @@
-"""A call between two services, as its caller and its callee see it.
+"""Carries the context through a call between two services, at the caller and at the callee.
 
-The caller sends its context in the header `rendezvous-context`. If the callee registers branches or
-sees a newer revision, its response has the same header, and the caller adds it to its own context.
-The context of the caller then covers what the callee has written. The parts of this module do not
-depend on the protocol. The other modules connect them to HTTP and gRPC.
+The caller sends its context in the header `rendezvous-context`. If the callee writes or sees a
+newer revision, its response has the same header, and the caller merges it into its own context.
+Nothing here depends on the protocol. `wsgi.py`, `asgi.py` and `grpc.py` connect it to servers.
+
+For example, a shop calls a payment service with `context_headers()`. The payment service creates an
+`IncomingCall`, and saves a payment within its `session`. `response_headers` returns the payment's
+marker. The shop passes the response to `update_context`, so its next read waits for the payment.
+
+A browser sends no context. Its `IncomingCall` starts a new request, and uses `cookie.py` instead.
 """
 
 from __future__ import annotations
@@ -38,15 +43,19 @@ if TYPE_CHECKING:
 RequestStarter = Callable[[], AbstractContextManager[object]]
 """Returns a block in which a new request is the current one, as `client.request` does."""
 CONFIRMATION_S_MAX = 1.0
-"""How long a call waits for confirmations if its context cannot carry all registrations."""
+"""How long a call waits for registrations if its context cannot list all unconfirmed branches.
+
+A confirmed branch needs no space. The limit keeps a slow cluster from stalling the call.
+"""
 ECHOED_MAX = 8
-"""If a call names more markers, its response leaves them out, to have room for the new ones."""
+"""If a call names more markers, its response omits them, so that the new markers fit."""
 INNER_PATHS_MAX = 256
-"""A request keeps so many of the latest paths of the applications that it calls in its process."""
+"""The most paths of nested applications that a request remembers, which bounds its memory."""
 POLL_S = 0.01
-"""How often a wait for confirmations looks."""
+"""How often `wait_until` checks its condition."""
 
 _ANY_CONTEXT = RendezvousContext("any")
+"""Stands for an unreadable context, to ask whether its caller is trusted."""
 _log = Logger(__name__)
 _find_signatures = re.compile(r"\.[0-9a-f]{16}").findall
 
@@ -58,11 +67,11 @@ class ResponseHold(Protocol):
         """Blocks. Call it before each part of the response leaves."""
 
     async def wait_async(self) -> object:
-        """See `wait`."""
+        """Does what `wait` does, without blocking the event loop."""
 
 
 class Admission(Protocol):
-    """How the instrumentation treats calls without a readable context."""
+    """The instrumentation's policy for received calls, from `[[receive]]` in the rules file."""
 
     @property
     def cookie(self) -> BrowserCookie | None:
@@ -70,15 +79,15 @@ class Admission(Protocol):
 
     @property
     def proceeds(self) -> bool:
-        """See `Session.proceeds`. It applies to all calls, also to those with a context."""
+        """Whether the reads of every call fail open, whatever their rule says."""
         ...
 
     def accepts(self, context: RendezvousContext, addresses: Iterable[str]) -> bool:
-        """Returns whether the context of a call counts. If not, it is treated as damaged."""
+        """Returns whether to trust a call's context. A refused context is treated as damaged."""
         ...
 
     def of_call(self, *, is_damaged: bool) -> Session | None:
-        """Returns the request of such a call."""
+        """Returns the request for a call whose context is missing or damaged, if it gets one."""
 
     def hold_of(self, paths: Iterable[str], session: Session) -> ResponseHold | None:
         """Returns the hold for the response to a call that has just arrived, if it gets one."""
@@ -90,7 +99,8 @@ def context_headers(*, baggage: str | None = None) -> dict[str, str]:
     Outside of a request, there are none.
 
     Args:
-        baggage: See `RendezvousContext.to_headers`.
+        baggage: The call's W3C `baggage` header, which may be empty. The result then has that
+            header too, with the context added.
 
     Raises:
         LimitExceeded: Too many registrations are in flight. See `RendezvousContext.encode`.
@@ -126,7 +136,7 @@ def context_to_send(*, blocks_loop: bool = True) -> RendezvousContext | None:
 async def context_to_send_async() -> RendezvousContext | None:
     """Does the same as `context_to_send`, and waits without blocking the event loop."""
     session = current_session()
-    if session is not None and not _may_leave(session):
+    if session is not None and not _is_ready_to_send(session):
         await asyncio.to_thread(_wait_for_space, session)
     return context_to_send(blocks_loop=False)
 
@@ -146,10 +156,11 @@ def wait_until(is_done: Callable[[], bool], timeout_s: float) -> bool:
 
 
 def _wait_for_space(session: Session) -> None:
-    wait_until(lambda: _may_leave(session), CONFIRMATION_S_MAX)
+    wait_until(lambda: _is_ready_to_send(session), CONFIRMATION_S_MAX)
 
 
-def _may_leave(session: Session) -> bool:
+def _is_ready_to_send(session: Session) -> bool:
+    """Returns whether the context fits, or a wait for registrations would not help."""
     if not session.is_registering:
         return True
     # Until an outage is known, only the first message of a request waits.
@@ -158,7 +169,10 @@ def _may_leave(session: Session) -> bool:
 
 
 def _fitting(session: Session, context: RendezvousContext) -> RendezvousContext:
-    """Returns a context that fits. Leaving branches out could hide a write."""
+    """Returns a context that fits into a header.
+
+    Leaving branches out could hide a write, so a single branch stands for those that do not fit.
+    """
     context = session.shorten(context)
     if context.fits:
         return context
@@ -187,7 +201,7 @@ def learn(session: Session, headers: Headers, on_dropped: DropHook | None) -> No
         if answer.request_id == session.request_id and not (
             answer.min_revision or answer.unacknowledged
         ):
-            session.forget_revision()  # as the callee has
+            session.forget_revision()  # The callee knows of writes that no context names.
     elif is_damaged:
         session.note_loss(in_response=True)
 
@@ -202,7 +216,7 @@ def _read(headers: Headers, on_dropped: DropHook | None) -> tuple[RendezvousCont
 
 
 def _lineage_for_caller(lineage: Lineage, received: RendezvousContext) -> Lineage:
-    """Returns the lineage for a response. The caller still has all that it has sent."""
+    """Returns the markers for a response. The caller still has all that it has sent."""
     markers, sent = lineage.markers, received.lineage or Lineage()
     if len(sent.markers) > ECHOED_MAX:
         known = dict(sent.markers)
@@ -227,13 +241,13 @@ class CallDetails(NamedTuple):
 
 
 class IncomingCall:
-    """A call that a server has received.
+    """A received call: the request to which it belongs, and the headers for its response.
 
     Args:
-        details: The call.
+        details: The call's headers, paths and cookies.
         on_dropped: Called with the reason if a context is ignored or cannot be returned.
         start_request: Starts a request for a call that has no context. None: it gets none.
-        admission: Decides that instead.
+        admission: The instrumentation's policy, which replaces `start_request`.
     """
 
     def __init__(
@@ -276,9 +290,10 @@ class IncomingCall:
             self.session.follow_unknown()
 
     def absorb(self, inner: CallDetails, admission: Admission | None) -> bool:
-        """Makes the call of an inner application part of this one, and applies its rules too.
+        """Makes the call of a nested application part of this call, and applies its policy too.
 
-        Returns False, and changes nothing, if that call names writes that this one does not.
+        Returns False, and changes nothing, if the inner call has another context, or a cookie or
+        token that this call lacks. The inner call then needs a request of its own.
         """
         session, known = self.session, set(_find_signatures(f"{self._cookies};{self._tokens}"))
         if session is None or _read(inner.headers, None)[0] not in (None, self._sent):
@@ -294,6 +309,7 @@ class IncomingCall:
         return True
 
     def _admit(self, admission: Admission, session: Session, paths: tuple[str, ...]) -> None:
+        """Applies a policy to the request: failing open, the hold, and the cookie."""
         session.proceeds |= admission.proceeds
         self.hold = self.hold or admission.hold_of(paths, session)
         if self._cookie is None and self._received is None and admission.cookie is not None:
@@ -309,7 +325,7 @@ class IncomingCall:
     def cookie_headers(
         self, *, is_secure: bool, method: str, own: Iterable[tuple[str, str]]
     ) -> list[tuple[str, str]]:
-        """Returns the cookie and the token if a user's request has written. See `http_headers`."""
+        """Returns the headers with the cookies and the token, if a user's request has written."""
         session = self.session
         if self._cookie is None or session is None or not session.has_writes:
             return []

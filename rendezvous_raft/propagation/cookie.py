@@ -1,24 +1,31 @@
-"""A cookie that lets the next requests of a browser wait for the writes of its earlier ones.
+"""The signed cookie that lets a browser's next requests see the writes of its earlier ones.
 
-Each HTTP request stays a request of its own, so a stuck write cannot hold a user up for long. The
-cookie lists the contexts of the latest requests that wrote, each with the time at which it expires:
+Each HTTP request is a separate Rendezvous request, so a stuck write cannot delay a user for long.
+The cookie has one line for each recent request that wrote, with its expiry and its context:
 
-    base64url("1766664000 1;r=…;v=7" + newline + …) + "." + HMAC-SHA256 of that text
+    base64url("1766664000 1;r=…;m=…" + newline + …) + "." + HMAC-SHA256 of that text
 
-A line that ends with `;s=1` has all writes of its request, so no node is asked for others. The
-line `<time> cut` says that a recent request with writes had to make room.
+A line that ends with `;s=1` lists all writes of its request, so no node is asked for others. The
+line `<time> cut` says that writes were left out. The signature keeps strangers from making a server
+wait for writes that do not exist. Browsers store these values, so every release must read them.
 
-The signature keeps strangers from making a server wait for writes that do not exist. For callers
-that keep no cookies, the header `rendezvous-token` has such a value too. `cookie_stamps.py` detects that
-parallel responses have overwritten each other's cookie.
+A response carries the value in up to three places:
 
-Every release reads and writes the cookie `rendezvous`. So does a *neighbour*, which is an
-application with another secret on the same host name. Each application therefore keeps a *backup*
-of its value, in a cookie whose name follows from its secret.
+- The cookie `rendezvous`. Its *stamps* (`cookie_stamps.py`) reveal if a parallel response has
+  overwritten it.
+- The *backup cookie*, whose name depends on the secret. A *neighbour*, which is an application with
+  another secret on the same host name, overwrites `rendezvous` but not the backup.
+- The *token*, a header for API clients that keep no cookies.
 
-A server refuses a request whose headers are too long, and no response can then shrink the cookies.
-So all our cookies share one budget, and checkpoints cover the writes that do not fit. If
-not even the smallest cookie fits, the size of the next request shows that it needs a checkpoint.
+The cookies must fit into the browser's next request. A server refuses a request whose headers are
+too long, and no response could then shrink the cookies. A write that does not fit is replaced by a
+sign of the loss. A request with that sign gets fresh reads: it waits for a checkpoint, which covers
+all earlier commits. A response without space for even that sign reports the loss itself.
+
+For example, a user saves an order. `extend` puts the order's marker into the first line, and
+`headers` sets the cookies. On the next page, `receive` makes the reads wait for that marker. A user
+with 7.5 KB of sign-on cookies gets only a backup with the line `cut`, and so has fresh reads. With
+8 KB no cookie fits, and `cover_unsent` turns on fresh reads because of the request's size.
 """
 
 from __future__ import annotations
@@ -43,35 +50,44 @@ from rendezvous_raft.system.clock import time
 
 NAME = "rendezvous"
 TOKEN_HEADER = "rendezvous-token"  # noqa: S105 - only its name
-TWICE_BYTES_MAX = 1_500
-"""Only a caller that has sent a token gets a longer one."""
+UNASKED_TOKEN_BYTES_MAX = 1_500
+"""A longer token goes only to a caller that has sent one, because proxies limit all headers."""
 BACKUP_DIGITS = 16
-"""A backup has only the start of its signature, to save room in each request and response."""
+"""A backup has only the start of its signature, to save space in each request and response."""
 BACKUP_BYTES_MIN = 36
 """The length of a backup that has only the line `cut`."""
 COOKIES_BYTES_MAX = 1_200
-"""What the cookie, its backup and the stamps together take in a `Cookie` header."""
+"""The most that the cookie, its backup and the stamps together take in a `Cookie` header.
+
+The browser also sends them to other servers on the host name, whose limits are not known.
+"""
 GROWTH_BYTES = 512
-"""Room that our cookies leave in a request, for a longer URL and for new cookies of others."""
+"""Space that stays free in a request, so that a longer URL or a new cookie locks no user out."""
 REQUESTS_MAX = 8
-"""Requests in a cookie. One look on the next page covers the markers of all."""
+"""The most requests in a cookie or token. With a cluster, each can cost a page a call to a node."""
 TEXT_BYTES_MAX = 2_100
-"""Room for the longest context in a token."""
+"""The most text in a token. One line with the longest possible context always fits."""
 VALUE_BYTES_MAX = 4_096
-"""We write no longer cookie or token, so the signature of a longer one is not computed."""
+"""No release writes a longer cookie or token, so a longer one is neither verified nor cached."""
 VALUES_MAX = 64
-"""Cookies and tokens that are read from one call, and requests that they may name together."""
+"""The most cookies and tokens that are read from one call, and the most requests in all of them.
+
+It bounds the work that one call can cause.
+"""
 FINISHED = ";s=1"
 CUT = "cut"
 CUT_S = 60
-"""For how long after a request the cookie says that it has dropped that request."""
+"""For how long after a dropped request the line `cut` stays.
+
+The line turns on fresh reads. It must end soon, because it also makes `awaited` yield False.
+"""
 NO_SPACE = (
-    "the other headers of a request or a response leave too little room for our cookies; see"
-    " docs/browsers.md"
+    "the other headers of a request or a response leave too little space for Rendezvous's"
+    " cookies; see docs/browsers.md"
 )
 LOST_ON_THE_WAY = (
-    "a browser has got the application's cookie without ours; a wrapper or a proxy drops Set-Cookie"
-    " headers, see docs/browsers.md"
+    "a browser has got the application's cookie without Rendezvous's; a wrapper or a proxy drops"
+    " Set-Cookie headers, see docs/browsers.md"
 )
 
 _NAMES_BYTES = len(f"{NAME}=; {NAME}-01234567=; ")
@@ -82,7 +98,7 @@ _find_values = re.compile(rf";\s*{NAME}=([^;\s]*)").findall
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrowserCookie:
-    """Reads and writes the cookie."""
+    """Reads and writes the cookies and tokens of one application."""
 
     secret: str = field(repr=False)
     timeout_s: float
@@ -92,19 +108,19 @@ class BrowserCookie:
     is_standalone: bool = False
     """Whether no node knows further writes of a request, so that only its markers matter."""
     on_unsent: Callable[[], None] | None = field(default=None, repr=False, compare=False)
-    """Called if a response has no room to report its write, so that the next read may be stale."""
+    """Called if a response has no space to report its write, so the next read may be stale."""
     _delivery: CookieDelivery = field(
         default_factory=CookieDelivery, init=False, repr=False, compare=False
     )
 
     def cover_unsent(self, request: RequestSize, session: Session) -> None:
-        """Gives a request fresh reads if its browser has no room for any cookie of ours."""
+        """Gives a request fresh reads if it is so large that no cookie could have been added."""
         if request.may_lack_space(_SMALLEST_BYTES, _names(self.secret)):
             session.follow_unknown()
             session.follow((), patience_s=self.timeout_s)
 
     def with_lost(self, header: str) -> str:
-        """Returns a `Cookie` header with the values that have not arrived. See `cookie_delivery.py`."""
+        """Returns a `Cookie` header plus the values that were dropped on the way to the browser."""
         for token in self._delivery.lost(header, self._is_missing):
             if self._delivery.is_repeated(token, self._is_missing):
                 report_drop("cookie", LOST_ON_THE_WAY)
@@ -112,7 +128,11 @@ class BrowserCookie:
         return header
 
     def _is_missing(self, header: str, token: str) -> bool:
-        """Returns False also if a later or a parallel response has replaced the value."""
+        """Returns whether a `Cookie` header lacks a value that this process has sent.
+
+        A value is not missing if it has expired, or if a later or parallel response has replaced
+        it.
+        """
         lines, _, lost_until_s = self._read(header)
         newest_s = lines[0].expires_s if lines else time()
         is_newer = any(one.expires_s > newest_s for one in _verified(self.secret, token).lines)
@@ -137,7 +157,7 @@ class BrowserCookie:
             Session.finished(line.context) if line.is_finished else Session(line.context)
             for line in lines
         ]
-        if cut_until_s > (now_s := time()) and not sessions:  # a backup without room for any
+        if cut_until_s > (now_s := time()) and not sessions:  # a backup that has only `cut`
             session.follow_unknown()
         session.follow(sessions, patience_s=self.timeout_s)
         if (earlier := session.earlier) is None:
@@ -156,8 +176,8 @@ class BrowserCookie:
 
         Args:
             header: The `Cookie` header of the request.
-            context: Its context.
-            is_secure: Whether it came with HTTPS.
+            context: The context of the request.
+            is_secure: Whether the request came with HTTPS.
             is_finished: Whether nobody else knows the request, so that it gets no further writes.
         """
         replaced: tuple[str, ...] = ()
@@ -192,12 +212,12 @@ class BrowserCookie:
         any other caller gets the cookies first.
 
         Args:
-            set_cookie: That result.
+            set_cookie: The result of `extend`.
             method: The method of the request.
             own: The headers that the application has given the response.
             received: The `Cookie` header of the request.
             has_token: Whether the request came with a token.
-            request: Its size.
+            request: The size of the request.
         """
         own = list(own)
         sharing = sharing_of(method, own)
@@ -211,7 +231,9 @@ class BrowserCookie:
         token_space = space - len(f"{TOKEN_HEADER}: \r\n")
         sent = self._shortened(token, token_space)[0] if has_token else token
         as_token = (
-            [(TOKEN_HEADER, sent)] if sent and (has_token or len(sent) <= TWICE_BYTES_MAX) else []
+            [(TOKEN_HEADER, sent)]
+            if sent and (has_token or len(sent) <= UNASKED_TOKEN_BYTES_MAX)
+            else []
         )
         jar_space = request.space_for_cookies(own, _names(self.secret))
         # A caller without cookies may need either, so it gets the token if a cookie fits beside it.
@@ -229,16 +251,25 @@ class BrowserCookie:
         if not keeps_token and size_of(cookies) + len(token) > token_space:
             as_token = []
         if not as_token or sent != token:
-            report_drop("cookie", "the headers of the response leave too little room for the token")
+            report_drop("cookie", "the response's headers leave too little space for the token")
         return [*cookies, *as_token, *private] if cookies or as_token else []
 
     def _cookies(
         self, token: str, attributes: str, received: str, *, space: int, jar_space: int
     ) -> list[tuple[str, str]]:
-        """Returns cookies that take at most `space` in the response, and `jar_space` in a request.
+        """Returns the `Set-Cookie` headers for a token, in the first form that fits.
 
-        The backup shrinks first, and then the cookie drops requests. The list of stamps reports
-        that loss until the requests expire, in a way that the middleware of other languages reads.
+        1. The cookie, the stamps and the backup. The backup shrinks first, and then the cookie
+           drops requests. The list of stamps reports that loss until the requests expire.
+        2. The cookie alone, if only the response is short of space.
+        3. Only a backup with the line `cut`.
+
+        Args:
+            token: The whole signed value.
+            attributes: What follows the value of each cookie, such as `; Path=/`.
+            received: The `Cookie` header of the request.
+            space: The bytes that the headers may take in the response.
+            jar_space: The bytes that the cookies may take in the browser's next request.
         """
         budget = min(jar_space - GROWTH_BYTES, COOKIES_BYTES_MAX) - cookie_stamps.BYTES_MAX
         framing = (cookie_stamps.COPIES + 3) * len(f"set-cookie: {attributes}\r\n")
@@ -258,7 +289,7 @@ class BrowserCookie:
             )
             if value := self._shortened(token, alone, cut_s=ceil(self.max_age_s))[0]:
                 return [("set-cookie", f"{NAME}={value}{attributes}")]
-            return self._only_cut(attributes, received, space=space, jar_space=jar_space)
+            return self._smallest(attributes, received, space=space, jar_space=jar_space)
         until_s = max(self._read(received)[2], dropped_until_s)
         expires_s, until_s = ceil(time() + self.max_age_s), until_s if until_s > time() else 0
         pairs = cookie_stamps.new_stamps(received, self.secret, expires_s, loss_until_s=until_s)
@@ -266,10 +297,10 @@ class BrowserCookie:
         backup = f"{_backup_name(self.secret)}={self._backup(token, for_values - len(value))}"
         return [("set-cookie", one + attributes) for one in (f"{NAME}={value}", *pairs, backup)]
 
-    def _only_cut(
+    def _smallest(
         self, attributes: str, received: str, *, space: int, jar_space: int
     ) -> list[tuple[str, str]]:
-        """Returns headers that replace all our cookies with one that asks for checkpoints."""
+        """Returns headers that set a backup with the line `cut`, and delete the other cookies."""
         name, line = _backup_name(self.secret), f"{ceil(time() + self.max_age_s)} {CUT}"
         pair = f"{name}={_abridged(_encoded(self.secret, [line]))}"
         new = {name: pair + attributes} if jar_space >= _SMALLEST_BYTES else {}
@@ -298,11 +329,11 @@ class BrowserCookie:
         return _abridged(_encoded(self.secret, [*kept, f"{cut_until_s} {CUT}"]))
 
     def _shortened(self, token: str, bytes_max: int, cut_s: int = CUT_S) -> tuple[str, int]:
-        """Returns a value of at most this length, and when the markers that it lacks expire.
+        """Returns a value of at most `bytes_max`, and the expiry of the markers that it has lost.
 
-        Requests without markers give way first, then the oldest ones, and at last the markers of
-        the newest one. The value is empty if not even the id of that request fits. Its `CUT` ends
-        `cut_s` after the latest request that has given way.
+        Requests without markers are dropped first, then the oldest requests, and finally the
+        markers of the newest request. The value is empty if not even that request's id fits. The
+        line `cut` expires `cut_s` after the latest dropped request was made.
         """
         if len(token) <= bytes_max:
             return token, 0
@@ -326,30 +357,30 @@ class BrowserCookie:
                 cut_until_s = max(cut_until_s, dropped.expires_s - ceil(self.max_age_s) + cut_s)
 
     def _signed(self, lines: list[str], cut_until_s: int) -> str:
-        """Returns a value with as many of the first lines as fit. Empty: none fits."""
+        """Returns a token with as many of the first lines as fit. `CUT` replaces the others."""
         while len(lines) > REQUESTS_MAX or len("\n".join(lines)) > TEXT_BYTES_MAX:
             expires_s, _, dropped = lines.pop().partition(" ")
-            if not dropped.endswith(";m="):  # or later markers have replaced all that it names
+            if not dropped.endswith(";m="):  # A line without markers is no loss.
                 began_s = int(expires_s) - ceil(self.max_age_s)
                 cut_until_s = max(cut_until_s, began_s + CUT_S)
         cut = [f"{cut_until_s} {CUT}"] if cut_until_s > time() else []
         return _encoded(self.secret, [*lines, *cut])
 
     def _read(self, header: str) -> tuple[tuple[_Line, ...], int, int]:
-        """Reads all our cookies. Damaged, foreign and expired ones have no entries.
+        """Reads Rendezvous's cookies in a `Cookie` header. Ignores damaged and foreign values.
 
         Returns:
-            The entries, the newest first, the time of their `CUT`, and whether a neighbour has
-            written the cookie `rendezvous`.
+            The unexpired lines, newest first; the expiry of the line `cut`; and the end of the loss
+            that the stamps show. Both times are Unix seconds, or 0 if there is none.
         """
         if NAME not in header:
             return (), 0, 0
         header, now_s = f";{header}", time()
         texts, found = _find_values(header), _find_backup(self.secret)(header)
-        saved = found[1] if found and len(found[1]) <= VALUE_BYTES_MAX else ""
+        backup_text = found[1] if found and len(found[1]) <= VALUE_BYTES_MAX else ""
         is_usual = len(texts) == 1 and len(texts[0]) <= VALUE_BYTES_MAX
-        merge = _merged if is_usual else _merged.__wrapped__  # which keeps the cache small
-        lines, cut_until_s, has_neighbour = merge(self.secret, saved, *texts)
+        merge = _merged if is_usual else _merged.__wrapped__  # keeps large keys out of the cache
+        lines, cut_until_s, has_neighbour = merge(self.secret, backup_text, *texts)
         while lines and lines[-1].expires_s <= now_s:
             lines = lines[:-1]
         if lines and (len(texts) > VALUES_MAX or len(lines) > VALUES_MAX):
@@ -369,13 +400,14 @@ class _Line:
 
     @property
     def names_writes(self) -> bool:
-        """False if later markers have replaced all of its own. A node may know further writes."""
+        """False if later markers have replaced all markers of the line. A node may know more."""
         return not self.text.endswith(";m=")
 
     def shorter_texts(self) -> Iterator[str]:
-        """Yields the line with only the markers of open transactions, and then without any.
+        """Yields the line with only the markers of open transactions, and then without markers.
 
-        No checkpoint covers an open transaction. Released readers ignore a value without lines.
+        Open transactions stay longest, because no checkpoint covers them. The line itself must
+        stay, because earlier releases ignore a value without lines.
         """
         if (lineage := self.context.lineage) and (still_open := lineage.uncommitted):
             committed = tuple(one for one, _ in lineage.markers if one not in still_open)
@@ -410,24 +442,29 @@ class _Value:
 
 
 @lru_cache(maxsize=256)  # a browser sends the same cookies with each request
-def _merged(secret: str, saved: str, *texts: str) -> tuple[tuple[_Line, ...], int, bool]:
-    """See `BrowserCookie._read`. The entries include those that have expired."""
+def _merged(secret: str, backup_text: str, *texts: str) -> tuple[tuple[_Line, ...], int, bool]:
+    """Merges a backup with the values of the cookie `rendezvous` and of tokens.
+
+    Returns the lines, newest first and including expired ones; the expiry of the line `cut`; and
+    whether a value has a wrong signature, which suggests that a neighbour has written it.
+    """
     texts = tuple(text for text in texts if len(text) <= VALUE_BYTES_MAX)[-VALUES_MAX:]
-    ours = {text: value for text in texts if (value := _verified(secret, text)).lines}
-    is_new = saved and saved not in map(_abridged, ours)
-    backup = _restored(secret, saved) if is_new else _Value()
-    # Our own cookie has the requests for which its backup had no room.
-    cut_until_s = max(value.cut_until_s for value in ours.values() or [backup])
+    valid = {text: value for text in texts if (value := _verified(secret, text)).lines}
+    is_new = backup_text and backup_text not in map(_abridged, valid)
+    backup = _restored(secret, backup_text) if is_new else _Value()
+    # A valid cookie has the requests that its backup has dropped, so the backup's `cut` is void.
+    cut_until_s = max(value.cut_until_s for value in valid.values() or [backup])
     lines: dict[str, _Line] = {}
-    for value in (*ours.values(), backup):
+    for value in (*valid.values(), backup):
         for line in value.lines:
             lines.setdefault(line.context.request_id, line)
     newest = sorted(lines.values(), key=attrgetter("expires_s"), reverse=True)
-    return tuple(newest), cut_until_s, len(ours) < len(set(texts))
+    return tuple(newest), cut_until_s, len(valid) < len(set(texts))
 
 
 @lru_cache(maxsize=256)
 def _verified(secret: str, value: str) -> _Value:
+    """Parses a cookie or token. The result is empty if the signature is wrong."""
     payload, _, signature = value.partition(".")
     if not (value.isascii() and hmac.compare_digest(signature, _signature(secret, payload))):
         return _Value()
@@ -442,6 +479,7 @@ def _verified(secret: str, value: str) -> _Value:
 
 
 def _restored(secret: str, backup: str) -> _Value:
+    """Parses a backup. The result is empty if its short signature is wrong."""
     if not backup.isascii():
         return _Value()
     payload = backup.partition(".")[0]
@@ -450,6 +488,7 @@ def _restored(secret: str, backup: str) -> _Value:
 
 
 def _abridged(value: str) -> str:
+    """Returns a value with the short signature of a backup."""
     return value[: value.index(".") + 1 + BACKUP_DIGITS]
 
 

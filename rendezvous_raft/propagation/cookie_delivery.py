@@ -1,13 +1,16 @@
-"""Notices that our cookies have not reached a browser, although the application's own have.
+"""Detects that Rendezvous's cookies were dropped on the way to a browser.
 
-A wrapper outside of our hooks may keep only one `Set-Cookie`, and a CDN may pass on only the
-cookies that it knows. No hook sees that. But a later request shows it: it brings a cookie that
-the application has set beside ours, and lacks ours. Only the process that has answered the write
-can tell, so this finds the fault of a deployment, and not each of its stale reads.
+A wrapper around the application may keep only one `Set-Cookie` header, and a CDN may forward only
+the cookies that it knows. The middleware cannot see that happen, but a later request can reveal it.
 
-A cookie whose value many browsers share, such as one for consent, says nothing about our response.
-So a value that a request has already brought gets no receipt. A process that has not yet seen such
-a value can still mistake it, so one loss alone is no reason for a report.
+For example, a login sets the application's cookie `session=4f9c…` beside the cookie `rendezvous`.
+The process remembers that the two left together. If a request then brings that session cookie
+without `rendezvous`, the process uses the remembered value in its place. Only the process that has
+sent the response can tell. So this finds a faulty deployment, but not each of its stale reads.
+
+A value that many browsers share, such as `consent=analytics-allowed`, identifies no response. So a
+value is ignored if a request has already brought it, or if two responses have set it. A process can
+still mistake a shared value that is new to it. Therefore only a second loss causes a warning.
 """
 
 from __future__ import annotations
@@ -16,29 +19,35 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 DELIVERIES_MAX = 1_000
-"""The latest cookies of the application that a process remembers."""
+"""The most cookies of responses that a process remembers, which bounds its memory."""
 SEEN_MAX = 10_000
-"""The cookies of requests that a process remembers."""
+"""The most cookies of requests that a process remembers, which bounds its memory."""
 VALUE_LENGTH_MIN = 16
 """A shorter value, such as a language, does not tell one browser from another."""
 
 
 class CookieDelivery:
-    """The value of our cookie that went with each of the application's cookies. Thread-safe."""
+    """Remembers the Rendezvous value that left with each application cookie. Thread-safe."""
 
-    __slots__ = ("_seen", "_suspect", "_tokens")
+    __slots__ = ("_first_lost", "_seen", "_tokens")
 
     def __init__(self) -> None:
         self._tokens: dict[int, str] = {}
-        """By the hash of `name=value`, because the application's cookies are secrets. Empty:
-        ours has arrived, or several browsers have got this cookie."""
+        """The key is the hash of `name=value`, because the application's cookies are secrets. An
+        empty value has arrived, or belongs to a cookie that several browsers share."""
         self._seen: set[int] = set()
         """The same hash of each cookie that a request has brought."""
-        self._suspect = ""
+        self._first_lost = ""
         """The first value that was lost, until it expires."""
 
     def note(self, own: Iterable[tuple[str, str]], received: str, token: str) -> None:
-        """Notes the headers of a response that sets our cookie, and its request's `Cookie`."""
+        """Remembers a response that sets Rendezvous's cookie.
+
+        Args:
+            own: The application's headers of the response.
+            received: The `Cookie` header of the request.
+            token: The signed value that lists the user's writes.
+        """
         for name, text in own:
             if name.lower() == "set-cookie":
                 pair = text.partition(";")[0].strip()
@@ -51,11 +60,12 @@ class CookieDelivery:
                 del self._tokens[next(iter(self._tokens))]
 
     def lost(self, header: str, is_missing: Callable[[str, str], bool]) -> list[str]:
-        """Returns the values that a `Cookie` header should have, and forgets those that it has.
+        """Returns the remembered values that a request lacks, and forgets those that have arrived.
 
         Args:
-            header: The header.
-            is_missing: Gets the header and a value.
+            header: The `Cookie` header of the request.
+            is_missing: Gets a header and a value. Returns whether the header lacks the value, and
+                the value has not expired.
         """
         tokens, lost = self._tokens, []
         keys = list(map(hash, map(str.strip, header.split(";"))))
@@ -72,6 +82,6 @@ class CookieDelivery:
 
     def is_repeated(self, token: str, is_missing: Callable[[str, str], bool]) -> bool:
         """Notes a result of `lost`. Returns whether another recent response was lost too."""
-        if not is_missing("", self._suspect):
-            self._suspect = token
-        return token != self._suspect
+        if not is_missing("", self._first_lost):
+            self._first_lost = token
+        return token != self._first_lost

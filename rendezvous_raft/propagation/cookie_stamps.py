@@ -1,10 +1,16 @@
 """Detects that one response has overwritten the cookie of a parallel one.
 
-Each response that sets the cookie also leaves a *stamp*, a random tag, in 4 of the 16 cookies
-`rendezvous-a` to `rendezvous-p`. Its cookie `rendezvous-seen` lists that stamp and all stamps of
-its request. A browser keeps the list and the cookie of the same response, the last one to arrive.
-So a stamp that the list lacks belongs to a response whose writes the cookie lacks. Reads then use
-a checkpoint, which covers any number of such responses. DESIGN.md gives the reasons.
+Each response that sets the cookie `rendezvous` also puts a *stamp*, a random tag, into 4 of the 16
+cookies `rendezvous-a` to `rendezvous-p`. Its cookie `rendezvous-seen` lists that stamp and all
+stamps of its request. A browser keeps the list and the cookie of the same response, the last one to
+arrive. So a stamp that the list lacks belongs to a response whose writes the cookie lacks.
+
+For example, a browser sends two writes at once. One response puts the stamp X into a, b, c and d.
+The other arrives later, puts Y into c, d, e and f, and lists only Y. The next request brings X in a
+and b, but not in the list. That request gets fresh reads, which cover any number of lost writes.
+
+The list is `<expiry>.<end of a known loss, or 0>.<stamps>.<signature>`. The second field passes a
+loss on, because the next response lists X too. DESIGN.md compares this design with others.
 """
 
 from __future__ import annotations
@@ -20,12 +26,15 @@ SEEN = "rendezvous-seen"
 LETTERS = "abcdefghijklmnop"
 """How the names of the stamps end. Fixed names bound the cookies of any burst of requests."""
 COPIES = 4
-"""Cookies with the stamp of one response. Only the same choice, 1 of 1,820, hides all of them."""
+"""The cookies that get one response's stamp.
+
+A parallel response overwrites all of them only if it makes the same choice, 1 of 1,820.
+"""
 NAMES = (SEEN, *(f"rendezvous-{letter}" for letter in LETTERS))
 BYTES_MAX = 511
 """What all stamps and the longest list take in a `Cookie` header."""
 NEW_BYTES_MAX = 249
-"""The same for the names and values of one response."""
+"""What the names and values of one response's stamps and list take at most."""
 
 _find_stamps = re.compile(r"rendezvous-[a-p]=([0-9a-f]{6})").findall
 _find_list = re.compile(
@@ -64,10 +73,13 @@ def new_stamps(header: str, secret: str, expires_s: int, *, loss_until_s: int) -
 
 @cache
 def _choices(_process_id: int) -> tuple[list[str], Iterator[int]]:
-    """Returns all choices of letters, and a counter with a random start for each process."""
+    """Returns all choices of letters, and a counter with a random start for each process.
+
+    A process takes the choices in turn, so its own parallel responses never make the same choice.
+    """
     return list(map("".join, combinations(LETTERS, COPIES))), count(int.from_bytes(os.urandom(4)))
 
 
 def _signature(secret: str, text: str) -> str:
-    """Keeps strangers from making a server write checkpoints."""
+    """Signs the list, so that strangers cannot make a server write checkpoints."""
     return hmac.digest(secret.encode(), f"{SEEN}-1:{text}".encode(), "sha256")[:8].hex()

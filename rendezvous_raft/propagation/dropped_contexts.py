@@ -1,4 +1,8 @@
-"""Counts and reports the contexts that could not be read or sent."""
+"""Counts and logs the contexts that could not be read or sent.
+
+Readers cannot wait for the writes that such a context names. Each loss increments
+`rendezvous_context_dropped_total`. The first loss for each carrier and reason also logs a warning.
+"""
 
 from __future__ import annotations
 

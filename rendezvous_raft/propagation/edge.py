@@ -1,8 +1,9 @@
-"""Limits what crosses the edge of an application: contexts from outside, and our headers.
+"""Decides whose contexts a service trusts, and which headers its HTTP responses get.
 
-A context has no signature, because the services of an application share no secret. It grants no
-rights, but a false one occupies a worker until its timeout. So a service can refuse the contexts of
-callers from outside. They still have the cookie and the token, which are signed.
+The *edge* is a service that users call directly. A context has no signature, because the services
+of an application share no secret. A context grants no privileges, but a forged one occupies a
+worker until its timeout. So `contexts_from` in the rules file can refuse the contexts of outside
+callers. Those callers still have the cookie and the token, which are signed.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ from rendezvous_raft.propagation.dropped_contexts import report_drop
 from rendezvous_raft.propagation.header_limits import size_of, space_beside
 
 Callers = Literal["anybody", "private", "nobody"]
-"""Whose contexts count, from the widest choice to the narrowest."""
+"""Whose contexts a service trusts, from the widest choice to the narrowest."""
 ADDRESS_HEADERS = ("forwarded", "x-forwarded-for", "x-real-ip")
 """The headers in which proxies name their callers."""
 ADDRESSES_BYTES_MAX = 1_024
-"""Room for about 20 proxies. A call with more counts as public, and its headers are not parsed."""
+"""Enough for about 20 proxies. A call with more counts as public, which bounds the parsing."""
 
 _ADDRESS = re.compile(r"[0-9A-Fa-f:.]{3,}")
 _NOT_A_CALLER = re.compile(r"\b(?:by|host)=[^;,]*", re.IGNORECASE)
@@ -31,13 +32,13 @@ _ends_with_ulid = re.compile(r"-[0-9A-Z]{26}$").search
 
 
 def is_among(callers: Callers, addresses: Iterable[str]) -> bool:
-    """Returns whether a call comes from such callers.
+    """Returns whether a call comes from the trusted callers.
 
     One public address makes the call public. So a caller gains nothing from false headers, as long
     as the outermost proxy adds the true address.
 
     Args:
-        callers: Whose contexts count.
+        callers: Whose contexts the service trusts.
         addresses: The address of the peer, and the values of `ADDRESS_HEADERS`.
     """
     if callers != "private":
@@ -62,7 +63,7 @@ def http_headers(
     method: str = "POST",
     own: Iterable[tuple[str, str]] = (),
 ) -> list[tuple[str, str]]:
-    """Returns our headers for a response: the context for a service, or the cookie for a user.
+    """Returns the headers to add to a response: the context for a service, cookies for a user.
 
     Args:
         call: The HTTP request.
@@ -73,7 +74,7 @@ def http_headers(
     if not (headers := call.response_headers()):
         return call.cookie_headers(is_secure=is_secure, method=method, own=own)
     if size_of(headers.items()) > space_beside(own):
-        report_drop("http", "the headers of the response leave too little room")
+        report_drop("http", "the headers of the response leave too little space")
         return [(name, "cut") for name in headers]  # An unreadable context reports the loss.
     return list(headers.items())
 

@@ -108,7 +108,7 @@ class ServerInterceptor(_Server, grpc.ServerInterceptor):
         continuation: Callable[[grpc.HandlerCallDetails], MethodHandler | None],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> MethodHandler | None:
-        """See `grpc.ServerInterceptor`."""
+        """Returns the method's handler, wrapped so that it runs within the call's request."""
         return self._within_request(continuation(handler_call_details), handler_call_details)
 
 
@@ -120,12 +120,15 @@ class AioServerInterceptor(_Server, grpc.aio.ServerInterceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[MethodHandler | None]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> MethodHandler | None:
-        """See `grpc.aio.ServerInterceptor`."""
+        """Returns the method's handler, wrapped so that it runs within the call's request."""
         return self._within_request(await continuation(handler_call_details), handler_call_details)
 
 
 def _within(call: IncomingCall, function: Handler, *, streams: bool) -> Handler:
-    """Returns a function of the same kind, because asyncio servers treat each kind differently."""
+    """Wraps a handler so that it runs within the call's request, and applies the call's hold.
+
+    The wrapper is the same kind of function, because asyncio servers treat each kind differently.
+    """
 
     def held(response: object) -> object:
         if call.hold is not None:
@@ -139,44 +142,45 @@ def _within(call: IncomingCall, function: Handler, *, streams: bool) -> Handler:
 
     @wraps(function)
     async def respond(request: object, context: grpc.ServicerContext) -> object:
-        with _answering(call, context) as answer:
-            return await held_async(await function(request, answer))
+        with _answering(call, context) as servicer:
+            return await held_async(await function(request, servicer))
 
     @wraps(function)
-    async def respond_often(request: object, context: grpc.ServicerContext) -> AsyncIterator[Any]:
-        with _answering(call, context) as answer:
-            async with aclosing(function(request, answer)) as responses:
+    async def stream(request: object, context: grpc.ServicerContext) -> AsyncIterator[Any]:
+        with _answering(call, context) as servicer:
+            async with aclosing(function(request, servicer)) as responses:
                 async for response in responses:
                     yield await held_async(response)
             await held_async(None)
 
     @wraps(function)
     def respond_in_thread(request: object, context: grpc.ServicerContext) -> object:
-        with _answering(call, context) as answer:
-            return held(function(request, answer))
+        with _answering(call, context) as servicer:
+            return held(function(request, servicer))
 
     @wraps(function)
-    def respond_often_in_thread(request: object, context: grpc.ServicerContext) -> Iterator[Any]:
-        with _answering(call, context) as answer:
-            responses = function(request, answer)
+    def stream_in_thread(request: object, context: grpc.ServicerContext) -> Iterator[Any]:
+        with _answering(call, context) as servicer:
+            responses = function(request, servicer)
             yield from responses if call.hold is None else map(held, responses)
             held(None)
 
     if inspect.iscoroutinefunction(function):
         return respond
     if inspect.isasyncgenfunction(function):
-        return respond_often
-    return respond_often_in_thread if streams else respond_in_thread
+        return stream
+    return stream_in_thread if streams else respond_in_thread
 
 
 @contextmanager
 def _answering(call: IncomingCall, context: grpc.ServicerContext) -> Generator[_ServicerContext]:
-    answer = _ServicerContext(call, context)
+    """Serves a call within the block. Then returns the context to the caller, also on an error."""
+    servicer = _ServicerContext(call, context)
     with serving(call.session):
         try:
-            yield answer
+            yield servicer
         finally:
-            answer.set_trailing_metadata(answer.trailing_metadata())
+            servicer.set_trailing_metadata(servicer.trailing_metadata())
 
 
 class _ServicerContext:
@@ -301,6 +305,8 @@ class _PendingCall:
 
 
 class _AioClientInterceptor:
+    """Sends the current context with an asyncio call, and updates it when the call ends."""
+
     def __init__(self, on_dropped: DropHook | None, *, baggage: bool) -> None:
         self._on_dropped, self._baggage = on_dropped, baggage
 

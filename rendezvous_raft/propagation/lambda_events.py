@@ -1,4 +1,8 @@
-"""The formats of AWS Lambda: batches of records, reports of failures, and responses to HTTP."""
+"""The formats of AWS Lambda: batches of records, reports of failures, and responses to HTTP.
+
+Each record of a batch may belong to another request. So `serverless.py` splits a batch with these
+functions, and calls the application's handler once for each record.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ class Record:
 
     @property
     def identifier(self) -> Json:
-        """The name by which Lambda can repeat it. None: its source only repeats whole events."""
+        """The name by which Lambda can repeat the record. None: it only repeats whole events."""
         match self.content:
             case (
                 {"messageId": str(name)}
@@ -136,6 +140,7 @@ def with_headers(event: Json, answer: Json, headers: Mapping[str, str]) -> Json:
 
 
 def _sequence(record: Json) -> str | None:
+    """Returns None for a standard SQS queue, which keeps no order. Other batches are in order."""
     match record:
         case {"messageId": _} if not str(record.get("eventSourceARN")).endswith(".fifo"):
             return None

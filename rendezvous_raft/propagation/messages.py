@@ -33,7 +33,7 @@ from rendezvous_raft.propagation.dropped_contexts import counting_drops
 ATTRIBUTES_MAX = 10
 """Attributes of a message in SQS. SNS passes no more than these on to a queue."""
 WRAPPERS_MAX = 5
-"""Envelopes around a message that are opened, for example one of SNS in a message of SQS."""
+"""The most nested envelopes that are opened, such as SNS within SQS. It bounds the recursion."""
 
 
 def context_fields(*, compat: bool = False, timeout: float = 10.0) -> dict[str, str]:
@@ -84,10 +84,10 @@ def message_attributes(
 
     Args:
         attributes: The application's own attributes. They are never replaced.
-        on_dropped: Called with `attributes_full` if there is no room for the context.
+        on_dropped: Called with `attributes_full` if there is no space for the context.
 
     Raises:
-        LimitExceeded: See `context_fields`.
+        LimitExceeded: Too many registrations are in flight.
     """
     merged = dict(attributes or {})
     context = context_with_space()

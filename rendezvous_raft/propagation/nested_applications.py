@@ -1,8 +1,13 @@
-"""Lets the outermost hook own an HTTP request that passes through several applications.
+"""Keeps an HTTP request a single request while it passes through several applications.
 
-Within one protocol, a key in the environment or scope tells the inner hooks. Bridges between WSGI
-and ASGI drop that key, and so do clients that call an application within its process. They keep the
-current session. But calls of other users can inherit that session too:
+For example, a Flask application is mounted in FastAPI, and each has Rendezvous's middleware. The
+outer middleware is the *owner* of the call: it alone starts the request and sets the cookies. The
+inner middleware must find the owner, or Flask's writes would belong to a second request.
+
+Within one protocol, a key in the WSGI environment or ASGI scope shows that there is an owner.
+Bridges between WSGI and ASGI drop that key, and so do clients that call an application within its
+process. They keep the current session, so the inner middleware finds the owner through the session.
+But other users' calls can inherit that session too, and must not join the owner's call:
 
 | the call | what tells it apart |
 |---|---|
@@ -28,7 +33,7 @@ _NO_LISTENER = frozenset({"", "None", "0", "80", "443"})
 
 
 class CallOwner:
-    """Offers a call to the hooks further in, until its response begins."""
+    """Lets the middleware of inner applications find a call, until its response begins."""
 
     __slots__ = ("__weakref__", "call", "listener")
 
@@ -45,7 +50,7 @@ class CallOwner:
 
 
 def is_marked(request: Mapping[str, Any]) -> bool:
-    """Returns whether a hook further out serves this very environment or scope.
+    """Returns whether an outer middleware serves this very environment or scope.
 
     The key is not enough, because a dispatcher may offer a call to one application after another.
     """

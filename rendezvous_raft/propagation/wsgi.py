@@ -36,7 +36,7 @@ _is_sent = lru_cache(maxsize=1_000)(
         r"HTTP|CONTENT_|DOCUMENT_|PATH_|QUERY_|REMOTE_|REQUEST_|SCRIPT_|SERVER_|SSL_|UWSGI_"
     ).match
 )
-"""Tells the variables that a web server sends from those of the process and of frameworks."""
+"""Matches the variables that a web server sends, and not those of the process or a framework."""
 
 
 class ContextMiddleware:
@@ -48,8 +48,10 @@ class ContextMiddleware:
 
     Args:
         app: The application.
-        on_dropped: See the middleware for ASGI.
-        start_request: See the middleware for ASGI.
+        on_dropped: Called with the reason when a received context is ignored. The request is
+            served all the same.
+        start_request: Starts a request for calls that have no context, for example
+            `client.request`. None: these calls get no context.
         admission: Only for the instrumentation, in place of `start_request`.
 
     Example:
@@ -92,7 +94,7 @@ class ContextMiddleware:
             write = start_response(status, combined(headers, new) if new else headers, *exc_info)
             return write if call.hold is None else partial(_write_after, call.hold.wait, write)
 
-        request = _Request(call.session)
+        request = _RequestSteps(call.session)
         file_wrapper = environ.get("wsgi.file_wrapper")
         files: list[object] = []
         if callable(file_wrapper) and not isinstance(file_wrapper, type):
@@ -116,7 +118,7 @@ class ContextMiddleware:
         return (_SizedBody if hasattr(body, "__len__") else _Body)(body, request, call)
 
     def _receive(self, environ: WSGIEnvironment) -> IncomingCall | None:
-        """Returns the call, or None if it is part of one that a hook further out owns."""
+        """Returns the call, or None if the middleware of an outer application serves it."""
         headers = {}
         if not environ.keys().isdisjoint(_HEADERS):
             headers = {name: environ[key] for key, name in _HEADERS.items() if key in environ}
@@ -150,6 +152,7 @@ def _size_of(environ: WSGIEnvironment, cookies: str) -> RequestSize:
 def _write_after(
     wait: Callable[[], object], write: Callable[[bytes], object], part: bytes
 ) -> object:
+    """Applies a hold to the `write` function that `start_response` returns."""
     wait()
     return write(part)
 
@@ -162,7 +165,11 @@ def _end(session: Session | None) -> None:
 def _wrap_file(
     wrapper: Callable[..., object], files: list[object], file: Any, *arguments: Any
 ) -> object:
-    """Notes the result of a file wrapper that has no class, such as that of uWSGI."""
+    """Calls a file wrapper that is no class, such as uWSGI's, and adds its result to `files`.
+
+    The middleware must recognise that result and return it unchanged, so that the server can use
+    `sendfile`.
+    """
     if _is_computed(file):
         return FileWrapper(file, *arguments)
     files.append(wrapper(file, *arguments))
@@ -180,11 +187,11 @@ def _is_computed(file: Any) -> bool:
     return False
 
 
-class _Request:
-    """Runs the steps of a request: the call, each part of the body, and `close`.
+class _RequestSteps:
+    """Runs the steps of a request within its session: the call, each part of the body, and `close`.
 
-    The steps run in the server's own context, and only our variable changes around them. A copy of
-    the context would lose what the application keeps there, such as Django's cache connections.
+    Only Rendezvous's context variable changes around a step. A copy of all context variables would
+    lose what the application keeps in them, such as Django's cache connections.
 
     A generator may yield within a block of its own, such as `use_context`. That block continues in
     the next step, and does not apply to the server in between.
@@ -210,7 +217,7 @@ class _Body:
     The server asks for them after the application has returned, perhaps from another thread.
     """
 
-    def __init__(self, parts: Iterable[bytes], request: _Request, call: IncomingCall) -> None:
+    def __init__(self, parts: Iterable[bytes], request: _RequestSteps, call: IncomingCall) -> None:
         self._parts = parts
         self._request = request
         self._call = call
@@ -237,7 +244,7 @@ class _Body:
 
 
 class _SizedBody(_Body):
-    """Servers set `Content-Length` for a response with only one part."""
+    """A body that keeps its `len`, because servers set `Content-Length` if it has only one part."""
 
     def __len__(self) -> int:
         return len(cast("Sized", self._parts))

@@ -1,4 +1,5 @@
-"""Follows a write to its end, and finds the evidence that a read needs. Knows no driver.
+"""Tracks each write until it ends, and finds the evidence that a read will see it.
 
-`instrument` and `shims` build on this package. `DESIGN.md` describes it; start with `reads.py`.
+This package knows no database driver. `instrument` and `shims` connect it to the drivers. Start
+with `DESIGN.md`, `writes.py` and `reads.py`.
 """

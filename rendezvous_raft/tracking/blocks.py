@@ -1,4 +1,8 @@
-"""The `with` blocks that change how writes and reads within them are tracked."""
+"""The `with` blocks that change how the writes and reads within them are tracked.
+
+Applications use `suppress` and `confirm_writes`. A shim enters `tracking` in its `track` block, so
+that the instrumentation does not track the same write a second time.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from rendezvous_raft.context import DecoratingBlock
 suppressed: ContextVar[bool] = ContextVar("rendezvous_suppressed", default=False)
 """Whether the caller is within `suppress`."""
 _tracked: ContextVar[tuple[set[str], ...]] = ContextVar("rendezvous_tracked", default=())
-"""For each `track` block, the service whose write it tracks. Its set is empty after the block."""
+"""One set for each enclosing `track` block. It holds the block's service until the block ends."""
 _confirmed: ContextVar[bool] = ContextVar("rendezvous_confirmed", default=False)
 
 
@@ -57,9 +61,10 @@ def is_suppressed() -> bool:
 
 @contextmanager
 def tracking(service: str) -> Generator[None]:
-    """Lets the instrumentation leave the data of a service alone within the block.
+    """Makes the instrumentation ignore the reads and writes of one service within the block.
 
-    The block tracks its writes of this data, and a read would wait for that very write.
+    A shim already tracks the write in this block. An instrumented read would wait for that write,
+    which cannot become visible before the block ends.
     """
     own = {service}
     _tracked.set((*filter(None, _tracked.get()), own))
@@ -72,7 +77,7 @@ def tracking(service: str) -> Generator[None]:
 
 
 def tracks_any() -> bool:
-    """Returns False if no `track` block is around the caller."""
+    """Returns whether the caller may be within a `track` block. False is certain."""
     return bool(_tracked.get())
 
 

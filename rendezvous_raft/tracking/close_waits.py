@@ -1,8 +1,15 @@
-"""Waits until some branches of a request are closed in all regions, for holds and for work.
+"""Waits until selected branches of a request are closed in all regions.
 
-A wait at a node selects branches by their service, and fails for a service that the request has not
-used. Here the caller selects single branches, and may select none. So a description of the request
-decides, and a wait only fills the time until the next description.
+Two features need this: a hold, which delays a response until its writes have replicated, and
+`awaited`, which waits for a background job. `wait_request` alone cannot serve them. It selects
+whole services, and fails for a service that the request has not used.
+
+So only `describe_request`, which lists the open branches, decides that the wait is over.
+`wait_request` serves as a pause between two descriptions, and ends early if the branches close.
+
+For example, a request has committed one write to `shop`, and keeps a second transaction open. A
+hold selects only the first branch. Every `wait_request` for `shop` times out because of the second
+branch. The hold ends with the first description that no longer lists the first branch.
 """
 
 from __future__ import annotations
@@ -34,13 +41,16 @@ if TYPE_CHECKING:
     from rendezvous_raft.client.results import BranchDescription
 
 PAUSE_S_MAX = 1.0
-"""The longest wait between two descriptions."""
+"""The longest pause between two descriptions. It limits how long a close can go unnoticed."""
 PAUSE_S_MIN = 0.02
-"""The first one, if the wait may cover more branches than the caller has selected."""
+"""The first pause, if branches that are not selected may keep `wait_request` from ending early.
+
+Later pauses grow, so that a long wait does not flood the node with calls.
+"""
 
 
 class CloseWaiter:
-    """Asks one client's node. After an outage, it does not ask for a few seconds."""
+    """Waits for closes through one client. During a known outage, its waits fail at once."""
 
     def __init__(self, client: Client | AsyncClient) -> None:
         self.client: Any = client
@@ -56,7 +66,7 @@ class CloseWaiter:
         """Returns when no selected branch is open. With a `Client`, it never suspends.
 
         Args:
-            session: The request. It learns the revision at which that is so.
+            session: The request. It learns the revision at which the branches are closed.
             named: Branches to consider although they may not be registered yet.
             selects: Returns whether to wait for an open branch.
             timeout_s: How long to wait. The node is asked at least once.
@@ -73,12 +83,14 @@ class CloseWaiter:
         try:
             with use_session(session):
                 required = sorted(set(named) - {UNCONFIRMED})
-                late = await self._first_open(session, required, selects, began_s + timeout_s)
+                overdue = await self._first_open(session, required, selects, began_s + timeout_s)
         except RendezvousError as error:
             await self.outage.note_failure(self.client, session, error, began_s)
             raise
-        if late:
-            raise DeadlineExceeded(f"the branch {late}", details={"evidence": Reason.TIMEOUT.value})
+        if overdue:
+            raise DeadlineExceeded(
+                f"the branch {overdue}", details={"evidence": Reason.TIMEOUT.value}
+            )
 
     async def _first_open(
         self,
@@ -87,13 +99,13 @@ class CloseWaiter:
         selects: Callable[[BranchDescription], bool],
         deadline_s: float,
     ) -> str:
-        """Says which branch is missing or open at the deadline. Empty: there is none."""
+        """Waits, and returns a text about a branch that missed the deadline. Empty: none did."""
         began_s = clock.monotonic()
         while True:
-            some = required[:REQUIRED_BRANCHES_MAX]
+            batch = required[:REQUIRED_BRANCHES_MAX]
             timeout_s = max(deadline_s - clock.monotonic(), ANSWER_S)
-            branches, missing = await self._describe(session, some, timeout_s)
-            required = missing + required[len(some) :]
+            branches, missing = await self._describe(session, batch, timeout_s)
+            required = missing + required[len(batch) :]
             selected = [one for one in branches if selects(one)]
             if not (selected or missing):
                 if required:
@@ -105,7 +117,8 @@ class CloseWaiter:
             is_exact = not missing and len(selected) == sum(b.service in services for b in branches)
             services.update(horizon.split(one)[0][:-1] for one in missing)
             pause_s = PAUSE_S_MAX if is_exact else PAUSE_S_MIN + (clock.monotonic() - began_s) / 2
-            with suppress(DeadlineExceeded, RequestNotFound, UnknownName):  # see the next round
+            # The next description shows whatever this wait has missed.
+            with suppress(DeadlineExceeded, RequestNotFound, UnknownName):
                 await resolved(
                     self.client.wait_request(
                         services=sorted(services - {""}),
@@ -121,7 +134,7 @@ class CloseWaiter:
     async def _describe(
         self, session: Session, required: list[str], timeout_s: float
     ) -> tuple[list[BranchDescription], list[str]]:
-        """Returns the open branches of the request, and the required ones that it lacks."""
+        """Returns the request's open branches, and the required ids that are not registered."""
         from rendezvous_raft.client.results import ScopeDescription  # noqa: PLC0415 - loads slowly
 
         branches: list[BranchDescription] = []

@@ -1,4 +1,12 @@
-"""Writes markers in the background that could not be written with their call."""
+"""Retries markers in the background that could not be written together with their data.
+
+A failed marker must not fail the application's write. But the context already names the marker, so
+readers of replicas wait or fall back to the primary until the marker exists.
+
+For example, a migration has dropped the marker table. Orders still commit, and their markers join
+the queue of their server. One worker retries them with a back-off. When an operator has created the
+table again, the worker writes the markers and ends.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +27,12 @@ from rendezvous_raft.tracking.missing_evidence import reported
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 RETRY_BYTES = 8_000
-"""The memory of a failed marker. Most of it are the settings for a new connection."""
+"""What a queued marker counts against the process's memory limit for background queues.
+
+The settings for a new connection take most of this memory.
+"""
 RETRY_S = 3_600.0
-"""How long a failed marker is retried."""
+"""How long a marker is retried. Markers that can never succeed must not fill the queue forever."""
 
 MARKER_FAILED = (
     "The marker of %s could not be written to %s, so readers of replicas wait. The call itself is"
@@ -31,8 +42,8 @@ MARKER_LOST = "The marker of %s is not retried any more, so its branch stays ope
 
 _log = Logger("rendezvous_raft.tracking.retries")  # the released name
 
-_Place = tuple[str, asyncio.AbstractEventLoop | None]
-"""A server, and the event loop of the connections to it."""
+_QueueKey = tuple[str, asyncio.AbstractEventLoop | None]
+"""A server, and the event loop of its connections. The loop is None for a synchronous driver."""
 
 
 class MarkerRetries:
@@ -44,27 +55,32 @@ class MarkerRetries:
     def reset(self) -> None:
         """Forgets all markers. After a fork, they are left to the parent."""
         self._lock = threading.RLock()
-        self._queues: dict[_Place, deque[tuple[str, float, Callable[[], object]]]] = {}
+        self._queues: dict[_QueueKey, deque[tuple[str, float, Callable[[], object]]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     def add(
         self,
-        place: _Place,
+        key: _QueueKey,
         branch_id: str,
         error: BaseException | None,
         retry: Callable[[], object],
     ) -> None:
-        """Calls a function until it has written a marker. No error: this is the first attempt.
+        """Queues a marker, and starts a worker for its server if there is none. Never blocks.
 
-        The function may stay for an hour. It must not refer to a session, an error or a connection.
+        Args:
+            key: The server, and the event loop in which `retry` must run.
+            branch_id: Names the marker in the log.
+            error: Why the first attempt has failed. None: there was no attempt.
+            retry: Writes the marker, or raises. It may stay queued for an hour, so it must not keep
+                a session, an error or a connection alive.
         """
-        server, loop = place
-        if not budget.take(place, RETRY_BYTES):
+        server, loop = key
+        if not budget.take(key, RETRY_BYTES):
             _report_loss(server, branch_id, FULL)
             return
         with self._lock:
-            has_worker = place in self._queues
-            queue = self._queues.setdefault(place, deque())  # `budget` limits it
+            has_worker = key in self._queues
+            queue = self._queues.setdefault(key, deque())  # `budget` limits it
             queue.append((branch_id, clock.monotonic() + RETRY_S, retry))
         if has_worker:
             return
@@ -73,22 +89,22 @@ class MarkerRetries:
 
         def abandon(_: object) -> None:
             with self._lock:
-                if self._queues.get(place) is queue:
-                    del self._queues[place]
-                    budget.give_back(place, RETRY_BYTES * len(queue))
+                if self._queues.get(key) is queue:
+                    del self._queues[key]
+                    budget.give_back(key, RETRY_BYTES * len(queue))
                     count_dropped("marker", len(queue))
                     for lost_id, _, _ in queue:
                         _log.error(MARKER_LOST, lost_id, "its event loop or thread has ended")
 
         if loop is not None:
-            task = loop.create_task(self._work(place, clock.sleep_async), context=Context())
+            task = loop.create_task(self._work(key, clock.sleep_async), context=Context())
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard, context=Context())
             task.add_done_callback(abandon, context=Context())
             return
-        try:  # Nothing waits for this thread: a missing permission would delay every exit.
+        try:  # Nothing waits for this thread: a missing privilege would delay every exit.
             worker = threading.Thread(
-                target=lambda: run_now(self._work(place, time.sleep)),
+                target=lambda: run_now(self._work(key, time.sleep)),
                 name="rendezvous-markers",
                 daemon=True,
             )
@@ -96,8 +112,9 @@ class MarkerRetries:
         except RuntimeError:
             abandon(None)
 
-    async def _work(self, place: _Place, sleep: Callable[[float], object]) -> None:
-        queue, backoff = self._queues[place], Backoff()
+    async def _work(self, key: _QueueKey, sleep: Callable[[float], object]) -> None:
+        """Retries the markers of one server in turn, until its queue is empty."""
+        queue, backoff = self._queues[key], Backoff()
         await resolved(sleep(backoff.note_failure()))
         while True:
             branch_id, end_s, retry = queue[0]
@@ -107,20 +124,20 @@ class MarkerRetries:
                 backoff.note_success()
             except Exception as error:  # noqa: BLE001 - any driver
                 if clock.monotonic() < end_s:
-                    queue.rotate(-1)  # the others may use a role that has the permission
+                    queue.rotate(-1)  # Other markers may use a role that has the privilege.
                     await resolved(sleep(backoff.note_failure()))
                     continue
-                _report_loss(place[0], branch_id, error)
+                _report_loss(key[0], branch_id, error)
             with self._lock:
                 queue.popleft()
-                budget.give_back(place, RETRY_BYTES)
+                budget.give_back(key, RETRY_BYTES)
                 if not queue:
-                    del self._queues[place]
+                    del self._queues[key]
                     return
 
 
 def _report_loss(server: str, branch_id: str, error: BaseException | str) -> None:
-    """Counts a marker. Logs the first of those that a server loses for one reason."""
+    """Counts a marker that is given up. Logs only the first for each server and kind of error."""
     count_dropped("marker", 1)
     if reported.add((MARKER_LOST, server, type(error))):
         _log.error(MARKER_LOST, branch_id, error)

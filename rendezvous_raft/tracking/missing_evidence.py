@@ -1,4 +1,9 @@
-"""Describes why a read has no evidence, and reports a lasting cause once, with its remedy."""
+"""The errors that say why a read has no evidence, and the remedies that go with them.
+
+`reads.py` raises such an error if the read fails closed, and logs it if the read fails open. Some
+causes, such as a missing marker table, affect every request until an operator acts. `reported` lets
+a process log such a cause once an hour, with its entry of `REMEDIES`.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,7 @@ from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.sources import StaleSnapshot
 
 REMEMBERED_MAX = 1_000
-"""Keys in a `ExpiringSet`."""
+"""The most keys in an `ExpiringSet`, which bounds its memory. A full set forgets all keys."""
 REMEMBERED_S = 3_600.0
 """After this time, a cause that still exists is reported again."""
 
@@ -53,7 +58,7 @@ REMEDIES = {
     ),
     EvidenceGap.NO_CHECKPOINT: _NO_PRIMARY,
 }
-"""For the causes that concern many requests alike."""
+"""What an operator can do about each cause that affects many requests."""
 
 
 class ExpiringSet:
@@ -84,7 +89,7 @@ reported = ExpiringSet()
 
 
 def missing(server: str, branch_id: str, detail: str) -> RendezvousError:
-    """Returns the error for a write that has not arrived."""
+    """Returns the error for a write that has not reached the server in time."""
     return DeadlineExceeded(
         f"nothing was read: {server} lacks the write {branch_id}{detail}",
         details={"evidence": Reason.TIMEOUT.value},
@@ -92,7 +97,7 @@ def missing(server: str, branch_id: str, detail: str) -> RendezvousError:
 
 
 def unseen(server: str, branch_id: str, cause: object, reason: Reason) -> RendezvousError:
-    """Returns the error for a marker that nobody can look for."""
+    """Returns the error for a write whose marker cannot be checked on the server."""
     return VisibilityUnknown(
         f"nothing was read: {server} cannot show the write {branch_id}: {cause}",
         details={"evidence": reason.value},
@@ -100,7 +105,7 @@ def unseen(server: str, branch_id: str, cause: object, reason: Reason) -> Rendez
 
 
 def no_checkpoint(server: str, cause: object) -> RendezvousError:
-    """Returns the error for `EvidenceGap.NO_CHECKPOINT`."""
+    """Returns the error for a read that needs a checkpoint, and could not get one."""
     return VisibilityUnknown(
         f"nothing was read: no checkpoint shows that {server} is up to date: {cause}",
         details={"evidence": Reason.NO_CHECKPOINT.value},
@@ -108,7 +113,7 @@ def no_checkpoint(server: str, cause: object) -> RendezvousError:
 
 
 def stale(server: str, branch_id: str) -> RendezvousError:
-    """Returns the error for `EvidenceGap.OLD_SNAPSHOT`."""
+    """Returns the error for a transaction whose snapshot is older than a required write."""
     return StaleSnapshot(
         f"nothing was read: the transaction on {server} does not show the write {branch_id},"
         " because its snapshot is older. Begin a new transaction, or use READ COMMITTED",
@@ -117,7 +122,7 @@ def stale(server: str, branch_id: str) -> RendezvousError:
 
 
 def unwatched(server: str, branch_id: str) -> RendezvousError:
-    """Returns the error for `EvidenceGap.UNWATCHED`."""
+    """Returns the error for a server that lacks a write which the monitors have seen elsewhere."""
     return VisibilityUnknown(
         f"{server} lacks the write {branch_id}. {UNWATCHED}. If it has other data, leave it out of"
         " `servers` in the rule",

@@ -1,5 +1,7 @@
 """Counts and logs what `rendezvous run --observe` finds, with the place in the application's code.
 
+In this mode no read waits or falls back. Rendezvous only records whether the read was stale.
+
 An application has many processes, and some end without running their exit handlers. So each process
 sends its findings at once through a named pipe to `rendezvous run`, which prints the summary.
 """
@@ -29,11 +31,14 @@ from rendezvous_raft.system.callers import place_in_application
 VARIABLE = "RENDEZVOUS_OBSERVE"
 PIPE_VARIABLE = "RENDEZVOUS_OBSERVE_PIPE"
 PLACES_MAX = 1_000
-"""Places that a process tells apart."""
+"""The most places that a process counts separately, which bounds its memory."""
 NAME_LENGTH_MAX = 60
-"""Of a route, a task or a table. A line has to fit into one write to the pipe."""
+"""The longest name of a route, task or table. A finding must fit into one atomic pipe write."""
 ROUTES_MAX = 20
-"""Routes that a process tells apart for one line and table. A path may contain any name."""
+"""The most routes that are counted separately for one line of code and one table.
+
+Paths such as `/users/ann` would otherwise use up `PLACES_MAX`, and hide other stale reads.
+"""
 
 
 class Finding(StrEnum):
@@ -42,11 +47,11 @@ class Finding(StrEnum):
     FRESH = "fresh"
     """The server of a read had all writes of the request."""
     STALE = "stale"
-    """It lacked one."""
+    """The server of a read lacked a write of the request."""
     UNKNOWN = "unknown"
     """There was no evidence either way."""
     UNPROTECTED = "unprotected"
-    """A replica was read without the context that names the writes to look for."""
+    """A replica was read without a context, so the writes that the read needs are not known."""
     REFUSED = "refused"
     """A write that cannot be tracked would have raised `NotSupported`."""
     UNTRACKED = "untracked"
@@ -86,7 +91,7 @@ def name_data(name: str) -> None:
 
 
 def place_for_later() -> str:
-    """Returns the caller's place with its route and data, for a finding of another thread."""
+    """Returns the caller's place, route and table, so that another thread can `note` a finding."""
     return _described(place_in_application(), _data.get())
 
 
@@ -112,7 +117,7 @@ def note(finding: Finding, service: str, place: str = "", cause: str = "") -> No
 
 
 def add_line(counts: Counter[Key], line: bytes) -> None:
-    """Adds what a process has sent through the pipe."""
+    """Adds one line from the pipe to the counts. Ignores a damaged line."""
     with suppress(TypeError, ValueError):
         finding, service, place, count = json.loads(line)
         counts[str(finding), str(service), str(place)] += int(count)
@@ -158,10 +163,10 @@ def _described(place: str, data: str) -> str:
 
 
 def _send() -> None:
-    """Sends the counts. If the pipe is full, the next call does."""
+    """Sends the unsent counts to `rendezvous run`. If the pipe is full, the next call does."""
     if not (path := os.environ.get(PIPE_VARIABLE)):
         return
-    # It stays closed between two calls: a daemon closes all descriptors, and reuses their numbers.
+    # The pipe does not stay open: a daemon closes all descriptors, and reuses their numbers.
     with suppress(OSError):
         pipe = os.open(path, os.O_WRONLY | os.O_NONBLOCK)
         try:
@@ -187,6 +192,7 @@ def _print_unsent() -> None:
 
 
 def _forget() -> None:
+    """Leaves the unsent counts to the parent after a fork."""
     global _lock  # noqa: PLW0603 - another thread may have held it
     _lock = threading.RLock()
     _unsent.clear()

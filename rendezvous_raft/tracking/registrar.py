@@ -1,7 +1,13 @@
 """Registers the branches of writes in the background, and closes those whose write has failed.
 
-A registration is a small record, which waits in a queue of `client/batches.py`. The functions here
-say which methods of the client a batch calls if it cannot go straight to the stream.
+A writer creates a `Registration` and continues. The registration waits in a queue of
+`client/batches.py`, which normally sends it on the client's shared stream. Where that is not
+possible, a worker thread calls the client's methods through `_register` and `_close`.
+
+A withdrawn branch is queued for its close exactly once, and only after it is registered. For
+example, a transaction rolls back while its registration is in flight. `withdraw` then only notes
+that a close is due, and `end` queues the close when the answer arrives. If the answer arrives
+first, `withdraw` queues the close. The two methods may run in different threads, without a lock.
 """
 
 from __future__ import annotations
@@ -29,7 +35,7 @@ from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 RECORD_BYTES = 1_000
-"""The memory of a queued registration without its texts, if it is the only one of its request."""
+"""What a registration counts against the memory limit for background queues, without its texts."""
 
 WRITTEN = (
     "The datastore has executed the write, but its branch is not registered. Readers without the"
@@ -43,16 +49,16 @@ _log = Logger("rendezvous_raft.shims.tracking")
 
 
 class Registration:
-    """The branch of one write. The context names it at once. No method blocks.
+    """The background registration of one write's branch. No method blocks.
 
-    It ends when the branch is registered, or with the reason why it is not. Hardly anybody waits
-    for that. A future consists of a dozen objects, which the application's garbage collector would
-    visit for each write, so there is none until somebody asks for it.
+    The context names the branch at once. The registration ends when the cluster has acknowledged
+    the branch, or with an error. Few callers wait for that end, so a future is created only for
+    those who ask. Each future would add a dozen objects for the garbage collector to visit.
 
-    It may outlive its request by a whole outage, so it keeps nothing of that request alive.
+    During an outage, a registration outlives its request. So it refers to the session only weakly.
 
     Args:
-        client: The client that registers it.
+        client: The client that registers the branch.
         session: The request.
         spec: The branch, with its id.
         is_urgent: Whether the writer will wait for the end. The branch then skips the queue, and
@@ -72,7 +78,7 @@ class Registration:
         texts = f"{self.branch_id}{session.request_id}{session.zone or ''}{spec.service}{spec.tag}"
         self.size_bytes = RECORD_BYTES + len(texts) + len(spec.locator or b"")
         self._due_close: list[Registration] | None = None
-        """Has this branch from `withdraw` until one thread takes it out, and queues its close."""
+        """Holds this registration from `withdraw` on. The thread that pops it queues the close."""
         self.is_over, self.notice_id = False, ""
         self.error: BaseException | None = None
         self._futures: list[Future[None]] = []
@@ -86,15 +92,15 @@ class Registration:
         future: Future[None] = Future()
         self._futures.append(future)  # first, so that this thread or the one in `end` sees it
         if self.is_over:
-            self._tell(future)
+            self._complete(future)
         return future
 
     def withdraw(self, *, with_notice: bool = False) -> None:
         """Closes the branch, because nothing was written.
 
         Args:
-            with_notice: Also adds a closed branch that says so. It tells readers who look for the
-                marker of a closed branch that this one has none.
+            with_notice: Also registers and closes a *notice*, a second branch whose locator names
+                this one. It tells readers not to wait for the marker of the withdrawn branch.
         """
         if with_notice:  # A repeated close must not register a second notice.
             self.notice_id = _ids.branch_id(self.spec.service)
@@ -113,10 +119,10 @@ class Registration:
         if self._due_close:
             self._queue_close(self._due_close)
         for future in self._futures:
-            self._tell(future)
+            self._complete(future)
         self._futures.clear()  # their callbacks may refer to this object
 
-    def _tell(self, future: Future[None]) -> None:
+    def _complete(self, future: Future[None]) -> None:
         with suppress(InvalidStateError):  # it was cancelled, or the other thread was faster
             if self.error is None:
                 future.set_result(None)
@@ -142,7 +148,7 @@ def confirm(registration: Registration) -> None:
 
 
 async def confirm_async(registration: Registration) -> None:
-    """See `confirm`."""
+    """Waits until the branch of an executed write is registered, or raises why it is not."""
     with suppress(RendezvousError):
         await asyncio.wrap_future(registration.future())
     confirm(registration)
@@ -177,11 +183,13 @@ def _run(
     batch: Sequence[Registration],
     timeout_s: float | None,
 ) -> None:
+    """Runs `_register` or `_close` to its end in a worker thread."""
     run = asyncio.run if isinstance(batch[0].client, AsyncClient) else run_now
     run(steps(batch, timeout_s))
 
 
 async def _register(batch: Sequence[Registration], timeout_s: float | None) -> None:
+    """Registers branches of one request through the client's methods."""
     client, specs = batch[0].client, [one.spec for one in batch]
     # With `strict_names`, the branch is registered, and its readers get the error.
     with use_session(batch[0].request.restored()), suppress(UnknownName):
@@ -193,6 +201,7 @@ async def _register(batch: Sequence[Registration], timeout_s: float | None) -> N
 
 
 async def _close(batch: Sequence[Registration], timeout_s: float | None) -> None:
+    """Closes withdrawn branches in all regions, together with their notices."""
     client, request_id = batch[0].client, batch[0].request.request_id
     branch_ids = [one.branch_id for one in batch]
     notices = [
@@ -220,6 +229,7 @@ async def _close(batch: Sequence[Registration], timeout_s: float | None) -> None
 
 
 def _end(batch: Sequence[Registration], error: BaseException | None) -> None:
+    """Ends the registrations of a batch. Logs one line if the batch was given up."""
     if error is not None:
         name = batch[0].branch_id + (f" (and {len(batch) - 1} more)" if len(batch) > 1 else "")
         if batch[0].is_over:

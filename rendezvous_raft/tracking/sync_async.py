@@ -1,7 +1,7 @@
-"""Lets one coroutine function serve both a synchronous driver and its twin for asyncio.
+"""Lets one coroutine function serve both synchronous drivers and drivers for asyncio.
 
-The function wraps each call of the driver in `await resolved(...)`. With a synchronous driver it
-never suspends, so `run_now` can run it without an event loop.
+The function wraps each call of the driver, as in `await resolved(cursor.execute(query))`. With a
+synchronous driver it never suspends, so `run_now` can run it without an event loop.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def run_now(steps: Coroutine[Any, Any, ResultT]) -> ResultT:
     """Runs a coroutine that never suspends, and returns its result.
 
     Raises:
-        RuntimeError: It has awaited something that needs an event loop.
+        RuntimeError: The coroutine has awaited something that needs an event loop.
     """
     try:
         steps.send(None)

@@ -1,7 +1,12 @@
-"""Counts the reads of replicas that no request protects, and warns once of each place.
+"""Reports reads of replicas that Rendezvous cannot protect, so that none is stale in silence.
 
-The hooks of a datastore find out whether a server is a replica only if there is no request, or if
-`Session.unprotected` is set. So ordinary requests pay nothing.
+Such a read runs outside of any request, for a task that came without a context, or while the
+request's own transaction is still open. Each one increments
+`rendezvous_reads_without_evidence_total`. The first one at each line of the application's code also
+logs a warning.
+
+An instrumentor asks whether a server is a replica only if there is no request, or if
+`Session.unprotected` is set. So ordinary requests pay nothing for `note_read`.
 """
 
 from __future__ import annotations
@@ -17,7 +22,10 @@ from rendezvous_raft.tracking.script_session import ScriptSession
 from rendezvous_raft.tracking.sources import RuleSettings
 
 PLACES_MAX = 20
-"""Places in the code of which a process warns. Reads at further places are only counted."""
+"""The most places in the code that get a warning, which bounds the memory and the log.
+
+Reads at further places only increment the metric.
+"""
 _CAUSES = {
     Reason.NO_REQUEST: "outside of any request",
     Reason.NO_CONTEXT: "for a task or message that came without a context",
@@ -38,10 +46,14 @@ class ContextlessSession(Session):
 
 
 def note_read(rules: Sequence[RuleSettings], *, is_replica: bool, has_source: bool = True) -> None:
-    """Counts a read of the data of these rules, unless the current request protects it.
+    """Counts a read as one without evidence, unless the current request protects it.
 
-    Some replicas look like primaries. So if a context was expected and is missing, the first read
-    counts on any server. If a starting process waits with a `Source`, that wait does the counting.
+    Args:
+        rules: The rules for the data that is read.
+        is_replica: Whether the server is known to be a replica. Some replicas cannot be told from a
+            primary. So if an expected context is missing, the first read counts on any server.
+        has_source: Whether the read can check for markers. A script's read may then get a
+            checkpoint, so `startup_reads.py` decides whether to count it.
     """
     session = current_session()
     if session is not None:  # A fresh read needs no context.
@@ -50,11 +62,11 @@ def note_read(rules: Sequence[RuleSettings], *, is_replica: bool, has_source: bo
     if not (name and rules and (claim_missing_context() or is_replica)):
         return
     reason, service = Reason(name), rules[0].service
-    start = session if isinstance(session, ScriptSession) and session.is_starting else None
+    script = session if isinstance(session, ScriptSession) and session.is_starting else None
     if not observations.is_on():
-        if not (has_source and start):
+        if not (has_source and script):
             count(reason, service)
-    elif not (start and start.is_script and start.markers):  # Its markers judge such a read.
+    elif not (script and script.is_script and script.markers):  # A marker check judges those.
         finding = observations.Finding.UNPROTECTED
         observations.note(finding, service, place_in_application(), f"it runs {_CAUSES[reason]}")
 

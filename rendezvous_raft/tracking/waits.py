@@ -1,7 +1,8 @@
-"""Waits before a read, for code that reads without calling `wait_request` itself.
+"""Waits at a node before a read, for code that does not call `wait_request` itself.
 
-The function handler and the instrumentation use this. A read goes ahead on evidence that its data
-is visible. Without evidence, `client/evidence.py` applies the policy of the application.
+The handler for serverless functions and the instrumentation use this. A read runs once the node
+reports that the request's writes are visible. Without that evidence, `client/evidence.py` applies
+the application's policy: it raises the error, or counts the read and lets it run.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class WaitBeforeRead:
-    """A wait with a policy. Returns when the caller may read.
+    """The settings of a wait at a node, and the policy for a wait that brings no evidence.
 
     Args:
         services: The services whose writes must be visible.
@@ -68,7 +69,7 @@ class WaitBeforeRead:
         return None
 
     async def wait_async(self, client: AsyncClient, timeout_s: float) -> WaitResult | None:
-        """See `wait`."""
+        """Does what `wait` does, without blocking the event loop."""
         try:
             return await self.ask_async(client, timeout_s)
         except RendezvousError as error:
@@ -101,7 +102,7 @@ class WaitBeforeRead:
     async def ask_async(
         self, client: AsyncClient, timeout_s: float, *, continues: bool = False
     ) -> WaitResult | None:
-        """See `ask`."""
+        """Does what `ask` does, without blocking the event loop."""
         if _is_blank():
             return None
         with _accepting_absence():
@@ -123,6 +124,7 @@ class WaitBeforeRead:
 
 
 def _is_blank() -> bool:
+    """Returns whether the current request cannot have writes, so that no node need be asked."""
     return (session := entered_session()) is not None and session.is_blank
 
 

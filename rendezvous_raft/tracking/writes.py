@@ -1,14 +1,22 @@
-"""Follows a write from its first statement to its end, and remembers where it was committed.
+"""Tracks a write from its first statement to its end, and remembers where it was committed.
 
-The context names the marker from the first statement on. With a cluster, the write is a branch too,
-which is registered as soon as somebody may ask the cluster for it (`Session.defer`).
+An instrumentor creates a `Write`, stores its markers with the data, and reports the outcome. The
+context names the markers from the first statement on. With a cluster, each marker is also a branch,
+which is registered as soon as somebody may ask the cluster about it (`Session.defer`).
 
 | the write ends with | its marker | its branch |
 |---|---|---|
 | `committed` | replaces those that its server already had | monitors close it |
 | `rolled_back` | leaves the context. If that was sent, it is written without data | is closed |
 | `in_doubt` | stays in the context | stays open until a monitor finds the marker |
-| `marker_failed` | is written again in the background | the same |
+| `marker_failed` | is written again in the background | stays open until a monitor finds it |
+
+A new marker replaces an earlier one in the context only if the server was known to have the earlier
+write before the new write began. Replicas apply writes in order, so a replica with the new marker
+has both writes. This keeps the context small.
+
+For example, a request commits A and then B on one primary. Its context names only B. If a failover
+happens between the two, the new primary may have lost A, so the context names both.
 """
 
 from __future__ import annotations
@@ -50,11 +58,17 @@ if TYPE_CHECKING:
     from rendezvous_raft.tracking.registrar import Registration
 
 ENDED_MAX = 25_000
-"""Ended writes that a process remembers at least. Reads look for the markers of older ones."""
+"""A process remembers between this many and twice as many ended writes, which bounds its memory.
+
+A read needs a marker check for an older write, even on the server that has committed it.
+"""
 UNREPLACED_MAX = 3
-"""With so many markers of other processes for its server, a write looks for them."""
+"""A write first checks for other processes' markers once the context has this many for its server.
+
+The check costs a query. Without it, the context would grow until it has to drop markers.
+"""
 CLOCK_ERROR_MS_MAX = 60_000
-"""How far the time in an id may differ from the clock of its server."""
+"""How far the time in a branch id may differ from the server's clock. `ServerClock` says why."""
 
 _ids = IdFactory(now_ms=clock.time_ms)
 _failures: Counter[str] = Counter()
@@ -66,7 +80,12 @@ def failed_markers() -> dict[str, int]:
 
 
 class ServerClock:
-    """The time of a server. Horizons follow it, so a wrong clock here must not get into an id."""
+    """Supplies the time for new branch ids, corrected by the clock of a database server.
+
+    Old markers are deleted. So a write whose id is older than the server's *horizon*, about an hour
+    ago, counts as visible without its marker. If this machine's clock were two hours slow, all its
+    writes would count as visible at once, and reads would be stale.
+    """
 
     __slots__ = ("_first_ms", "_offset_ms")
 
@@ -75,7 +94,7 @@ class ServerClock:
         self._first_ms = 0
 
     def stay_after(self, latest_horizon: str) -> None:
-        """Keeps new ids clear of a horizon that was stored while the server's clock was ahead."""
+        """Makes new ids later than a horizon that was stored while the server's clock was ahead."""
         if len(latest_horizon) == horizon.TIME_LENGTH and not latest_horizon.strip(horizon.DIGITS):
             self._first_ms = max(self._first_ms, horizon.time_ms(latest_horizon) + 1)
 
@@ -85,7 +104,7 @@ class ServerClock:
         return self._offset_ms is not None
 
     def now_ms(self) -> int:
-        """Returns the time of this machine, unless that of the server is far from it."""
+        """Returns this machine's time, or the server's time if the two are far apart."""
         own_ms = clock.time_ns() // 1_000_000
         if self._offset_ms is None:
             return max(own_ms, self._first_ms)
@@ -105,18 +124,20 @@ class UnwrittenMarkers(NamedTuple):
 
 
 class Write:
-    """A call or a transaction that changes data. Only the first call that ends it counts.
+    """A call or a transaction that changes data.
 
-    Any thread may end it, also after the request. Only `confirm` blocks or raises.
+    Any thread may report the outcome, also after the request has ended. Only the first outcome
+    counts. Only `confirm` and `confirm_async` wait or raise.
 
     Args:
-        client: Registers its branches. None: standalone.
+        client: Registers the write's branches. None: standalone.
         session: The request.
         server: `host:port/database`.
-        origin: Names the data of the server. See `Source.origin` and `Source.explain`.
-        witness: The connection. None: all connections to `server` reach the same server.
+        origin: The id of the database, which a primary shares with its replicas.
+        witness: The markers seen on the write's connection, and the identity of its server. None:
+            all connections to `server` reach the same server.
         ulid: Returns what a new branch id ends with.
-        locator: That of its branches. Empty: `BESIDE` and the origin.
+        locator: Tells monitors where the data is. Empty: `BESIDE` and the origin.
         is_async: Whether the driver is one for asyncio. None: whether the client is.
     """
 
@@ -142,13 +163,15 @@ class Write:
         self.markers: list[tuple[Any, str]] = []
         """The branch id to store for each rule."""
         self.is_marked = False
-        """Whether it has ended with `committed`."""
+        """Whether the write has ended with `committed`."""
         self.is_awaited = False
-        """Whether it was rolled back after its context had left, so that it needs its marker."""
+        """Whether the write was rolled back after the context was sent. A reader may already wait
+        for the marker, so the instrumentor must write the marker without data."""
         self.is_pending = False
-        """Whether it has changed data in a transaction that outlasts the call."""
+        """Whether the write has changed data in a transaction that outlasts the call."""
         self.is_missed_on: dict[str, bool] = {}
-        """For each replica that its request has read meanwhile, whether it holds the same data."""
+        """For each replica that the request has read before the commit, whether that replica holds
+        the database of this write."""
         self._client, self._origin, self._ulid = client, origin, ulid
         self._locator = (locator or BESIDE + origin.encode())[:LOCATOR_BYTES_MAX]
         self._branches: list[Registration] = []
@@ -158,11 +181,11 @@ class Write:
         self._has_ended = self._is_withdrawn = False
 
     def add(self, rules: Iterable[RuleSettings]) -> None:
-        """Begins a branch for each rule that has none yet."""
+        """Adds a marker, and with a cluster a branch, for each rule that has none yet."""
         for rule in rules:
             if self.markers and any(rule is known for known, _ in self.markers):
                 continue
-            for session, branch_id, origin in _earlier(self.session, rule):
+            for session, branch_id, origin in _earlier_markers(self.session, rule):
                 if self._is_here(branch_id, origin):
                     self._replaces.append((session, branch_id, rule))
             branch_id = branch_prefix(rule.service) + self._ulid()
@@ -174,7 +197,7 @@ class Write:
             if self._client is None:
                 continue
             register = partial(self._register, rule, branch_id)
-            # Only explicit waits use a tag, and readers that may not look need the monitors.
+            # Only explicit waits use a tag, and readers without marker checks need the monitors.
             is_asked_for = is_confirming() or rule.tag or not rule.trust_connection
             if is_asked_for or not self.session.defer(branch_id, register):
                 register(is_urgent=is_confirming())
@@ -185,7 +208,10 @@ class Write:
         return [(rule, branch_id) for _, branch_id, rule in self._replaces]
 
     def move_to(self, server: str, witness: SeenMarkers) -> None:
-        """Notes where the driver sends the write again. A new primary may lack earlier ones."""
+        """Notes the server on which the driver retries the write.
+
+        A new primary may lack earlier writes, so the write then replaces no markers.
+        """
         if witness.identity != self._identity:
             self.server, self.witness, self._replaces = server, witness, []
 
@@ -223,7 +249,7 @@ class Write:
             self._withdraw()
 
     def in_doubt(self) -> None:
-        """Notes that the server may have the data and the markers."""
+        """Notes that the outcome is unknown, as after a connection was lost during the commit."""
         self._replaces = []
         self._end(_NOWHERE, is_marked=False)
 
@@ -234,15 +260,17 @@ class Write:
         *,
         checks_server: bool = False,
     ) -> None:
-        """Notes that the server has the data, or the write `is_awaited`, but has no markers.
+        """Queues the markers for a retry, because the server lacks them.
+
+        Call it if the server has the data, or if the write `is_awaited`.
 
         Args:
-            error: Why not. None: its connection has ended.
+            error: Why the markers are missing. None: the write's connection has ended.
             retry: Writes the markers on another connection, or raises. For asyncio, it is a
-                coroutine function, which runs in the current event loop. See `MarkerRetries.add` for
-                what it may refer to.
-            checks_server: Whether `retry` refuses another server. Only then does the marker
-                replace earlier ones, which a failover may lose.
+                coroutine function, which runs in the current event loop. It must not keep a
+                session, an error or a connection alive.
+            checks_server: Whether `retry` refuses another server. Only then does the marker replace
+                earlier ones, which a failover may lose.
         """
         if not checks_server:
             self._replaces = []
@@ -267,7 +295,7 @@ class Write:
             _registrar().confirm(branch)
 
     async def confirm_async(self) -> None:
-        """See `confirm`. For a synchronous driver, it blocks and never suspends."""
+        """Does what `confirm` does. For a synchronous driver, it blocks and never suspends."""
         if not self.is_async:
             self.confirm()
             return
@@ -292,17 +320,18 @@ class Write:
                 self._branches.pop(0).withdraw(with_notice=True)
 
     def _is_here(self, branch_id: str, origin: str) -> bool:
-        """Returns whether the server has a write already, so that this one follows it."""
+        """Returns whether this write's server is known to have an earlier write."""
         # An address is no evidence: after a failover, its server may have lost the write.
         seen = self.witness
         if seen is None:
             return recent_writes.is_committed(branch_id, self.server)
         seen.serve(self.session)
-        # A horizon also lets a look find the old markers of other shards.
+        # The origin must match: a horizon also makes other shards' old markers count as found.
         is_found = branch_id in seen.found and origin == self._origin
         return is_found or recent_writes.is_committed(branch_id, seen.identity)
 
     def _end(self, identity: str, *, is_marked: bool) -> bool:
+        """Records the outcome, and drops the replaced markers. False: the write had ended."""
         if self._has_ended:
             return False
         self._has_ended, self.is_marked = True, is_marked
@@ -327,14 +356,15 @@ async def find_earlier_markers(
     *,
     at_least: int = UNREPLACED_MAX,
 ) -> None:
-    """Looks for the markers of other processes before a write, so that it can replace them.
+    """Checks for other processes' markers before a write, so that the write can replace them.
 
-    Otherwise a context would grow with each service that writes.
+    Otherwise a context would grow with each service that writes. The markers that the server has
+    are added to `seen`. With fewer than `at_least` candidates, no query is sent. Never raises.
     """
     seen.serve(session)
     unknown = [
         branch_id
-        for owner, branch_id, written_to in _earlier(session, rule)
+        for owner, branch_id, written_to in _earlier_markers(session, rule)
         if written_to == origin and branch_id not in seen.found
         if recent_writes.is_needed(branch_id, owner)
         and not recent_writes.is_committed(branch_id, seen.identity)
@@ -344,7 +374,7 @@ async def find_earlier_markers(
             seen.found.update(await resolved(find_markers(rule, unknown[:MARKERS_PER_CHECK_MAX])))
 
 
-def _earlier(session: Session, rule: RuleSettings) -> list[tuple[Session, str, str]]:
+def _earlier_markers(session: Session, rule: RuleSettings) -> list[tuple[Session, str, str]]:
     """Returns the markers of a service in a request and in its cookie, each with its origin."""
     earlier = session.earlier
     if earlier is None and not session.markers:
@@ -374,26 +404,33 @@ def _counter() -> Any:
 
 
 _EVERYWHERE = "*"
+"""In place of a server's identity: the write was rolled back, so no server lacks anything."""
 _NOWHERE = ""
+"""In place of a server's identity: no server is known to have the write."""
 
 
 @lru_cache(maxsize=256)
 def _shared(outcome: tuple[str, bool]) -> tuple[str, bool]:
-    """Returns an equal tuple. One for each write would make the garbage collector run more."""
+    """Returns one tuple for equal outcomes, so that a busy writer causes fewer collections."""
     return outcome
 
 
 class RecentWrites:
-    """The recent writes of this process. Each step is one operation on a dictionary."""
+    """Remembers which writes of this process are open, and which server has each ended one.
+
+    A read uses this to skip the marker check on the server that has committed a write, and to avoid
+    waiting for its own open transaction. Threads share it without a lock, because each step is a
+    single operation on a dictionary.
+    """
 
     def __init__(self) -> None:
         self._open: dict[str, ref[Write]] = {}
         """A write that was abandoned removes itself. `WeakValueDictionary` would be slower."""
         self._ended: dict[str, tuple[str, bool]] = {}
-        """The `SeenMarkers.identity` of the server that has each write, and whether it is marked."""
+        """For each write, the identity of the server that has it, and whether its marker exists."""
         self._older = self._ended
-        """The same for the writes before those. The garbage collector would visit each entry of an
-        `OrderedDict`, and skips these two."""
+        """The previous `_ended`. Two plain dictionaries take the place of an `OrderedDict`, whose
+        entries the garbage collector would visit."""
 
     def begin(self, write: Write, branch_id: str) -> None:
         """Adds a branch of an open write."""

@@ -132,13 +132,13 @@ async def test_the_cookie_of_an_asgi_application_joins_its_own(store, rendezvous
 
     transport = httpx.ASGITransport(Starlette(routes=[Route("/", handle)]))
     async with httpx.AsyncClient(transport=transport, base_url="https://shop.test") as http:
-        own, *ours, again = (await http.get("/")).headers.get_list("set-cookie")
+        own, *added, again = (await http.get("/")).headers.get_list("set-cookie")
         token = (await http.get("/")).headers[cookie.TOKEN_HEADER]
         assert waits(rendezvous_server) == 1
         http.cookies.clear()
         await http.get("/", headers={cookie.TOKEN_HEADER: token})
     assert own == again == "own=1"
-    assert [one.partition("; ")[2] for one in ours] == [
+    assert [one.partition("; ")[2] for one in added] == [
         "Max-Age=60; Path=/; HttpOnly; SameSite=Lax; Secure"
     ] * 7
     assert waits(rendezvous_server) == 3

@@ -1,4 +1,4 @@
-"""Our cookies never lock a browser out. The browser and the buffer of uWSGI are stand-ins."""
+"""The cookies never lock a browser out. The browser and the buffer of uWSGI are stand-ins."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def drops(monkeypatch):
 
 
 @pytest.mark.parametrize("count", [1, 3, 12])
-def test_a_request_that_fits_without_our_cookies_fits_with_them(monkeypatch, count):
+def test_a_request_that_fits_without_the_added_cookies_fits_with_them(monkeypatch, count):
     monkeypatch.setattr(cookie, "time", lambda: now_s)
     for other_bytes in (*range(0, 3_400, 89), *range(3_460, 3_535, 7)):
         browser, now_s = Browser(other_bytes), 1_800_000_000
@@ -116,7 +116,7 @@ def test_a_write_that_a_full_response_cannot_report_is_counted(has_old_cookie):
 
 @pytest.mark.parametrize("own_bytes", [0, 2_700, 3_100])
 @pytest.mark.parametrize("count", [1, 2, 3, 12])
-def test_all_our_cookies_stay_within_1200_bytes_after_any_burst(count, own_bytes):
+def test_all_added_cookies_stay_within_1200_bytes_after_any_burst(count, own_bytes):
     browser = Browser()
     for turn in range(10):
         browser.jar |= {name: f"{n:06}" for n, name in enumerate(cookie_stamps.NAMES[1:])}
@@ -136,7 +136,7 @@ def test_old_requests_that_have_sent_tasks_matter_only_to_a_cluster(drops, is_st
     ("other_bytes", "server"),
     [(0, UWSGI), (1_500, UWSGI), *((size, {}) for size in (2_600, 3_700, 6_000, 9_000))],
 )
-def test_a_browser_with_room_needs_no_checkpoint(drops, other_bytes, server):
+def test_a_browser_with_space_needs_no_checkpoint(drops, other_bytes, server):
     browser = Browser(other_bytes, server=server)
     browser.post(), browser.post()
     assert (browser.protection(), drops) == ("markers", [])
@@ -162,7 +162,7 @@ def test_large_headers_cause_a_warning_only_if_a_write_can_be_missed(
     assert (("cookie", cookie.NO_SPACE) in drops) if warns else not drops
 
 
-def test_our_cookies_make_room_for_a_new_cookie_of_the_application_and_return(monkeypatch):
+def test_the_cookies_make_space_for_a_new_cookie_of_the_application_and_return(monkeypatch):
     browser, now_s = Browser(), cookie.time()
     browser.post(), browser.post(own=[("Set-Cookie", f"session={'x' * 3_400}; Path=/")])
     assert browser.request_bytes() <= 4_096

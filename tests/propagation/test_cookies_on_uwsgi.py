@@ -1,4 +1,4 @@
-"""Our cookies fit the request limits of a real uWSGI, alone and behind a real nginx.
+"""Rendezvous's cookies fit the request limits of a real uWSGI, alone and behind a real nginx.
 
 The application has no datastore. It names a marker as a write would, and each of its pages reports
 what a read would wait for.
@@ -141,11 +141,11 @@ def test_every_browser_that_can_write_is_protected_and_never_locked_out(
         before = Browser(port, 0).send("GET")["counted"]
         without_cookie = 0
         for size in (*range(0, refused, 150), *range(refused - 100, refused)):
-            browser, has_room = Browser(port, size), size < refused - 1_700
+            browser, has_space = Browser(port, size), size < refused - 1_700
             assert browser.send("GET")["protection"] == "none" or size > refused - 400
             for _ in range(2):
                 assert browser.send("POST"), f"locked out with {size} bytes"
                 without_cookie += len(browser.jar) == 1
                 protection = browser.send("GET")["protection"]
-                assert protection == "markers" if has_room else protection != "none", size
+                assert protection == "markers" if has_space else protection != "none", size
         assert Browser(port, 0).send("GET")["counted"] - before == without_cookie > 0

@@ -36,7 +36,7 @@ SENT = f"1;r=sent;m=!shop-{'0' * 26}"
 )
 async def test_a_refused_context_gives_way_to_a_new_request(callers, peer, headers, is_accepted):
     seen, headers = [], {"rendezvous-context": SENT} | headers
-    arrivals = IncomingPolicy(start_requests=True, contexts_from=callers)
+    policy = IncomingPolicy(start_requests=True, contexts_from=callers)
 
     def app(*_):
         seen.append(current_context().request_id == "sent")
@@ -46,10 +46,10 @@ async def test_a_refused_context_gives_way_to_a_new_request(callers, peer, heade
         app()
 
     environ = {f"HTTP_{name.upper().replace('-', '_')}": text for name, text in headers.items()}
-    wsgi.ContextMiddleware(app, admission=arrivals)(environ | {"REMOTE_ADDR": peer}, None)
+    wsgi.ContextMiddleware(app, admission=policy)(environ | {"REMOTE_ADDR": peer}, None)
     pairs = [(name.encode(), text.encode()) for name, text in headers.items()]
     scope = {"type": "http", "headers": pairs, "client": (peer, 1)}
-    await asgi.ContextMiddleware(app_async, admission=arrivals)(scope, None, None)
+    await asgi.ContextMiddleware(app_async, admission=policy)(scope, None, None)
     assert seen == [is_accepted] * 2
 
 
@@ -59,10 +59,10 @@ def test_unknown_callers_are_an_error():
 
 
 def write(own_bytes, headers=(), **given):
-    """Returns the id of a request that writes, and what we add to its response."""
-    arrivals = IncomingPolicy(start_requests=True, cookie=JAR)
+    """Returns the id of a request that writes, and the headers added to its response."""
+    policy = IncomingPolicy(start_requests=True, cookie=JAR)
     call = IncomingCall(
-        CallDetails(headers, **given), on_dropped=None, start_request=None, admission=arrivals
+        CallDetails(headers, **given), on_dropped=None, start_request=None, admission=policy
     )
     for service in ("orders", "cache"):
         call.session.name_marker(IdFactory().branch_id(service), "p.1.2.3", is_registered=False)
@@ -71,7 +71,7 @@ def write(own_bytes, headers=(), **given):
 
 
 @pytest.mark.parametrize("carrier", ["cookies", "tokens"])
-def test_our_headers_fit_beside_those_of_the_application(carrier):
+def test_the_added_headers_fit_beside_those_of_the_application(carrier):
     for own_bytes in (*range(0, 3_300, 97), 5_000, 7_000):
         header = ""
         for _ in range(10):
@@ -84,13 +84,13 @@ def test_our_headers_fit_beside_those_of_the_application(carrier):
                 added.pop("set-cookie", None)
             header = added.get("set-cookie") or f"rendezvous={added['rendezvous-token']}"
             header = header.partition(";")[0]
-            JAR.receive(header, following := Session.private("next"))
-            assert following.earlier.sessions[0].request_id == request_id
-        assert following.earlier.is_cut
+            JAR.receive(header, next_page := Session.private("next"))
+            assert next_page.earlier.sessions[0].request_id == request_id
+        assert next_page.earlier.is_cut
     assert write(3_800)[1] == []
 
 
-def test_a_caller_learns_that_the_response_had_no_room():
+def test_a_caller_learns_that_the_response_had_no_space():
     for own_bytes, is_lost in ((3_000, False), (3_800, True)):
         caller = Session(RendezvousContext("r"))
         learn(caller, write(own_bytes, caller.context.to_headers())[1], None)

@@ -94,7 +94,7 @@ def test_waits_for_a_message_of_the_original_leave_out_no_zone() -> None:
 
 
 def test_a_reader_waits_for_a_writer_in_a_zone(rendezvous_server: TestServer) -> None:
-    """Functions of the original and our own can receive the same message."""
+    """Functions of the original and of this SDK can receive the same message."""
     client = rendezvous_server.client("us")
     with client.request(zone=":0"):
         client.register_branch("posts", regions=["us"])

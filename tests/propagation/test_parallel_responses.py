@@ -21,7 +21,7 @@ BACKUP = backup_name(COOKIE.secret)
 
 
 @pytest.fixture
-def room_for_all(monkeypatch):
+def space_for_all(monkeypatch):
     """Leaves an overwrite as the only cause of a loss. `test_cookie_sizes.py` has the others."""
     monkeypatch.setattr(cookie, "COOKIES_BYTES_MAX", 2_400)
 
@@ -140,7 +140,7 @@ def test_a_process_remembers_only_so_many_cookies_of_requests(monkeypatch):
     assert known_to(site, {"session": "a" * 16})[0] == {marker}
 
 
-def test_a_receipt_expires_and_gives_way(monkeypatch):
+def test_a_remembered_cookie_expires_or_is_evicted(monkeypatch):
     site, now_s = replace(COOKIE), cookie.time()
     monkeypatch.setattr(cookie_delivery, "DELIVERIES_MAX", 2)
     monkeypatch.setattr(cookie, "report_drop", lambda *_: None)
@@ -153,7 +153,7 @@ def test_a_receipt_expires_and_gives_way(monkeypatch):
 
 
 @pytest.mark.parametrize("overlap", [0, 0.3])
-@pytest.mark.usefixtures("room_for_all")
+@pytest.mark.usefixtures("space_for_all")
 def test_two_applications_on_one_host_name_keep_their_writes_apart(overlap):
     for seed in range(30):
         choose, jar, in_flight = random.Random(seed), {}, []
@@ -172,7 +172,7 @@ def test_two_applications_on_one_host_name_keep_their_writes_apart(overlap):
 
 
 @pytest.mark.parametrize(("requests", "others"), [(3, 0), (1, 3)])
-def test_a_checkpoint_covers_what_the_backup_has_no_room_for(requests, others, monkeypatch):
+def test_a_checkpoint_covers_what_the_backup_has_no_space_for(requests, others, monkeypatch):
     monkeypatch.setattr(cookie, "time", lambda: now_s)
     jar, now_s = {"theme": "dark"}, 1_800_000_000
     for _ in range(requests):
@@ -204,7 +204,7 @@ def test_no_burst_makes_the_cookies_grow():
     assert len(header_of(jar)) < 512
 
 
-@pytest.mark.usefixtures("room_for_all")
+@pytest.mark.usefixtures("space_for_all")
 def test_a_loss_ends_when_the_lost_write_would_have_expired(monkeypatch):
     monkeypatch.setattr(cookie, "time", lambda: 1_000 + age_s)
     age_s, seen = 0, {}
@@ -216,7 +216,7 @@ def test_a_loss_ends_when_the_lost_write_would_have_expired(monkeypatch):
     assert seen == {59: (True, True), 61: (True, False), 599: (True, False), 601: (False, False)}
 
 
-@pytest.mark.usefixtures("room_for_all")
+@pytest.mark.usefixtures("space_for_all")
 def test_a_server_without_stamps_takes_turns_with_one_that_has_them():
     jar = {}
     for number in range(1, 7):

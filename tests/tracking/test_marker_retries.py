@@ -30,7 +30,7 @@ def threads(world, monkeypatch):
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
-async def test_markers_take_room_and_losses_are_counted(monkeypatch, is_cancelled):
+async def test_markers_use_the_queue_budget_and_losses_are_counted(monkeypatch, is_cancelled):
     monkeypatch.setattr(queue_budget, "BYTES_MAX", 3 * marker_retries.RETRY_BYTES)
     monkeypatch.setattr(marker_retries, "budget", budget := queue_budget.QueueBudget())
     queue, before = marker_retries.MarkerRetries(), evidence.dropped_branches().get("marker", 0)

@@ -52,7 +52,7 @@ def sent(world, monkeypatch, tmp_path):
         (lambda _: request("mail-1"), 0, [], [], ""),
     ],
 )
-def test_an_observer_looks_once_and_never_waits(
+def test_an_observer_checks_once_and_never_waits(
     server, sent, caplog, make, lag_s, errors, findings, cause
 ):
     server.errors, session = list(errors), make(server.write(lag_s))

@@ -49,7 +49,7 @@ def test_only_a_request_that_cannot_have_writes_skips_the_node(node, session, ve
 
 
 @sync_and_async
-def test_the_policy_decides_about_a_late_write(node, world):
+def test_the_policy_decides_after_a_timeout(node, world):
     node.add("shop-1")
     with pytest.raises(errors.DeadlineExceeded):
         wait(STRICT, node, request())

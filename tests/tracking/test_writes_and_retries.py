@@ -123,7 +123,7 @@ def test_a_write_replaces_nothing_after_a_failover(identity, markers):
         (lambda *markers: request(*markers, origin="other/shop"), 3, 0),
     ],
 )
-def test_a_write_looks_for_the_markers_of_others_to_replace_them(server, make, count, replaced):
+def test_a_write_checks_for_the_markers_of_others_to_replace_them(server, make, count, replaced):
     session = make(new_id(service="mail"), *(server.write() for _ in range(count)))
     for _ in "12":
         run_now(
@@ -302,7 +302,7 @@ def test_a_marker_of_another_shard_is_not_replaced_although_a_horizon_covers_it(
     assert begin_write(session, witness=seen)[0].replaces == []
 
 
-def test_a_write_does_not_look_for_the_markers_whose_end_it_knows(server):
+def test_a_write_does_not_check_for_the_markers_whose_end_it_knows(server):
     session = request(other := server.write())
     for end in Write.committed, Write.stays_open:
         end(write := begin_write(session, "replica")[0])
@@ -314,7 +314,7 @@ def test_a_write_does_not_look_for_the_markers_whose_end_it_knows(server):
     assert (server.checks, write.is_pending) == ([[other]], True)
 
 
-def test_a_write_survives_a_failed_look_of_bounded_size(server):
+def test_a_write_survives_a_failed_marker_check_of_bounded_size(server):
     def find_markers(rule, markers):
         checks.append((len(markers), is_suppressed()))
         raise OSError
@@ -325,7 +325,7 @@ def test_a_write_survives_a_failed_look_of_bounded_size(server):
     assert begin_write(session, witness=server.seen)[0].replaces == []
 
 
-def test_the_ledger_forgets_old_writes(monkeypatch):
+def test_a_process_forgets_old_writes(monkeypatch):
     monkeypatch.setattr(writes, "ENDED_MAX", 2)
     own = writes.RecentWrites()
     for marker in "abcde":
