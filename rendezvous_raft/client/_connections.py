@@ -48,7 +48,7 @@ SILENCE_S_MAX = 1.0
 """A connection that answers no call for this long, while calls time out, counts as dead."""
 
 FILES_CHECK_S = 1.0
-"""Time between two looks at the TLS files. A change takes effect at the second look."""
+"""Time between two checks of the TLS files. A change takes effect at the second check."""
 
 _TIME_S_MIN = 86_400.0
 

@@ -1,4 +1,4 @@
-"""Reports the mistakes that answers hint at: a mistyped name, or a clock that is far off.
+"""Warns of misconfiguration that answers reveal: a mistyped name, or a clock that is far off.
 
 Both switch protection off without an error. A wait for a mistyped name selects no branch, and the
 writes of a slow clock look as if they had arrived long ago.

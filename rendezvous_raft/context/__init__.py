@@ -139,7 +139,7 @@ def current_session() -> Session | None:
 def entered_session() -> Session | None:
     """Does what `current_session` does, but returns None for code outside of a request.
 
-    A cluster knows nothing of a session that `is_lasting`, so the clients use this function.
+    A cluster knows nothing of a script session, so the clients use this function.
     """
     session = current_session()
     return None if session is None or session.is_lasting else session

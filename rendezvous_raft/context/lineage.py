@@ -26,7 +26,7 @@ from rendezvous_raft.protocol.limits import ID_ALPHABET, ID_BYTES_MAX
 ANY_SERVICE = "*"
 """In `Lineage.unnamed`: writes of which not even the service is known."""
 CUT_OFF = "+"
-"""In `Lineage.unnamed`: markers for which the text had no room."""
+"""In `Lineage.unnamed`: markers for which the text had no space."""
 UNREPORTED = "?"
 """In `Lineage.unnamed`: a task or a service has ended without saying whether it has written."""
 
@@ -41,7 +41,7 @@ _is_id = re.compile(rf"{ID_ALPHABET}{{1,{ID_BYTES_MAX}}}").fullmatch
 
 @dataclass(frozen=True, slots=True)
 class Lineage:
-    """The writes that a reader can look for on its own connection."""
+    """The writes that a reader can check for on its own connection."""
 
     markers: tuple[Marker, ...] = ()
     """For each service and primary, the latest committed marker and those of open transactions."""
@@ -59,27 +59,27 @@ class Lineage:
     is_damaged: bool = field(default=False, compare=False, kw_only=True)
     """Whether its text could not be read."""
 
-    def encode(self, room: int) -> str:
-        """Returns the fields, each after a `;`, in at most so many characters.
+    def encode(self, space: int) -> str:
+        """Returns the fields, each after a `;`, in at most `space` characters.
 
         The oldest markers give way, and the text then says that it is not complete.
         """
-        if len(text := _text(self)) <= room:
+        if len(text := _text(self)) <= space:
             return text
         uncommitted = self.uncommitted and self.uncommitted[-UNCOMMITTED_MAX:]
         own = Lineage(self.markers, self.unnamed, uncommitted=uncommitted)
         if self.earlier or self.earlier_requests:
             sign = CUT_OFF if CUT_OFF in self.earlier_requests else UNREPORTED
             text = _text(replace(own, earlier=self.earlier, earlier_requests=(sign,)))
-            if len(text) <= room:
+            if len(text) <= space:
                 return text
             own = replace(own, earlier_requests=(CUT_OFF,))
-        if (left := room - len(_text(own))) >= 0:
+        if (left := space - len(_text(own))) >= 0:
             return _text(replace(own, earlier=_newest(self.earlier, left - len(";e="))))
         cut = replace(own, markers=(), unnamed=tuple(dict.fromkeys((*self.unnamed, CUT_OFF))))
-        if (left := room - len(_text(cut))) >= 0:
+        if (left := space - len(_text(cut))) >= 0:
             return _text(replace(cut, markers=_newest(self.markers, left)))
-        return f";m=;u={ANY_SERVICE}" if room >= len(";m=;u=*") else ""
+        return f";m=;u={ANY_SERVICE}" if space >= len(";m=;u=*") else ""
 
     @classmethod
     def decode(cls, text: str) -> Lineage | None:
@@ -135,15 +135,15 @@ def _text(lineage: Lineage) -> str:
     return text
 
 
-def _newest(markers: tuple[Marker, ...], room: int) -> tuple[Marker, ...]:
-    """Returns as many of the last markers as `_list` can write in so many characters."""
+def _newest(markers: tuple[Marker, ...], space: int) -> tuple[Marker, ...]:
+    """Returns as many of the last markers as `_list` can write in `space` characters."""
     origins: set[str] = set()
     for count, (branch_id, origin) in enumerate(reversed(markers)):
         if origin not in origins:
-            room -= len(_quoted(origin)) + bool(origins)
+            space -= len(_quoted(origin)) + bool(origins)
             origins.add(origin)
-        room -= len("!") + len(branch_id)
-        if room < 0:
+        space -= len("!") + len(branch_id)
+        if space < 0:
             return markers[len(markers) - count :]
     return markers
 

@@ -165,7 +165,7 @@ class _Progress:
         self.is_damaged = False
         self.reads: Any = None
         self.owner: Callable[[], Any] | None = None
-        """A weak reference to the hook that owns its HTTP request. See `propagation/nested_applications.py`."""
+        """A weak reference to the `CallOwner` of its HTTP request, for nested applications."""
         self.weak_sessions: dict[str | None, Any] | None = None
         """What stands for each zone in the queues of the background. See
         `client/queue_budget.py`."""
@@ -180,7 +180,7 @@ class Session:
 
     __slots__ = ("__weakref__", "_progress", "fresh_block", "request_id", "zone")
     is_lasting = False
-    """Whether it stands for code outside of a request. See `tracking/script_session.py`."""
+    """Whether this is a script session, for code outside of a request (`script_session.py`)."""
     unprotected = ""
     """Why its reads of replicas are counted, even if they find all its writes. Empty: never."""
 
@@ -339,7 +339,7 @@ class Session:
         return self.context_for_cookie()
 
     def context_for_cookie(self) -> RendezvousContext:
-        """Returns the context for a holder that only looks for its markers, and never writes."""
+        """Returns the context for a holder that only checks for its markers, and never writes."""
         progress = self._progress
         with progress.lock:
             progress.exports += 1
@@ -457,7 +457,7 @@ class Session:
     def name_marker(
         self, branch_id: str, origin: str, *, is_registered: bool, is_open: bool = False
     ) -> None:
-        """Notes a write whose marker readers can look for.
+        """Notes a write whose marker readers can check for.
 
         The branch counts as unacknowledged even if nobody registers it. So it reaches released
         SDKs and explicit waits, for which a monitor then looks for the marker.

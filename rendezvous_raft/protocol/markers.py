@@ -6,7 +6,7 @@ Monitors of the original Rendezvous look for the *bid* of a branch, which ends w
 request. With one of the compat layouts, a shim also stores the markers that they look for, and uses
 bids as branch ids. So all monitors know a branch by the same id:
 
-| | our monitors | monitors of the original |
+| | this project's monitors | monitors of the original |
 |---|---|---|
 | Redis | the key `rendezvous:<branch id>` | the same |
 | PostgreSQL, MySQL | a row in `rendezvous_branches` | MySQL: the column `rv_bid` of the data |

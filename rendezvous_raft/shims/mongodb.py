@@ -183,8 +183,8 @@ class MongoDbShim:
         """
         inserts = Inserts(list(documents), options)
         with self._tracker.track(inserts.is_rejected) as tracked_id, suppress():
-            room = partial(make_room, self._rendezvous)
-            run(inserts, self._collection, new_entry(tracked_id), room)
+            shorten = partial(make_room, self._rendezvous)
+            run(inserts, self._collection, new_entry(tracked_id), shorten)
             return tracked_id
 
     def _run(self, update: Update) -> str:
@@ -193,8 +193,8 @@ class MongoDbShim:
             explain(tracked_id, is_rejected),
             suppress(),
         ):
-            room = partial(make_room, self._rendezvous)
-            run(update, self._collection, new_entry(tracked_id), room)
+            shorten = partial(make_room, self._rendezvous)
+            run(update, self._collection, new_entry(tracked_id), shorten)
             return tracked_id
 
 
@@ -234,15 +234,15 @@ class AsyncMongoDbShim:
         inserts = Inserts(list(documents), options)
         async with self._tracker.track(inserts.is_rejected) as tracked_id:
             with suppress():
-                room = partial(make_room_async, self._rendezvous)
-                await run_async(inserts, self._collection, new_entry(tracked_id), room)
+                shorten = partial(make_room_async, self._rendezvous)
+                await run_async(inserts, self._collection, new_entry(tracked_id), shorten)
             return tracked_id
 
     async def _run(self, update: Update) -> str:
         async with self._tracker.track(is_rejected, branch_id=update.branch_id) as tracked_id:
             with explain(tracked_id, is_rejected), suppress():
-                room = partial(make_room_async, self._rendezvous)
-                await run_async(update, self._collection, new_entry(tracked_id), room)
+                shorten = partial(make_room_async, self._rendezvous)
+                await run_async(update, self._collection, new_entry(tracked_id), shorten)
             return tracked_id
 
 
@@ -445,7 +445,7 @@ def _mark(change: Change, entry: ListedBranch) -> Change:
         listed = {"$ifNull": [f"${MONGODB_BRANCHES}", []]}
         longer = {"$concatArrays": [listed, {"$literal": [marker]}]}
         return [*change, {"$set": {MONGODB_BRANCHES: longer}}]
-    # An application may set all fields of a document that it has read, also our own.
+    # An application may set all fields of a document that it has read, also the branch list.
     fields = {
         name: value for name, value in change.get("$set", {}).items() if name != MONGODB_BRANCHES
     }

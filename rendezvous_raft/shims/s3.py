@@ -215,8 +215,8 @@ class S3Shim:
             explain(tracked_id, put.is_rejected),
             suppress(),
         ):
-            room = partial(make_room, self._rendezvous, bytes_max=put.list_bytes_max)
-            put.run(new_entry(tracked_id), new=new, make_room=room)
+            shorten = partial(make_room, self._rendezvous, bytes_max=put.list_bytes_max)
+            put.run(new_entry(tracked_id), new=new, make_room=shorten)
             return tracked_id
 
 
@@ -354,7 +354,9 @@ class MarkedPut:
         """Writes the marker and the object. `make_room` shortens the list of branches."""
         attempts = 0
         conflict: ClientError | None = None
-        condition, branches = (NEW, []) if new and not self._own_condition else self._look()
+        condition, branches = (
+            (NEW, []) if new and not self._own_condition else self._read_branches()
+        )
         # If the object lists the branch, an attempt was executed, but its answer was lost.
         while not any(one.branch_id == entry.branch_id for one in branches):
             self._attempt = None
@@ -381,9 +383,9 @@ class MarkedPut:
                 return
             if not self._own_condition and not condition:
                 raise conflict
-            condition, branches = self._look()
+            condition, branches = self._read_branches()
 
-    def _look(self) -> tuple[dict[str, str], list[ListedBranch]]:
+    def _read_branches(self) -> tuple[dict[str, str], list[ListedBranch]]:
         """Returns the condition that the object has not changed, and the branches that it lists."""
         try:
             found = self._store.head_object(

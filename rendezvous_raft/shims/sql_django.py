@@ -36,7 +36,7 @@ def tagged_atomic(
     with ExitStack() as outer, transaction.atomic(using=connection.alias), marked.reserve():
         write = tracker.begin(branch_id=branch_id)
         outer.enter_context(marked.explain(write.branch_id))
-        connection.on_commit(_Witness(marked, write.reject))
+        connection.on_commit(_CommitHook(marked, write.reject))
         with write.tracking():
             yield write.branch_id
             if connection.needs_rollback:
@@ -45,7 +45,7 @@ def tagged_atomic(
     write.confirm()
 
 
-class _Witness:
+class _CommitHook:
     """A function for `on_commit` that rejects its branch when it is dropped."""
 
     def __init__(self, marked: Any, reject: Callable[[], None]) -> None:
@@ -58,17 +58,17 @@ class _Witness:
 
 
 def _commit(connection: Any) -> Any:
-    witnesses = [one for _, one, *_ in connection.run_on_commit if isinstance(one, _Witness)]
-    witnesses = [one for one in witnesses if one.on_drop.detach()]
-    for one in witnesses:
+    hooks = [one for _, one, *_ in connection.run_on_commit if isinstance(one, _CommitHook)]
+    hooks = [one for one in hooks if one.on_drop.detach()]
+    for one in hooks:
         one.marked.is_committing = True
     try:
         result = connection.__class__._commit(connection)  # noqa: SLF001
     except Exception as error:
-        for one in witnesses:
+        for one in hooks:
             if one.marked.is_rejected(error):
                 one.reject()
         raise
-    for one in witnesses:
+    for one in hooks:
         one.marked.is_committed = True
     return result
