@@ -25,7 +25,7 @@ all earlier commits. A response without space for even that sign reports the los
 For example, a user saves an order. `extend` puts the order's marker into the first line, and
 `headers` sets the cookies. On the next page, `receive` makes the reads wait for that marker. A user
 with 7.5 KB of sign-on cookies gets only a backup with the line `cut`, and so has fresh reads. With
-8 KB no cookie fits, and `cover_unsent` turns on fresh reads because of the request's size.
+8 KiB no cookie fits, and `cover_unsent` turns on fresh reads because of the request's size.
 """
 
 from __future__ import annotations
@@ -497,7 +497,6 @@ def _encoded(secret: str, lines: list[str]) -> str:
     return f"{payload}.{_signature(secret, payload)}"
 
 
-@lru_cache(maxsize=16)
 def _backup_name(secret: str) -> str:
     return f"{NAME}-{hmac.digest(secret.encode(), b'rendezvous-backup-1', 'sha256')[:4].hex()}"
 

@@ -43,7 +43,7 @@ def counting_drops(carrier: str, on_dropped: DropHook | None) -> DropHook:
         carrier: What carried the context: `http`, `grpc`, `message` or `cookie`.
         on_dropped: The hook of the application.
     """
-    _export_zero(dropped_contexts(), carrier)
+    count_drop(carrier, 0)  # Prometheus sees the first increase only if the series exists.
 
     def drop(reason: str) -> None:
         report_drop(carrier, reason)
@@ -59,16 +59,10 @@ def report_drop(carrier: str, reason: str) -> None:
     _warn_once(carrier, reason)
 
 
-def count_drop(carrier: str) -> None:
-    """Counts a loss that a checkpoint repairs, and that therefore needs no warning."""
+def count_drop(carrier: str, count: int = 1) -> None:
+    """Increments the metric without a warning, as for a loss that a checkpoint repairs."""
     if (counter := dropped_contexts()) is not None:
-        counter.labels(carrier).inc()
-
-
-@cache  # the instrumentation creates a middleware for each request
-def _export_zero(counter: Counter | None, carrier: str) -> None:
-    if counter is not None:
-        counter.labels(carrier)
+        counter.labels(carrier).inc(count)
 
 
 @cache

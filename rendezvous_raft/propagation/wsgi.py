@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
-from functools import lru_cache, partial
+from functools import partial
 from io import BytesIO
 from typing import TYPE_CHECKING, cast
 from wsgiref.util import FileWrapper
@@ -31,11 +31,9 @@ if TYPE_CHECKING:
 
 _HEADERS = {"HTTP_RENDEZVOUS_CONTEXT": CONTEXT_HEADER, "HTTP_BAGGAGE": "baggage"}
 _ADDRESSES = ("REMOTE_ADDR", *(f"HTTP_{one.upper().replace('-', '_')}" for one in ADDRESS_HEADERS))
-_is_sent = lru_cache(maxsize=1_000)(
-    re.compile(
-        r"HTTP|CONTENT_|DOCUMENT_|PATH_|QUERY_|REMOTE_|REQUEST_|SCRIPT_|SERVER_|SSL_|UWSGI_"
-    ).match
-)
+_is_sent = re.compile(
+    r"HTTP|CONTENT_|DOCUMENT_|PATH_|QUERY_|REMOTE_|REQUEST_|SCRIPT_|SERVER_|SSL_|UWSGI_"
+).match
 """Matches the variables that a web server sends, and not those of the process or a framework."""
 
 
