@@ -33,12 +33,12 @@ from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.context.session import hurry_hooks
 from rendezvous_raft.context.value import Headers
 from rendezvous_raft.propagation.dropped_contexts import counting_drops, report_drop
-from rendezvous_raft.propagation.header_limits import RequestSize
 from rendezvous_raft.system import Logger
 from rendezvous_raft.system.clock import monotonic
 
 if TYPE_CHECKING:
     from rendezvous_raft.propagation.cookie import BrowserCookie
+    from rendezvous_raft.propagation.header_limits import RequestSize
 
 RequestStarter = Callable[[], AbstractContextManager[object]]
 """Returns a block in which a new request is the current one, as `client.request` does."""
@@ -237,7 +237,8 @@ class CallDetails(NamedTuple):
     """The `Cookie` header."""
     tokens: str = ""
     """The `rendezvous-token` headers, separated by commas."""
-    size: RequestSize = RequestSize()
+    size: RequestSize | None = None
+    """The size of an HTTP request."""
 
 
 class IncomingCall:
@@ -316,7 +317,7 @@ class IncomingCall:
             self._cookie = admission.cookie
             if self._tokens:
                 self._cookies = self._cookie.with_tokens(self._cookies, self._tokens)
-            else:
+            elif self._size is not None:
                 self._cookie.cover_unsent(self._size, session)
             if self._cookies:
                 self._cookies = self._cookie.with_lost(self._cookies)

@@ -203,7 +203,7 @@ class BrowserCookie:
         received: str,
         *,
         has_token: bool,
-        request: RequestSize,
+        request: RequestSize | None,
     ) -> list[tuple[str, str]]:
         """Returns the headers that carry the result of `extend`, out of reach of shared caches.
 
@@ -217,7 +217,7 @@ class BrowserCookie:
             own: The headers that the application has given the response.
             received: The `Cookie` header of the request.
             has_token: Whether the request came with a token.
-            request: The size of the request.
+            request: The size of the request, if it is known.
         """
         own = list(own)
         sharing = sharing_of(method, own)
@@ -235,7 +235,7 @@ class BrowserCookie:
             if sent and (has_token or len(sent) <= UNASKED_TOKEN_BYTES_MAX)
             else []
         )
-        jar_space = request.space_for_cookies(own, _names(self.secret))
+        jar_space = (request or RequestSize()).space_for_cookies(own, _names(self.secret))
         # A caller without cookies may need either, so it gets the token if a cookie fits beside it.
         keeps_token = has_token or (
             not received and 2 * size_of(as_token) + len(attributes) <= space
