@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, MutableMapping
 from typing import Any
 
-from rendezvous_raft.context import DropHook, serving
-from rendezvous_raft.propagation.calls import Admission, CallDetails, IncomingCall, RequestStarter
+from rendezvous_raft.context import serving
+from rendezvous_raft.propagation.calls import CallDetails
 from rendezvous_raft.propagation.cookie import TOKEN_HEADER
-from rendezvous_raft.propagation.dropped_contexts import counting_drops
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
 from rendezvous_raft.propagation.header_limits import RequestSize, combined, uwsgi_buffer_bytes
-from rendezvous_raft.propagation.nested_applications import CallOwner, enclosing_call, is_marked
+from rendezvous_raft.propagation.nested_applications import CallOwner, NestableMiddleware, is_marked
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -20,7 +19,7 @@ Send = Callable[[Message], Awaitable[None]]
 Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 
-class ContextMiddleware:
+class ContextMiddleware(NestableMiddleware[Application]):
     """Makes the context of each HTTP request and websocket the current one in the application.
 
     It is also the current one in handlers that a framework runs in threads, in streamed responses
@@ -43,23 +42,10 @@ class ContextMiddleware:
         ```
     """
 
-    def __init__(
-        self,
-        app: Application,
-        *,
-        on_dropped: DropHook | None = None,
-        start_request: RequestStarter | None = None,
-        admission: Admission | None = None,
-    ) -> None:
-        self._app = app
-        self._on_dropped = counting_drops("http", on_dropped)
-        self._start_request = start_request
-        self._admission = admission
-
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serves one request, websocket or lifespan."""
-        is_call = scope["type"] in {"http", "websocket"}
-        if not is_call or is_marked(scope) or (call := self._receive(scope)) is None:
+        is_new_call = scope["type"] in {"http", "websocket"} and not is_marked(scope)
+        if not is_new_call or (call := self._receive(scope, _describe(scope))) is None:
             await self._app(scope, receive, send)
             return
         owner = CallOwner(call, scope)
@@ -82,22 +68,14 @@ class ContextMiddleware:
         with serving(call.session):
             await self._app(scope, receive, send_with_context)
 
-    def _receive(self, scope: Scope) -> IncomingCall | None:
-        """Returns the call, or None if the middleware of an outer application serves it."""
-        cookies = _joined(scope, b"cookie", b";")
-        tokens = _joined(scope, TOKEN_HEADER.encode(), b",")
-        path = scope.get("path", "")
-        paths = path, path.removeprefix(scope.get("root_path", ""))
-        size = _size_of(scope, cookies)
-        details = CallDetails(scope["headers"], paths, _addresses(scope), cookies, tokens, size)
-        if (outer := enclosing_call(scope)) and outer.absorb(details, self._admission):
-            return None
-        return IncomingCall(
-            details,
-            on_dropped=self._on_dropped,
-            start_request=self._start_request,
-            admission=self._admission,
-        )
+
+def _describe(scope: Scope) -> CallDetails:
+    cookies = _joined(scope, b"cookie", b";")
+    tokens = _joined(scope, TOKEN_HEADER.encode(), b",")
+    path = scope.get("path", "")
+    paths = path, path.removeprefix(scope.get("root_path", ""))
+    size = _size_of(scope, cookies)
+    return CallDetails(scope["headers"], paths, _addresses(scope), cookies, tokens, size)
 
 
 def _size_of(scope: Scope, cookies: str) -> RequestSize:

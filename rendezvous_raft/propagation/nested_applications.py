@@ -20,16 +20,47 @@ But other users' calls can inherit that session too, and must not join the owner
 from __future__ import annotations
 
 from collections.abc import Mapping, MutableMapping, Sequence
-from typing import Any
+from typing import Any, Generic, TypeVar
 from weakref import ref
 
-from rendezvous_raft.context import _Borrowed, _current, entered_session
-from rendezvous_raft.propagation.calls import IncomingCall
+from rendezvous_raft.context import DropHook, _Borrowed, _current, entered_session
+from rendezvous_raft.propagation.calls import Admission, CallDetails, IncomingCall, RequestStarter
+from rendezvous_raft.propagation.dropped_contexts import counting_drops
+
+ApplicationT = TypeVar("ApplicationT")
 
 IN_REQUEST = "rendezvous.in_request"
 """Marks the WSGI environment or ASGI scope of a call that has an owner."""
 _NO_LISTENER = frozenset({"", "None", "0", "80", "443"})
 """The ports that bridges and clients within a process name if they know of no socket."""
+
+
+class NestableMiddleware(Generic[ApplicationT]):
+    """The settings of a WSGI or ASGI middleware, and its choice to own a call or to join one."""
+
+    def __init__(
+        self,
+        app: ApplicationT,
+        *,
+        on_dropped: DropHook | None = None,
+        start_request: RequestStarter | None = None,
+        admission: Admission | None = None,
+    ) -> None:
+        self._app = app
+        self._on_dropped = counting_drops("http", on_dropped)
+        self._start_request = start_request
+        self._admission = admission
+
+    def _receive(self, request: Mapping[str, Any], details: CallDetails) -> IncomingCall | None:
+        """Returns the call, or None if the middleware of an outer application serves it."""
+        if (outer := enclosing_call(request)) and outer.absorb(details, self._admission):
+            return None
+        return IncomingCall(
+            details,
+            on_dropped=self._on_dropped,
+            start_request=self._start_request,
+            admission=self._admission,
+        )
 
 
 class CallOwner:

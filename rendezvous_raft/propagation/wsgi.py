@@ -11,23 +11,21 @@ from wsgiref.util import FileWrapper
 
 from rendezvous_raft.context import (
     CONTEXT_HEADER,
-    DropHook,
     ResultT,
     Session,
     _Block,
     _current,
     _detached,
 )
-from rendezvous_raft.propagation.calls import Admission, CallDetails, IncomingCall, RequestStarter
-from rendezvous_raft.propagation.dropped_contexts import counting_drops
+from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
 from rendezvous_raft.propagation.header_limits import RequestSize, combined, uwsgi_buffer_bytes
-from rendezvous_raft.propagation.nested_applications import CallOwner, enclosing_call, is_marked
+from rendezvous_raft.propagation.nested_applications import CallOwner, NestableMiddleware, is_marked
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sized
     from typing import Any
-    from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
+    from wsgiref.types import StartResponse, WSGIEnvironment
 
 _HEADERS = {"HTTP_RENDEZVOUS_CONTEXT": CONTEXT_HEADER, "HTTP_BAGGAGE": "baggage"}
 _ADDRESSES = ("REMOTE_ADDR", *(f"HTTP_{one.upper().replace('-', '_')}" for one in ADDRESS_HEADERS))
@@ -37,7 +35,7 @@ _is_sent = re.compile(
 """Matches the variables that a web server sends, and not those of the process or a framework."""
 
 
-class ContextMiddleware:
+class ContextMiddleware(NestableMiddleware["WSGIApplication"]):
     """Makes the context of each HTTP request the current one in the application.
 
     It is also the current one while a streamed response is produced. Threads that the application
@@ -59,22 +57,9 @@ class ContextMiddleware:
         ```
     """
 
-    def __init__(
-        self,
-        app: WSGIApplication,
-        *,
-        on_dropped: DropHook | None = None,
-        start_request: RequestStarter | None = None,
-        admission: Admission | None = None,
-    ) -> None:
-        self._app = app
-        self._on_dropped = counting_drops("http", on_dropped)
-        self._start_request = start_request
-        self._admission = admission
-
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """Serves one request."""
-        if is_marked(environ) or (call := self._receive(environ)) is None:
+        if is_marked(environ) or (call := self._receive(environ, _describe(environ))) is None:
             return self._app(environ, start_response)
         owner = CallOwner(call, environ)
 
@@ -115,24 +100,16 @@ class ContextMiddleware:
             return body
         return (_SizedBody if hasattr(body, "__len__") else _Body)(body, request, call)
 
-    def _receive(self, environ: WSGIEnvironment) -> IncomingCall | None:
-        """Returns the call, or None if the middleware of an outer application serves it."""
-        headers = {}
-        if not environ.keys().isdisjoint(_HEADERS):
-            headers = {name: environ[key] for key, name in _HEADERS.items() if key in environ}
-        cookies, tokens = environ.get("HTTP_COOKIE", ""), environ.get("HTTP_RENDEZVOUS_TOKEN", "")
-        path = environ.get("PATH_INFO", "")
-        paths = path, environ.get("SCRIPT_NAME", "") + path
-        addresses, size = filter(None, map(environ.get, _ADDRESSES)), _size_of(environ, cookies)
-        details = CallDetails(headers, paths, addresses, cookies, tokens, size)
-        if (outer := enclosing_call(environ)) and outer.absorb(details, self._admission):
-            return None
-        return IncomingCall(
-            details,
-            on_dropped=self._on_dropped,
-            start_request=self._start_request,
-            admission=self._admission,
-        )
+
+def _describe(environ: WSGIEnvironment) -> CallDetails:
+    headers = {}
+    if not environ.keys().isdisjoint(_HEADERS):
+        headers = {name: environ[key] for key, name in _HEADERS.items() if key in environ}
+    cookies, tokens = environ.get("HTTP_COOKIE", ""), environ.get("HTTP_RENDEZVOUS_TOKEN", "")
+    path = environ.get("PATH_INFO", "")
+    paths = path, environ.get("SCRIPT_NAME", "") + path
+    addresses, size = filter(None, map(environ.get, _ADDRESSES)), _size_of(environ, cookies)
+    return CallDetails(headers, paths, addresses, cookies, tokens, size)
 
 
 def _size_of(environ: WSGIEnvironment, cookies: str) -> RequestSize:
