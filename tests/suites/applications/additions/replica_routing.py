@@ -1,12 +1,14 @@
 """Added routing: FitTrackee, I Hate Money and Prefect know no replica themselves.
 
-Each function returns the unchanged application, with sessions that send some queries to a second
-engine. The plain run has the same routing, and nothing here knows Rendezvous.
+Each function returns the application, with sessions that send some queries to a second engine.
+The plain run has the same routing, and nothing here knows Rendezvous.
 """
 
 from __future__ import annotations
 
+import logging
 import os
+import threading
 
 from sqlalchemy import create_engine
 
@@ -28,7 +30,25 @@ def ihatemoney():
     from ihatemoney.run import create_app
 
     _route(SignallingSession, create_engine(REPLICA_URL), _serves_get)
-    return create_app()
+    _avoid_the_race_in_continuum()
+    application = create_app()
+    # Its migrations disable all loggers. These two print the traceback of a failed request.
+    application.logger.disabled = logging.getLogger("gunicorn.error").disabled = False
+    return application
+
+
+def _avoid_the_race_in_continuum():
+    """Works around a bug of SQLAlchemy-Continuum 1.9.0, which also occurs without Rendezvous.
+
+    At the end of a transaction, Continuum deletes the entries of all closed connections from a
+    dictionary. That raises an error if another thread ends its transaction at the same time. So
+    each thread gets its own dictionaries. No exception is caught, and no thread waits.
+    """
+    from sqlalchemy_continuum import VersioningManager
+
+    own = threading.local()
+    VersioningManager.units_of_work = property(lambda _: vars(own).setdefault("units", {}))
+    VersioningManager.session_connection_map = property(lambda _: vars(own).setdefault("map", {}))
 
 
 def prefect():
