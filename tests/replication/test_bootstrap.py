@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import cache
 from itertools import permutations
 from typing import Any
 
@@ -87,6 +88,7 @@ class Search:
         self._numbers: dict[Node, int] = {}
         self._handshakes: dict[tuple[int, int], Handshake] = {}
         self._heard: dict[tuple[int, int, int, int], int] = {}
+        self._restarted = cache(lambda old: self.number_of(replace(self.nodes[old], heard=NOBODY)))
 
     def number_of(self, node: Node) -> int:
         if node not in self._numbers:
@@ -133,7 +135,7 @@ class Search:
                 for speaker, o in enumerate(state)
                 if speaker != index
             ]
-            after.append((f"{name} restarts", self.number_of(replace(node, heard=NOBODY))))
+            after.append((f"{name} restarts", self._restarted(number)))
             for what, new_number in after:
                 yield what, (*state[:index], new_number, *state[index + 1 :]), left
             if left:
@@ -163,10 +165,11 @@ class Search:
         start = (begin, emptied, frozenset[Membership]())
         came_from: dict[Any, tuple[Any, str]] = {start: (None, "")}
         queue = deque([start])
+        able_to_elect = cache(self.able_to_elect)
         while queue:
             state, left, could = at = queue.popleft()
             for what, after, remaining in self.steps(state, left):
-                able = self.able_to_elect(after) if after != state else could
+                able = able_to_elect(after) if after != state else could
                 following = (after, remaining, could | able)
                 if following in came_from:
                     continue

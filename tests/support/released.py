@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import subprocess
@@ -62,14 +63,22 @@ CURRENT = Version("current", ROOT)
 
 
 @pytest.fixture(scope="session")
-def released(tmp_path_factory):
+def released(tmp_path_factory, pytestconfig):
     """A function that returns the `Version` of a release. Without the history, it skips."""
+    # The workers share each copy, so that Python compiles it only once.
+    base = tmp_path_factory.getbasetemp()
+    shared = base.parent if hasattr(pytestconfig, "workerinput") else base
 
     @cache
     def version_of(release):
-        tree = tmp_path_factory.mktemp(release)
+        tree = shared / f"release-{release}"
         try:
-            check_out(release, tree)
+            with tree.with_suffix(".lock").open("w") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                if not tree.exists():
+                    copy = tmp_path_factory.mktemp(release)
+                    check_out(release, copy)
+                    copy.rename(tree)
         except MissingRelease as error:
             (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(str(error))
         return Version(release, tree)

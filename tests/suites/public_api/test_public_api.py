@@ -198,23 +198,14 @@ def test_examples_in_docstrings_run() -> None:
 
 
 @pytest.mark.slow
-def test_the_public_api_is_typed(pytestconfig: pytest.Config) -> None:
+def test_the_public_api_is_typed() -> None:
     """mypy, as strict as it can be, sees the types that applications rely on, and our values."""
     pytest.importorskip("mypy")
-    assert pytestconfig.cache is not None
-    cache = pytestconfig.cache.mkdir("mypy")
     run = subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "mypy",
-            "--strict",
-            f"--cache-dir={cache}",
-            "tests/suites/public_api/typing",
-        ],
+        [sys.executable, "-m", "mypy", "--strict", "tests/suites/public_api/typing"],
         capture_output=True,
         text=True,
-        cwd=ROOT,
+        cwd=ROOT,  # with the cache of scripts/check
         check=False,
     )
     assert run.returncode == 0, run.stdout
