@@ -4,8 +4,8 @@ The slow part has the tests with the mark `slow`, and those that use a Redis ser
 has all others. It runs with few packages, so it does not import a file that is slow as a whole.
 The packages that other commands have installed are hidden from it, so they change no verdict.
 
-`--share` selects one of several equal shares of the tests, which is how `.ci/run` takes its turn at
-the `long` ones.
+`--share` keeps one of several equal shares of the `long` tests, and all other tests. The slow part
+begins with the tests that have the highest time limits, so that its workers finish together.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import argparse
 import ast
 import os
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -29,13 +29,15 @@ REQUIRE_SERVERS = os.environ.get("RENDEZVOUS_REQUIRE_SERVERS") == "1"
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--part", choices=("quick", "slow"), help="run only this part of the tests")
     parser.addoption(
-        "--share", type=parse_share, metavar="K/N", help="run share K of N of the selected tests"
+        "--share", type=parse_share, metavar="K/N", help="run only share K of N of the long tests"
     )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     if config.option.part == "quick":
         hide_others(*QUICK)
+    if config.option.part == "slow":
+        config.option.loadscopereorder = False  # pytest-xdist would begin with the largest groups
 
 
 def parse_share(text: str) -> tuple[int, int]:
@@ -45,9 +47,26 @@ def parse_share(text: str) -> tuple[int, int]:
     return int(match[1]), int(match[2])
 
 
-def share_of(names: Iterable[str], number: int, count: int) -> set[str]:
+def share_of(items: Iterable[pytest.Item], number: int, count: int) -> set[pytest.Item]:
     """Deals the tests like cards. Neighbours take similar times, so the shares do too."""
-    return set(sorted(names)[number - 1 :: count])
+    ranked = sorted(items, key=lambda item: (-_time_limit_s(item), item.nodeid))
+    return set(ranked[number - 1 :: count])
+
+
+def longest_first(items: Iterable[pytest.Item]) -> list[pytest.Item]:
+    """Sorts by time limit, and then by the size of the group. Ties keep their random order."""
+    groups = defaultdict(list)
+    for item in items:
+        mark = item.get_closest_marker("xdist_group")
+        groups[mark.args[0] if mark else item].append(item)
+    ranked = sorted(groups.values(), key=lambda one: (-max(map(_time_limit_s, one)), -len(one)))
+    return [item for group in ranked for item in group]
+
+
+def _time_limit_s(item: pytest.Item) -> float:
+    """Returns at least the default, because a lower limit is no sign of a shorter test."""
+    mark = item.get_closest_marker("timeout")
+    return max(mark.args[0] if mark else 0, float(item.config.getini("timeout") or 0))
 
 
 def is_slow_file(file: Path) -> bool:
@@ -77,9 +96,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         config.hook.pytest_deselected(items=[item for item in items if _part_of(item) != part])
         items[:] = [item for item in items if _part_of(item) == part]
     if config.option.share:
-        chosen = share_of((item.nodeid for item in items), *config.option.share)
-        config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in chosen])
-        items[:] = [item for item in items if item.nodeid in chosen]
+        long = {item for item in items if item.get_closest_marker("long")}
+        left_out = long - share_of(long, *config.option.share)
+        config.hook.pytest_deselected(items=list(left_out))
+        items[:] = [item for item in items if item not in left_out]
+    if part == "slow":
+        items[:] = longest_first(items)
 
 
 def _part_of(item: pytest.Item) -> str:

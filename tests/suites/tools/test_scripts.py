@@ -150,6 +150,27 @@ def test_the_arguments_choose_what_is_installed_and_tested(
     assert command.partition(" -rfE ")[2] == arguments.replace("ROOT", str(checkout))
 
 
+@pytest.mark.parametrize(
+    "failing",
+    ["", "test --seed", "test --slow", "check", "test_sdk", "dashboards", "--scenario ci"],
+)
+def test_ci_runs_every_stage_and_fails_if_one_does(checkout: Path, failing: str) -> None:
+    """The scripts and git are stand-ins."""
+    shutil.copytree(ROOT / ".ci", checkout / ".ci")
+    for script in filter(Path.is_file, (checkout / "scripts").iterdir()):
+        script.write_text('#!/bin/sh\ncase "${0##*/} $*" in *"$FAILING"*) exit 1 ;; esac\n')
+    (checkout / "scripts" / "_environment.sh").write_text("environment() { :; }\n")
+    (checkout / "bin" / "git").write_text("#!/bin/sh\necho 2\n")
+    (checkout / "bin" / "git").chmod(0o755)
+    path = f"{checkout / 'bin'}:{os.environ['PATH']}"
+    done = run(checkout, ".ci/run", PATH=path, FAILING=failing or "nothing")
+    stages = re.findall(r"== (\w+) +\d+ s  (.*)", done.stdout.partition(".ci/run took")[2])
+    assert len(stages) == 7
+    failures = [command for result, command in stages if result != "ok"]
+    assert done.returncode == len(failures) == bool(failing)
+    assert failing in "".join(failures)
+
+
 def test_each_program_that_cannot_be_installed_gets_one_line(checkout: Path) -> None:
     (checkout / "build" / "datastores" / "bin").mkdir(parents=True)
     (checkout / "build" / "datastores" / "bin" / "weed").touch(0o755)

@@ -1,9 +1,10 @@
-"""The shares of the long tests, of which `.ci/run` takes one."""
+"""The shares of the long tests, of which `.ci/run` takes one, and the order of the slow tests."""
 
 from __future__ import annotations
 
 import argparse
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -13,31 +14,37 @@ from support.parts import parse_share
 
 TESTS = """
 import pytest
+pytestmark = pytest.mark.slow
 
-@pytest.mark.parametrize("kind", [pytest.param("long", marks=pytest.mark.long), "short"])
-@pytest.mark.parametrize("number", range(7))
-def test_one(number, kind): ...
+def test_short(): ...
+
+@pytest.mark.xdist_group("servers")
+@pytest.mark.parametrize("number", range(2))
+def test_grouped(number): ...
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "limit", [pytest.param(one, marks=pytest.mark.timeout(one)) for one in (1000, 200, 2000, 300)]
+)
+def test_long(limit): ...
 """
 
 
 @pytest.mark.slow
-def test_equal_shares_have_each_long_test_once(tmp_path):
+@pytest.mark.parametrize(("share", "limits"), [("1/2", (2000, 300)), ("2/2", (1000, 200))])
+def test_the_longest_tests_are_in_different_shares_and_start_first(share, limits, tmp_path):
     (tmp_path / "test_some.py").write_text(TESTS)
     variables = {
         "PYTHONPATH": str(Path(__file__).parents[2]),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
     }
-
-    def collect(share):
-        words = f"-m pytest -q --collect-only -p support.parts --part=slow -m long --share {share}"
-        said = subprocess.check_output(
-            [sys.executable, *words.split()], cwd=tmp_path, env=os.environ | variables, text=True
-        )
-        return [line for line in said.splitlines() if line.startswith("test_some.py::")]
-
-    first, second = collect("1/2"), collect("2/2")
-    assert (len(first), len(second)) == (4, 3)
-    assert sorted(first + second) == [f"test_some.py::test_one[{one}-long]" for one in range(7)]
+    words = "-m pytest -v -p support.parts -p timeout -p xdist -n1 --dist=loadgroup --part=slow"
+    command = [sys.executable, *words.split(), "--share", share]
+    said = subprocess.check_output(command, cwd=tmp_path, env=os.environ | variables, text=True)
+    assert re.findall(r"PASSED test_some.py::test_([^@\s]+)", said) == [
+        *(f"long[{limit}]" for limit in limits),
+        *("grouped[0]", "grouped[1]", "short"),
+    ]
 
 
 @pytest.mark.parametrize("text", ["0/12", "13/12", "1/0", "3", "a/b"])
