@@ -17,7 +17,7 @@ from chaos.ledger import Violations
 ADDED_STATEMENTS_MAX = 5
 """What Rendezvous may add to the application's own statements on the primary, for each request."""
 CONNECTIONS_PER_USER_MAX = 2
-"""One for the application's own statements, and one for moved reads. A process may have one more,
+"""One for the application's own statements, and one for fallbacks. A process may have one more,
 for its checkpoints."""
 GROWTH_MB_MAX = 32
 """The default limit for the queues of a process."""

@@ -271,7 +271,7 @@ class Read(Event):
     granted: bool
     """False: the wait timed out or failed."""
     copies: int
-    """How often the datastore had the data, in the first look after the wait."""
+    """How often the datastore had the data, in the first read after the wait."""
     final: bool = False
     """Whether the wait began after `Healed`, when the datastores had caught up."""
     detail: str = ""

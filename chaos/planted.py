@@ -20,7 +20,7 @@ from pathlib import Path
 
 from chaos import history, verdict
 
-LOOK_EVERY_S = 2.0
+POLL_EVERY_S = 2.0
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = "rendezvous_raft"
 
@@ -241,7 +241,7 @@ def run(bug: Bug, directory: Path, seed: int, *, plant: bool) -> tuple[str, dict
         )
         try:
             while one.poll() is None and not _has_shown(bug, directory / "run"):
-                time.sleep(LOOK_EVERY_S)
+                time.sleep(POLL_EVERY_S)
         finally:
             one.terminate()  # the run cleans up and writes its report
             one.wait()

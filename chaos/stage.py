@@ -130,16 +130,16 @@ class Workload(Protocol):
 
 
 async def evidence(
-    look: Callable[[], Awaitable[EvidenceT | None]], missing: str, *, timeout_s: float | None = None
+    poll: Callable[[], Awaitable[EvidenceT | None]], missing: str, *, timeout_s: float | None = None
 ) -> EvidenceT:
-    """Returns the first true value that `look` returns.
+    """Returns the first true value that `poll` returns.
 
     Raises:
         Void: there was none in time, by default 30 s. `missing` is the message.
     """
     timeout_s = timeout_s or PROOF_TIMEOUT_S
     deadline_s = time.monotonic() + timeout_s
-    while not (found := await look()):
+    while not (found := await poll()):
         if time.monotonic() > deadline_s:
             raise Void(f"{missing} within {timeout_s:g} s")
         await asyncio.sleep(POLL_S)

@@ -30,7 +30,7 @@ SHED_AFTER_S = 8.0
 UNNOTICED_S = 1.0
 """The idle period goes on for this long after the start of a fault."""
 CALL_PAUSE_S = 1.5
-LOOK_PAUSE_S = 1.0
+POLL_PAUSE_S = 1.0
 BACKGROUND = "canary-background"
 WRITES_PER_S, OUTAGE_WRITES_PER_S = 2, 40
 """Background registrations. Those of an outage are enough to use up a client's retry budget."""
@@ -83,8 +83,8 @@ class CanaryWorkload:
         for one in self._callers:
             self._repeat(CALL_PAUSE_S, one.write, one.track, one.watch)
             self._repeat(0, one.wait)
-            self._repeat(LOOK_PAUSE_S / 2, one.probe, always=False)
-        self._repeat(LOOK_PAUSE_S, signals.readiness, signals.health, signals.alerts, always=False)
+            self._repeat(POLL_PAUSE_S / 2, one.probe, always=False)
+        self._repeat(POLL_PAUSE_S, signals.readiness, signals.health, signals.alerts, always=False)
         self._repeat(1, self._write)
 
     async def drain(self) -> None:

@@ -34,7 +34,7 @@ from rendezvous_raft.types import NodeName, Standing
 
 TRIES_MAX = 10
 """Number of attempts for each change. The command line makes as many."""
-LOOK_S = 0.5
+POLL_S = 0.5
 """Pause between two attempts, as in the command line."""
 JUDGED_AFTER_S = 0.001
 """Delay before a change is checked. The judge may see the commit only after the leader's answer."""
@@ -182,7 +182,7 @@ class Operator:
 
     def _order_later(self, change: MembershipChange, tries: int) -> None:
         if tries:
-            self._scheduler.after(LOOK_S, self._order, change, tries)
+            self._scheduler.after(POLL_S, self._order, change, tries)
 
     def _stop_for_good(self, host: Host) -> None:
         if not self._ended and self._judge.electorate.committed.find(host.name) is None:
@@ -256,7 +256,7 @@ class Operator:
             absent.is_absent = False
             self._start_soon(absent)
             return
-        self._scheduler.after(LOOK_S + self._election_s, self.bootstrap_without, absent)
+        self._scheduler.after(POLL_S + self._election_s, self.bootstrap_without, absent)
         if waiting:
             host = self._rng.choice(waiting)
             engine, loop = host.running.engine, host.running.loop

@@ -2,7 +2,7 @@
 
 A minority is down while the others acknowledge a write. Those stop, and one of them starts from an
 old copy, together with the minority. Raft cannot prevent the second history that follows, so the
-usual invariants end there. When the witnesses of the write return, a member has to notice.
+usual invariants end there. When the members that hold the write return, a member has to notice.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from rendezvous_raft.types import CommandId, RequestId
 
 SET_UP = "the accident leads to two histories"
 NOTICED = "two histories are noticed, and only one of them serves"
-KEPT = "the witnesses keep an acknowledged write"
-WITNESSED = RequestId("witnessed")
+KEPT = "the holders keep an acknowledged write"
+ACKNOWLEDGED = RequestId("confirmed")
 ELECTED_S = 3.0
 
 
@@ -33,11 +33,11 @@ class TwoHistories(World):
         self._rng = rng = random.Random(seed)  # noqa: S311 (not for secrets)
         snapshots = SnapshotPolicy(rng.choice((4, 20_000)), entries_kept=0, check_interval_s=600.0)
         super().__init__(seed, profile=Profile(nodes=rng.choice((3, 3, 5)), snapshots=snapshots))
-        self.witnesses: list[Host] = []
+        self.holders: list[Host] = []
         self.stopped: list[Host] = []
         """The members that say at the end that they have diverged."""
         self.copy_is_older = rng.random() < 0.25
-        """Whether the witnesses know a later epoch, so that the copy loses its membership."""
+        """Whether the holders know a later epoch, so that the copy loses its membership."""
 
     def run(self) -> Report:
         """Runs the simulation and returns the report."""
@@ -45,7 +45,7 @@ class TwoHistories(World):
             self.begin()
             self.advance(ELECTED_S)
             self._split()
-            self._restart(self.witnesses)
+            self._restart(self.holders)
             self.advance(3 * ELECTED_S)
             self._judge_members()
         return self.report()
@@ -53,7 +53,7 @@ class TwoHistories(World):
     def _split(self) -> None:
         rng = self._rng
         copied, *others = rng.sample(self.hosts, len(self.hosts))
-        away, self.witnesses = others[::2], others[1::2]
+        away, self.holders = others[::2], others[1::2]
         self._register(copied, ["common"])
         for host in away:
             host.kill(power=False)
@@ -62,11 +62,11 @@ class TwoHistories(World):
         if self.copy_is_older:
             self._restart([copied])
         for _ in range(rng.choice((0, 0, 3))):  # the first history reaches a higher term
-            self._restart(self.witnesses)
-        self._register(copied, [WITNESSED, *(f"first{n}" for n in range(rng.choice((0, 12))))])
+            self._restart(self.holders)
+        self._register(copied, [ACKNOWLEDGED, *(f"first{n}" for n in range(rng.choice((0, 12))))])
         power = rng.random() < 0.5
         self.advance(2.0 if power else 0.0)
-        for host in (copied, *self.witnesses):
+        for host in (copied, *self.holders):
             host.kill(power=power)
         self.judge.only = (SET_UP, NOTICED, KEPT, "every exception is caught")
         copied.put_back(copy)
@@ -96,7 +96,7 @@ class TwoHistories(World):
     def _judge_members(self) -> None:
         self.stopped = [host for host in self.hosts if host.running.engine.status().diverged]
         serving = {
-            host.name: WITNESSED in host.running.engine.machine.state.requests
+            host.name: ACKNOWLEDGED in host.running.engine.machine.state.requests
             for host in self.hosts
             if host.running.engine.cut_off is None
         }
@@ -105,8 +105,8 @@ class TwoHistories(World):
             self.stopped and len(set(serving.values())) <= 1,
             f"{len(self.stopped)} members stopped; who serves, and has the write: {serving}",
         )
-        for host in self.witnesses:
+        for host in self.holders:
             host.kill(power=True)
             saved = host.saved_state()
-            has_write = saved is not None and WITNESSED in saved.machine.state.requests
+            has_write = saved is not None and ACKNOWLEDGED in saved.machine.state.requests
             self.judge.check(KEPT, has_write, f"the files of {host.name} lack the write")

@@ -33,7 +33,7 @@ from rendezvous_raft.types import BranchId, Region, Service, SubscriberId
 
 WATCHERS = 3
 KEY = SubscriptionKey(Service("post"), Region("eu"), group="watchers")
-LOOK_S = 1.0
+POLL_S = 1.0
 """Interval at which a client checks that its process is still alive."""
 MOVES = 0.04
 """Probability, at each check, that a watcher moves to another node."""
@@ -145,9 +145,9 @@ class Watchers:
                     watcher.take(batch)
 
         host.run(follow, partial(self._over, watcher, process))
-        self._scheduler.after(LOOK_S, self._look, watcher, host, process)
+        self._scheduler.after(POLL_S, self._poll, watcher, host, process)
 
-    def _look(self, watcher: Watcher, host: Host, process: Process) -> None:
+    def _poll(self, watcher: Watcher, host: Host, process: Process) -> None:
         if watcher.process is not process:
             return
         if host.process is not process:
@@ -156,7 +156,7 @@ class Watchers:
         moves = not self._ended and self._rng.random() < MOVES
         if watcher.task is not None and (moves or host not in self._members()):
             process.loop.post(watcher.task.cancel)
-        self._scheduler.after(LOOK_S, self._look, watcher, host, process)
+        self._scheduler.after(POLL_S, self._poll, watcher, host, process)
 
     def _over(self, watcher: Watcher, process: Process, task: asyncio.Task[Any]) -> None:
         error = None if task.cancelled() else task.exception()

@@ -35,7 +35,7 @@ from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.replication.raft.tools.new_cluster import SavedState
 from rendezvous_raft.types import CommandId, NodeName
 
-LOOK_S = 0.05
+POLL_S = 0.05
 CONVERGE_S = 30.0
 """Time after the repair within which every node must catch up and accept writes."""
 
@@ -252,7 +252,7 @@ class World:
 
     def _restart_halted(self) -> None:
         self.faults.restart_halted()
-        self.scheduler.after(LOOK_S, self._restart_halted)
+        self.scheduler.after(POLL_S, self._restart_halted)
 
     def leader(self) -> Host:
         """Returns the leader. Raises `LookupError` if there is none, or more than one."""

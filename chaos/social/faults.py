@@ -110,12 +110,12 @@ async def _overdue_posts(users: Users, turn: Turn) -> set[str]:
     began_s = time.monotonic()
     await asyncio.sleep(turn.hold_s)
 
-    async def look() -> set[str]:
+    async def check() -> set[str]:
         due_s = time.monotonic() - OVERDUE_LAGS * users.network.store.link.one_way_s
         due = [write.key for write in users.acknowledged_since(began_s) if write.at_s < due_s]
         return set(due) - await users.arrived(due) if due else set()
 
-    return await evidence(look, "no post was overdue")
+    return await evidence(check, "no post was overdue")
 
 
 async def block_writes(users: Users, turn: Turn) -> str:

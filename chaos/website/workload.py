@@ -39,8 +39,8 @@ from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports, monitor_to
 from rendezvous_raft.instrument.receive import Reception
 
 STANDALONE, CLUSTER = MODES = ("standalone", "cluster")
-MOVES, WAITS = LIBRARIES = ("sqlalchemy", "psycopg")
-"""While the replica is late, reads of the first go to the primary. Those of the second wait."""
+FALLS_BACK, WAITS = LIBRARIES = ("sqlalchemy", "psycopg")
+"""While the replica lags, reads of the first go to the primary. Those of the second wait."""
 REGION = "us"
 LAG_S = 0.3
 BROWSERS = 3
@@ -52,8 +52,8 @@ RESPONSE_TIMEOUT_S = 90.0
 FINAL_READS_AT_ONCE = 4
 PROOF_VISITS = 4
 QUERIES = 8
-"""Of the page whose reads can move. One would hide a cost that comes with each query."""
-OWN_STATEMENTS = {"posts": 3, MOVES: QUERIES + 2, WAITS: 0}
+"""Of the page whose reads can fall back. One would hide a cost that comes with each query."""
+OWN_STATEMENTS = {"posts": 3, FALLS_BACK: QUERIES + 2, WAITS: 0}
 """What each page may send to the primary, with the start and the end of its transaction."""
 VISIT_STATEMENTS_MAX = sum(OWN_STATEMENTS.values()) + 2 * ADDED_STATEMENTS_MAX
 UPLOADS, UPLOAD_BYTES = 3 * GROWTH_MB_MAX // 2, 2**20
@@ -198,7 +198,7 @@ class WebsiteWorkload:
 
     async def _warm_up(self, mode: str) -> None:
         """Lets a process load its modules and open its connections before the first reading."""
-        page = quote(self._url(mode, MOVES, mode))
+        page = quote(self._url(mode, FALLS_BACK, mode))
         await self._request("POST", f"{self._url(mode, 'posts', mode)}?call={page}", "")
 
     async def _upload(self, key: str) -> None:

@@ -105,7 +105,8 @@ class Trial:
         """Returns `pairs` of a rule, and a warning for each replica that is left out.
 
         A copy has all old markers of its original, but only a replica receives a new one. The
-        marker stays until it is old: no read moves while only its replica has the newest one.
+        marker stays until it is old: a read does not fall back to a primary that lacks the newest
+        marker of the replica.
         """
         if not (self.replicas and DATABASES[self.primary.kind].has_tables):
             return [], []

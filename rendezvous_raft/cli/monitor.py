@@ -170,17 +170,17 @@ def probe(ctx: click.Context, /, *, branch_id: str, config: Path | None, **flags
     """
     session = session_of(ctx)
     settings = load_settings(session, config, flags)
-    looks = _look_everywhere(
+    results = _inspect_watches(
         session,
         settings,
         lambda watch: find_branch(
             settings, watch, branch_id, timeout_s=CALL_TIMEOUT_S, note=session.note
         ),
     )
-    found = [one for _, rows in looks for one in rows]
+    found = [one for _, rows in results for one in rows]
     table = _table_of(found, "service", "region", "datastore", "endpoint", "result", "problem")
     session.print_answer(found, table, lines=found, text=lines_with_problems(table))
-    if not all(is_visible for is_visible, _ in looks):
+    if not all(is_visible for is_visible, _ in results):
         ctx.exit(ExitCode.FAILED)
 
 
@@ -244,7 +244,7 @@ def audit(
     """Compares the open branches with the markers. Users see `AUDIT_HELP`."""
     session = session_of(ctx)
     settings = load_settings(session, config, flags)
-    look = partial(
+    inspect = partial(
         audit_markers,
         settings,
         older_than_s=older_than,
@@ -253,7 +253,7 @@ def audit(
         timeout_s=timeout,
         note=session.note,
     )
-    audits = _look_everywhere(session, settings, look)
+    audits = _inspect_watches(session, settings, inspect)
     counts = _table_of(audits, *_AUDIT_COUNTS)
     branches = [
         {**one, **branch, "age": duration_text(branch["age_s"]) if branch["age_s"] else ""}
@@ -283,13 +283,13 @@ def _table_of(rows: Sequence[Mapping[str, object]], *columns: str) -> Table:
     return Table(columns, tuple(texts))
 
 
-def _look_everywhere(
-    session: Session, settings: MonitorConfig, look: Callable[[WatchConfig], Awaitable[_T]]
+def _inspect_watches(
+    session: Session, settings: MonitorConfig, inspect: Callable[[WatchConfig], Awaitable[_T]]
 ) -> list[_T]:
     """Looks into the datastores of all watches, one after the other."""
 
     async def work() -> list[_T]:
-        return [await look(watch) for watch in settings.watch]
+        return [await inspect(watch) for watch in settings.watch]
 
     with usable_settings(session):
         return run_work(session, work, writes=False)

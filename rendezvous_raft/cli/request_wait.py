@@ -59,7 +59,7 @@ WAIT_TIMEOUT_S = 30.0
 EXPLAIN_AFTER_S = 0.3
 """How long a wait must be blocked before it is explained."""
 REWATCH_PAUSE_S = 0.2
-LAST_LOOK_S = 1.0
+LAST_QUERY_S = 1.0
 """Time for a last description after the wait has ended, to show the change that released it."""
 IGNORED_MAX = 20
 """Ignored branches to list one by one."""
@@ -319,7 +319,7 @@ class Explainer:
                 required_branches=arguments.required_branches,
                 open_only=True,
                 consistency=Consistency.LOCAL,
-                timeout=LAST_LOOK_S,
+                timeout=LAST_QUERY_S,
             )
         except RendezvousError:
             return  # the wait has its result, so only the last part of the explanation is missing

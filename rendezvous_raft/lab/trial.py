@@ -114,7 +114,7 @@ class Mode(enum.Enum):
     BASELINE = "baseline"
     """Not at all. The datastore has no markers."""
     STANDALONE = "standalone"
-    """The driver is instrumented, and the reader looks for the marker. There is no cluster."""
+    """The driver is instrumented, and the reader checks for the marker. There is no cluster."""
     CALLS_ONLY = "ncc"
     """They make all calls, but readers do not wait. `ncc` is the name in the original benchmark."""
     RENDEZVOUS = "rendezvous"

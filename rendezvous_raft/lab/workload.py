@@ -127,7 +127,7 @@ async def first_answer(read: Callable[[], Awaitable[bytes | None]]) -> bytes | N
 class RendezvousCoordination(Coordination):
     """The run with the cluster: writer and reader each use the node of their own region.
 
-    With a timeout of 0, readers only look whether they would have to wait, and then read. This run
+    With a timeout of 0, readers only ask whether they would have to wait, and then read. This run
     shows what the calls cost without the wait for the replication.
 
     With `in_background`, the writer registers as the shims do: the cluster may gather the

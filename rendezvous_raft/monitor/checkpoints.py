@@ -124,7 +124,7 @@ class Checkpoints:
         """Blocks until all replicas have what the primary had committed before this call.
 
         Raises:
-            DeadlineExceeded: A replica is late or does not answer, or the primary is slow.
+            DeadlineExceeded: A replica lags or does not answer, or the primary is slow.
             Unavailable: The checkpoint could not be written.
             Overloaded: Too many callers wait.
         """
@@ -216,7 +216,7 @@ class Checkpoints:
             if not self._written:
                 await self._sent.wait_until(None)
                 continue
-            self._probe_failure = await self._look()
+            self._probe_failure = await self._probe_once()
             self._report("checkpoint_probe_failed", self._probe_failure)
             if oldest := next(iter(self._written.values()), None):
                 pause_s = min(
@@ -224,7 +224,7 @@ class Checkpoints:
                 )
                 await asyncio.sleep(RETRY_S if self._probe_failure else pause_s)
 
-    async def _look(self) -> str:
+    async def _probe_once(self) -> str:
         """Ends the checkpoints that all replicas have. Returns why one gave no answer."""
         pending = [PendingBranch(one) for one in self._written][: self._probe.batch_max]
         try:

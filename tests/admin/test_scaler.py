@@ -77,9 +77,9 @@ class World:
         return {one.name: one.state.value for one in (await self.admin.describe()).map.shards}
 
     async def finish(self, *scalers):
-        """Lets scalers look, while no time passes, until no step is left."""
+        """Lets scalers evaluate the load, while no time passes, until no step is left."""
         while True:
-            await asyncio.gather(*(scaler.look() for scaler in scalers))
+            await asyncio.gather(*(scaler.evaluate() for scaler in scalers))
             if step_in((await self.admin.describe()).note) is None:
                 return
 
@@ -127,18 +127,18 @@ async def test_a_step_outlives_its_scaler(world, action):
 
     world.before = hang
     while not reached.is_set():
-        await first.look()
+        await first.evaluate()
     world.before, world.load, second = None, None, world.scaler()
     for _ in range(3):  # while the first one renews its claim, the second one waits
-        await second.look()
+        await second.evaluate()
         world.now_s += LEASE_INTERVALS
-        await first.look()
-    await second.look()
+        await first.evaluate()
+    await second.evaluate()
     assert second.reason.startswith("another scaler has begun")
     await world.after(LEASE_INTERVALS, second)
     assert world.calls[-2:] == [(action, "auto1")] * 2
     assert list(world.running) == list(await world.states())[1:] == ["auto1"] * (action == "start")
-    await first.look()
+    await first.evaluate()
     assert first._work is None, "a scaler that was only paused gives up"
 
 
@@ -156,12 +156,12 @@ async def test_a_draining_shard_outlasts_a_gap_and_returns_with_the_load(world):
     for world.load in (150, 10):
         await world.finish(scaler)
     world.now_s += 30
-    await scaler.look()
+    await scaler.evaluate()
     world.load = None
     while "metrics are missing" not in scaler.reason:
-        await scaler.look()
+        await scaler.evaluate()
     for _ in range(10):
-        await scaler.look()
+        await scaler.evaluate()
     assert (await world.states())["auto1"] == "draining"
     world.load = 150
     await world.finish(scaler)
@@ -175,7 +175,7 @@ async def test_a_failed_start_is_repeated_with_the_same_name(world):
 
     scaler, world.load, world.before = world.scaler(), 150, refuse
     while "no capacity" not in scaler.reason:
-        await scaler.look()
+        await scaler.evaluate()
     await world.finish(scaler)
     assert world.calls == [("start", "auto1")] * 2
 
@@ -183,7 +183,7 @@ async def test_a_failed_start_is_repeated_with_the_same_name(world):
 async def test_an_unknown_note_stops_all_steps(world):
     await world.admin.set_note('{"step": {"action": "split", "shard": "a"}}', expected="")
     scaler, world.load = world.scaler(), 150
-    await scaler.look()
+    await scaler.evaluate()
     assert ("cannot read" in scaler.reason, world.calls) == (True, [])
 
 

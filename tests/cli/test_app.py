@@ -37,7 +37,7 @@ def leaves(group: click.Group, path: tuple[str, ...] = ()) -> list[tuple[str, ..
 
 
 @pytest.mark.parametrize("path", leaves(app), ids=" ".join)
-def test_every_command_explains_itself_and_has_a_json_twin(
+def test_every_command_explains_itself_and_has_json_output(
     invoke: Invoke, path: tuple[str, ...]
 ) -> None:
     outcome = invoke(*path, "--help")
@@ -89,7 +89,7 @@ def test_shared_options_stand_in_both_places(invoke: Invoke, cluster: FakeCluste
     assert [call[0] for call in cluster.calls] == ["127.0.0.1:7610"] * 2
 
 
-def test_the_environment_is_a_twin_of_the_flags(invoke: Invoke, cluster: FakeCluster) -> None:
+def test_variables_can_replace_the_flags(invoke: Invoke, cluster: FakeCluster) -> None:
     env = {"RENDEZVOUS_ENDPOINTS": "127.0.0.1:7620", "RENDEZVOUS_OUTPUT": "json"}
     outcome = invoke("request", "show", "r1", env=env)
     assert json.loads(outcome.stdout)["request_id"] == "r1"

@@ -36,7 +36,7 @@ CLOSED = dataclasses.replace(
         results.RegionStatus("us", Status.CLOSED, MOMENT + dt.timedelta(seconds=5)),
     ),
 )
-LAST_LOOK = "describe_request"
+LAST_QUERY = "describe_request"
 
 
 @pytest.fixture(autouse=True)
@@ -46,7 +46,7 @@ def _at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def blocked(cluster: FakeCluster) -> FakeCluster:
-    """A wait that is released after it was explained, by a close that the last look shows."""
+    """A wait that is released after it was explained, by a close that the last query shows."""
     cluster.answers["wait_request"] = BlockedUntil("watch_request", cluster.answers["wait_request"])
     cluster.answers["watch_request"] = [told(HELD), FOREVER]
     cluster.answers["describe_request"] = told(CLOSED)
@@ -154,7 +154,7 @@ def test_a_request_that_is_not_there_yet_is_explained_when_it_comes(
     assert [call["await_registration"] for call in asked] == [0, 7]
 
 
-def test_the_last_look_may_fail(invoke: Invoke, blocked: FakeCluster) -> None:
+def test_the_last_query_may_fail(invoke: Invoke, blocked: FakeCluster) -> None:
     blocked.answers["describe_request"] = NoLeader("nobody")
     outcome = invoke("request wait r1 --explain")
     assert outcome.exit_code == ExitCode.OK

@@ -17,14 +17,14 @@ N1, N2, N3 = (member.grpc_address for member in MEMBERS)
 
 @pytest.mark.parametrize("fault", [{"problem": "no answer for 9 s"}, {"connected": False}])
 @pytest.mark.parametrize(
-    ("witness", "term", "counts"),
+    ("reporter", "term", "counts"),
     [(0, 3, True), (0, 2, False), (1, 3, False)],
     ids=["leader", "former-leader", "follower"],
 )
 def test_a_ready_member_is_unhealthy_if_the_leader_does_not_hear_it(
-    invoke, cluster, fault, witness, term, counts
+    invoke, cluster, fault, reporter, term, counts
 ):
-    member, seen = MEMBERS[witness], (*MEMBERS[:2], replace(MEMBERS[2], **fault))
+    member, seen = MEMBERS[reporter], (*MEMBERS[:2], replace(MEMBERS[2], **fault))
     cluster.statuses[member.grpc_address] = status(member.name, members=seen, term=term)
     outcome = invoke("check health -o json")
     healthy = [one["healthy"] for one in json.loads(outcome.stdout)["members"]]

@@ -441,15 +441,15 @@ async def test_doctor_runs_all_steps_with_each_library(store, monkeypatch):
     lines = (await command("doctor", "--timeout", "60", *urls)).splitlines()[2:]
     libraries = ", ".join([f"django+{drivers[0]}", *(f"sqlalchemy+{one}" for one in drivers)])
     assert [line.startswith("ok") and libraries in line for line in lines[:3]] == [True] * 3, lines
-    moved = libraries if store.name == "postgres" else "django+pymysql"
+    with_fallback = libraries if store.name == "postgres" else "django+pymysql"
     assert lines[3].startswith("ok")
-    assert f"falls back to the primary [{moved}]" in lines[3]
+    assert f"falls back to the primary [{with_fallback}]" in lines[3]
     warnings = [bool(re.match(r"warning.*REPEATABLE READ.*\[sqlalchemy", one)) for one in lines[4:]]
     assert warnings == ([] if store.name == "postgres" else [True]), lines
 
 
 @pytest.mark.parametrize("store", ["postgres"], indirect=True)
-async def test_doctor_warns_of_a_default_isolation_at_which_no_read_moves(store, monkeypatch):
+async def test_doctor_warns_of_a_default_isolation_at_which_no_read_falls_back(store, monkeypatch):
     monkeypatch.setattr(report, "MAPPERS", ("sqlalchemy",))
     monkeypatch.setattr(DATABASES[store.name], "drivers", {"psycopg2": "psycopg2"})
     urls = await as_application(store)
@@ -464,7 +464,7 @@ async def test_doctor_says_what_follows_from_refused_functions(store, monkeypatc
     monkeypatch.setattr(report, "MAPPERS", ("django",))
     urls = await as_application(store)
     assert "falls back to the primary [django+psycopg]" in await command("doctor", *urls)
-    functions = "set_config, txid_current_snapshot"  # only moves and checkpoints need them
+    functions = "set_config, txid_current_snapshot"  # only fallbacks and checkpoints need them
     await administer(store, f"REVOKE EXECUTE ON FUNCTION {functions} FROM PUBLIC")
     RULES.write_text(RULES.read_text().replace("timeout = 5", "timeout = 0.2"))
     lines = (await command("doctor", *urls, status=1)).splitlines()[2:]
@@ -529,7 +529,7 @@ async def test_doctor_fails_for_a_server_with_other_data(store):
 
 @pytest.mark.long
 @pytest.mark.parametrize("store", ["mongodb"], indirect=True)
-async def test_doctor_moves_a_read_within_a_replica_set(store):
+async def test_doctor_tries_a_fallback_within_a_replica_set(store):
     primary, replica = urls_of(store)
     url = primary.replace("//", f"//{replica.split('/')[2]},")
     await command(*STANDALONE, url)

@@ -155,7 +155,7 @@ def test_a_read_waits_until_the_write_is_visible(
         assert store.pipeline().mget("x", "post:1").execute() == [[None, "new"]]
 
 
-def test_a_read_whose_data_is_late_follows_its_rule(
+def test_a_read_whose_replica_lags_follows_its_rule(
     store: redis.Redis, rendezvous_server: TestServer, instrumentor: RedisInstrumentor
 ) -> None:
     """The reader measures the timeout. A jump of the node's clock could also hit the next read."""

@@ -265,7 +265,7 @@ def test_no_read_of_a_paused_replica_is_stale(
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_a_look_shares_the_packet_of_its_read_and_a_late_result_is_discarded(
+def test_a_marker_check_shares_the_packet_of_its_read_and_a_stale_result_is_discarded(
     servers, connect, protocol
 ):
     RedisInstrumentor([SHOP], standalone=True).instrument()
@@ -282,16 +282,16 @@ def test_a_look_shares_the_packet_of_its_read_and_a_late_result_is_discarded(
         with use_context(context), pytest.raises(DeadlineExceeded):
             servers.finish(replica.get(key))
     servers.resume()
-    separate_looks = servers.replica.info("commandstats")["cmdstat_mget"]
+    separate_checks = servers.replica.info("commandstats")["cmdstat_mget"]
     for key in keys:
         with use_context(context):
             assert servers.finish(replica.get(key)) == "new"
-    assert servers.replica.info("commandstats")["cmdstat_mget"] == separate_looks
+    assert servers.replica.info("commandstats")["cmdstat_mget"] == separate_checks
     with use_context(context), pytest.raises(redis.ResponseError, match="WRONGTYPE"):
         servers.finish(replica.lrange("list", 0, -1))
 
 
-def test_one_failed_look_does_not_end_the_wait_of_a_read_that_may_proceed(servers, monkeypatch):
+def test_one_failed_check_does_not_end_the_wait_of_a_read_that_may_proceed(servers, monkeypatch):
     RedisInstrumentor(
         [replace(SHOP, timeout=30, on_timeout="proceed")], standalone=True
     ).instrument()
@@ -419,7 +419,7 @@ def test_no_marker_is_expected_of_a_rejected_write(
         with pytest.raises(redis.ResponseError):
             servers.primary.execute_command("SET", "a")
         assert not rendezvous_server.open_branches()
-        with use_context(current_context()):  # without the ledger, as in another process
+        with use_context(current_context()):  # as in a process that has not seen the write
             assert servers.replica.get("a") is None
 
 
@@ -571,7 +571,7 @@ def test_a_flush_leaves_the_markers_of_its_request(servers, connect, instrument,
 
 @pytest.mark.parametrize("flush", ["flushdb", "flushall", "from outside"])
 @pytest.mark.parametrize("reconnects", [False, True])
-def test_a_replica_is_still_late_after_a_flush_without_info(
+def test_a_replica_still_counts_as_lagging_after_a_flush_without_info(
     servers, connect, instrument, monkeypatch, request, flush, reconnects
 ):
     monkeypatch.setattr("rendezvous_raft.instrument.redis.markers.NOTES_S", 0.0)
@@ -780,7 +780,7 @@ def test_a_command_takes_checkpoints_only_for_a_replica(
 # Fresh reads
 
 
-def test_a_fresh_read_sees_the_writes_of_strangers(servers, instrument, connect, monkeypatch):
+def test_a_fresh_read_sees_the_writes_of_other_clients(servers, instrument, connect, monkeypatch):
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
     instrument(fresh=True)
     primary, replica = connect(0), connect(1)

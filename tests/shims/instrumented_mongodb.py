@@ -350,7 +350,7 @@ class InstrumentationContract:
         assert set() < set(rendezvous_server.open_branches()) <= members.markers()
 
     @in_thread
-    def test_standalone_a_late_secondary_sends_reads_to_the_primary(self, servers, members):
+    def test_standalone_a_lagging_secondary_sends_reads_to_the_primary(self, servers, members):
         rule = replace(POSTS, when_late="primary")
         both = type(members.clients[0])(servers.uri("eu"), readPreference="secondary")
         patches = MongoDbInstrumentor([rule], standalone=True).instrument()
@@ -370,7 +370,7 @@ class InstrumentationContract:
         assert moved_reads()["posts"] == before + 1
 
     @in_thread
-    def test_the_moved_reads_of_a_request_share_one_ping(self, servers, members, monkeypatch):
+    def test_the_fallbacks_of_a_request_share_one_ping(self, servers, members, monkeypatch):
         def pings():
             status = members.run(members.admins[0].admin.command("serverStatus"))
             return status["metrics"]["commands"].get("ping", {}).get("total", 0)
@@ -594,7 +594,7 @@ class InstrumentationContract:
             until_sync(lambda: branch in members.markers(), timeout_s=None)
 
     @in_thread
-    def test_a_fresh_read_sees_the_writes_of_strangers(self, client, members, monkeypatch):
+    def test_a_fresh_read_sees_the_writes_of_other_clients(self, client, members, monkeypatch):
         monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
         before = members.markers()
         with fresh():

@@ -25,7 +25,7 @@ const DELETED_AT_ONCE = 250;
  * @param options.primary A `pg.Pool`.
  * @param options.replica A `pg.Pool`.
  * @param options.waitMs How long all reads of a request together wait for the replica.
- * @param options.timeoutMs How long a look or a marker may take, so that neither hangs a request.
+ * @param options.timeoutMs Limits each check or write of a marker, so that no request hangs.
  * @param options.secret Signs the cookie and the token. Set it only where users call directly.
  * @param options.count Gets the name of an event and perhaps its error, for your metrics.
  */
@@ -127,23 +127,23 @@ class Request {
     if (canLook && ids.length === 0) return work(replica);
 
     for (let pauseMs = 2; canLook; pauseMs = Math.min(2 * pauseMs, 100)) {
-      const look = await this.#look(replica, ids);
-      if (!look) break;
-      if (look.hasAll) return finish(look.client, work);
-      finish(look.client, ignore).catch(ignore);
+      const check = await this.#checkMarkers(replica, ids);
+      if (!check) break;
+      if (check.hasAll) return finish(check.client, work);
+      finish(check.client, ignore).catch(ignore);
       this.#deadlineMs ??= performance.now() + waitMs;
       const leftMs = this.#deadlineMs - performance.now();
       if (leftMs <= 0) break;
       await sleep(Math.min(pauseMs, leftMs));
     }
     // The primary needs evidence too: it lacks open transactions, and what a failover has lost.
-    const look = await this.#look(primary, ids);
-    count(isComplete && look?.hasAll ? "moved_read" : "read_without_evidence");
-    return look ? finish(look.client, work) : work(replica);
+    const check = await this.#checkMarkers(primary, ids);
+    count(isComplete && check?.hasAll ? "moved_read" : "read_without_evidence");
+    return check ? finish(check.client, work) : work(replica);
   }
 
   /** Looks for markers in a new transaction, and leaves it open. Returns null after a failure. */
-  async #look(pool, ids) {
+  async #checkMarkers(pool, ids) {
     if (this.#failedPools.has(pool)) return null;
     const beginning = begin(pool, "BEGIN READ ONLY");
     try {
@@ -258,7 +258,7 @@ async function begin(pool, statement) {
   }
 }
 
-/** Reads in the transaction of the look, because a pooler may send the next one elsewhere. */
+/** Reads in the marker check's transaction, because a pooler may send the next one elsewhere. */
 async function finish(client, work) {
   let hasEnded = false;
   try {

@@ -96,7 +96,7 @@ class SqlClient:
 
     def answerer(self) -> object:
         """See `Client.answerer`."""
-        # These bits are the id of the server and its start. A query of @@server_id never moves.
+        # These bits are the server's id and start time. A query of @@server_id never falls back.
         name = "UUID_SHORT() >> 24" if self._is_mysql else "pg_postmaster_start_time()"
         return self._run(f"SELECT {name}, count(*) FROM {self._table} WHERE branch_id = ''")[0][0]
 
@@ -112,16 +112,16 @@ class _Redis:
         self._key = getattr(rule, "prefix", MARKER_PREFIX) + _OWN_ID
 
     def write(self) -> None:
-        self._client.time()  # Writers need this right, and do without it in silence.
+        self._client.time()  # Writers need this privilege, but do not report its lack.
         self._client.set(self._key, 1, ex=KEY_TTL_S)
 
     def shows(self, branch_id: str) -> bool:
-        del branch_id  # It stands for a counter, so the key is the better witness.
+        del branch_id  # It stands for a counter, so the key is better evidence.
         return self._client.mget([self._key])[0] is not None
 
     def answerer(self) -> object:
         self.shows("")
-        return self  # No read of Redis moves.
+        return self  # Redis has no primary fallback.
 
 
 class _MongoDb:

@@ -33,9 +33,9 @@ _DJANGO_DRIVERS = ("psycopg", "psycopg2", "MySQLdb", "pymysql")
 """In the order in which Django prefers them."""
 _SUCCESSES = {
     Step.WRITE: "wrote a marker on {}",
-    Step.LOOK: "the marker is on {}, and reads there wait for a missing one",
+    Step.MARKER_CHECK: "the marker is on {}, and reads there wait for a missing one",
     Step.CHECKPOINT: "a fresh read of {} gets its checkpoint",
-    Step.MOVE: "if {} lags, a read falls back to the primary",
+    Step.FALLBACK: "if {} lags, a read falls back to the primary",
 }
 
 
@@ -55,7 +55,7 @@ def rehearse(table: str, rule: Rule, servers: Sequence[Server], timeout_s: float
     for name, outcomes in _with_each_library(table, script):
         for outcome in outcomes:
             libraries.setdefault(outcome, []).append(name)
-        if any(one.verdict is Verdict.LATE for one in outcomes):
+        if any(one.verdict is Verdict.LAGGING for one in outcomes):
             break  # Each further library would wait as long.
     findings = []
     for outcome in sorted(libraries, key=lambda one: (one.server, list(Step).index(one.step))):
@@ -132,7 +132,7 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
         return Finding("ok", service, _SUCCESSES[step].format(name))
     if verdict is Verdict.WAITS:
         return Finding("ok", service, f"if {name} lags, a read {waits}")
-    if verdict is Verdict.LATE:
+    if verdict is Verdict.LAGGING:
         return not_arrived(service, name, timeout_s)
     if verdict is Verdict.SKIPPED:
         detail = f"a fresh read of {name} takes no checkpoint, and may be stale: {cause}"
@@ -156,21 +156,23 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
         advice = 'give the replica\'s engine isolation_level="READ COMMITTED", unless it has that'
         return Finding("warning", service, f"{detail} {waits}", advice)
     database, create = DATABASES[server.kind], creation_command(server.kind, for_cluster=False)
-    rights = database.reader_rights if step is Step.LOOK else database.writer_rights
+    rights = database.reader_rights if step is Step.MARKER_CHECK else database.writer_rights
     why = explain(service, cause, rights=rights, create=create)
-    if step in {Step.CHECKPOINT, Step.MOVE}:  # The cause is about our own connections.
+    if step in {Step.CHECKPOINT, Step.FALLBACK}:  # These steps use the primary connections.
         page = "fresh-reads" if step is Step.CHECKPOINT else "datastores/sql"
         why = Finding("failed", service, cause, f"see docs/{page}.md")
     effect = {
         Step.CONNECT: "a library was not tried, which matters only if the application uses it",
         Step.WRITE: f"writes to {name} are not protected, so later reads can miss them",
-        Step.LOOK: f"reads of {name} are not protected",
+        Step.MARKER_CHECK: f"reads of {name} are not protected",
         Step.CHECKPOINT: (
             f"a fresh read of {name} gets no checkpoint; without primary fallback, it {ending}"
         ),
-        Step.MOVE: f"if {name} lags, a read cannot fall back to the primary, so it {waits}",
+        Step.FALLBACK: f"if {name} lags, a read cannot fall back to the primary, so it {waits}",
         Step.FINISH: "the remaining steps were not tried",
     }[step]
-    is_optional = step in {Step.CONNECT, Step.MOVE} or (step is Step.CHECKPOINT and not rule.fresh)
+    is_optional = step in {Step.CONNECT, Step.FALLBACK} or (
+        step is Step.CHECKPOINT and not rule.fresh
+    )
     detail = f"{effect}: {why.detail}"
     return Finding("warning" if is_optional else "failed", service, detail, why.next)

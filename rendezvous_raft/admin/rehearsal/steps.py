@@ -1,4 +1,4 @@
-"""The program that writes, looks, takes a checkpoint and moves a read, as an application does.
+"""The program with which `doctor` tries a write, a marker check, a checkpoint and a fallback.
 
 It reads a `Script` from its input, and prints each `Outcome` as a line of JSON. Each step has new
 connections and a new instrumentor, as a worker that has received only the context of the write.
@@ -33,20 +33,20 @@ from rendezvous_raft.tracking.wait_budget import read_state_of
 
 HELD_S = 0.05
 """How long a read waits for a write that does not exist, to show that reads wait at all."""
-MOVE_S_MAX = 10.0
-"""The longest time that a read gets for its move."""
+FALLBACK_S_MAX = 10.0
+"""The longest time that a read gets to fall back to the primary."""
 WARNINGS_MAX = 1_000
 _LOOKS_LIKE_PRIMARY = "it looks like a primary"
 
 
 class Step(StrEnum):
-    """What the program tries."""
+    """What the program tries. The values are the released strings of its output."""
 
     CONNECT = auto()
     WRITE = auto()
-    LOOK = auto()
+    MARKER_CHECK = "look"
     CHECKPOINT = auto()
-    MOVE = auto()
+    FALLBACK = "move"
     FINISH = auto()
 
 
@@ -55,16 +55,16 @@ class Verdict(StrEnum):
 
     WORKS = auto()
     FAILS = auto()
-    LATE = auto()
+    LAGGING = "late"
     """The replica has not shown the marker in time."""
     SKIPPED = auto()
     """A fresh read takes the replica for a primary, and so takes no checkpoint."""
     ONLY_WRITERS = auto()
-    """A read moves only in a process that has written."""
+    """A read falls back only in a process that has written."""
     ONLY_READ_COMMITTED = auto()
-    """A read moves, but not in a transaction at the server's default level of isolation."""
+    """A read falls back, but not in a transaction at the server's default level of isolation."""
     WAITS = auto()
-    """The rule or the library never moves a read."""
+    """The rule or the library does not support primary fallback."""
 
 
 class Script(NamedTuple):
@@ -109,11 +109,11 @@ class Rehearsal:
         if written.verdict is not Verdict.WORKS:
             return
         for number in range(1, len(self._servers)):
-            yield (looked := self._attempt(Step.LOOK, number, self._look))
-            if looked.verdict is Verdict.WORKS:
+            yield (checked := self._attempt(Step.MARKER_CHECK, number, self._check_marker))
+            if checked.verdict is Verdict.WORKS:
                 yield self._attempt(Step.CHECKPOINT, number, self._read_fresh)
-            if looked.verdict is not Verdict.FAILS:
-                yield self._try_moves(number, is_late=looked.verdict is Verdict.LATE)
+            if checked.verdict is not Verdict.FAILS:
+                yield self._try_fallbacks(number, is_lagging=checked.verdict is Verdict.LAGGING)
 
     def _attempt(self, step: Step, number: int, action: Callable[[int], None]) -> Outcome:
         try:
@@ -125,28 +125,30 @@ class Rehearsal:
             cause = one_line(error).removeprefix("nothing was read: ")
             if not isinstance(error, RendezvousError):
                 cause = f"{type(error).__name__}: {cause}"
-            return Outcome(step, number, Verdict.LATE if _is_late(error) else Verdict.FAILS, cause)
+            return Outcome(
+                step, number, Verdict.LAGGING if _is_lagging(error) else Verdict.FAILS, cause
+            )
         return Outcome(step, number, Verdict.WORKS)
 
     def _write(self, number: int) -> None:
         with self._application(*range(len(self._servers))) as clients, self._uncounted():
             self._branch_id, self._origin = self._marker_of_write(clients[number])
 
-    def _look(self, number: int) -> None:
+    def _check_marker(self, number: int) -> None:
         with self._application(number) as clients, self._uncounted():
             with use_session(self._request_after(self._branch_id)):
                 is_found = clients[number].shows(self._branch_id)
             if not is_found:
                 raise self._fault("the read has missed the write, so the server has other data")
-        # A quick replica shows the write also to a read that has not looked.
+        # A quick replica shows the write also to a read that has skipped its marker check.
         with (
             self._application(number, timeout=HELD_S) as clients,
-            use_session(self._late_request(0.0)),
+            use_session(self._request_with_missing_write(0.0)),
         ):
             try:
                 clients[number].answerer()
             except RendezvousError as error:
-                if _is_late(error):
+                if _is_lagging(error):
                     return
                 raise
             raise self._fault("a read has not waited for a missing write")
@@ -162,18 +164,20 @@ class Rehearsal:
                 if not (read_state_of(request).checkpoints or answerer == clients[0].answerer()):
                     raise _Fault(_LOOKS_LIKE_PRIMARY, Verdict.SKIPPED)
 
-    def _try_moves(self, number: int, *, is_late: bool) -> Outcome:
+    def _try_fallbacks(self, number: int, *, is_lagging: bool) -> Outcome:
         script = self._script
         is_set = script.kind == "mongodb" and is_replica_set(script.urls[number])
         if script.rule["when_late"] != "primary" or not (script.mapper or is_set):
-            return Outcome(Step.MOVE, number, Verdict.WAITS)
-        outcome = self._attempt(Step.MOVE, number, self._move)
-        if outcome.verdict is not Verdict.WORKS and not is_late:
-            again = self._attempt(Step.MOVE, number, lambda one: self._move(one, as_writer=True))
+            return Outcome(Step.FALLBACK, number, Verdict.WAITS)
+        outcome = self._attempt(Step.FALLBACK, number, self._fall_back)
+        if outcome.verdict is not Verdict.WORKS and not is_lagging:
+            again = self._attempt(
+                Step.FALLBACK, number, lambda one: self._fall_back(one, as_writer=True)
+            )
             if again.verdict is Verdict.WORKS:
-                return Outcome(Step.MOVE, number, Verdict.ONLY_WRITERS)
+                return Outcome(Step.FALLBACK, number, Verdict.ONLY_WRITERS)
         if outcome.verdict is Verdict.WORKS and script.mapper == "sqlalchemy":
-            return self._attempt(Step.MOVE, number, self._check_isolation)
+            return self._attempt(Step.FALLBACK, number, self._check_isolation)
         return outcome
 
     def _check_isolation(self, number: int) -> None:
@@ -183,23 +187,23 @@ class Rehearsal:
         if "COMMITTED" not in level:
             raise _Fault(level, Verdict.ONLY_READ_COMMITTED)
 
-    def _move(self, number: int, *, as_writer: bool = False) -> None:
-        """Reads after a write that does not exist, for which every replica is late.
+    def _fall_back(self, number: int, *, as_writer: bool = False) -> None:
+        """Reads after a write that does not exist, so that every replica seems to lag.
 
         The write is older than the time limit. So the primary takes it for lost, and answers.
         """
-        limit_s = min(self._script.rule["timeout"], self._script.timeout_s, MOVE_S_MAX)
+        limit_s = min(self._script.rule["timeout"], self._script.timeout_s, FALLBACK_S_MAX)
         policy = {"when_late": "primary", "on_timeout": "proceed", "timeout": limit_s}
         with self._application(number, **policy) as clients:
             if as_writer:
                 self._await_arrival(clients[number], self._marker_of_write(clients[0])[0])
             with suppress():
                 replica = clients[number].answerer()
-            moves = moved_reads()
-            with use_session(self._late_request(limit_s + 1)):
+            fallbacks = moved_reads()
+            with use_session(self._request_with_missing_write(limit_s + 1)):
                 answerer = clients[number].answerer()
-            # A read that fails on the primary counts as moved, and returns to its replica.
-            if moved_reads() == moves or (answerer and answerer == replica):
+            # A read that fails on the primary counts as a fallback, and returns to its replica.
+            if moved_reads() == fallbacks or (answerer and answerer == replica):
                 cause = "it has stayed on the replica"
                 with suppress():
                     primary = clients[0].answerer()
@@ -259,7 +263,7 @@ class Rehearsal:
         sender.name_marker(branch_id, self._origin, is_registered=False)
         return Session(sender.context)
 
-    def _late_request(self, age_s: float) -> Session:
+    def _request_with_missing_write(self, age_s: float) -> Session:
         """Returns a request that names a marker which nobody has written."""
         prefix, ulid = horizon.split(self._branch_id)
         ids = IdFactory(now_ms=lambda: horizon.time_ms(ulid) - int(age_s * 1_000))
@@ -283,7 +287,7 @@ class _Fault(Exception):
         self.verdict = verdict
 
 
-def _is_late(error: Exception) -> bool:
+def _is_lagging(error: Exception) -> bool:
     return isinstance(error, RendezvousError) and error.details.get("evidence") == Reason.TIMEOUT
 
 

@@ -41,7 +41,7 @@ class ScalerMetrics:
         self._forget()
 
     def show(self, shards: Shards, *, needed: int) -> None:
-        """Records what a look has found."""
+        """Records what an evaluation has found."""
         self._load.clear()
         for name, load in shards.loads.items():
             self._load.labels(name).set(math.nan if load is None else load)
@@ -53,7 +53,7 @@ class ScalerMetrics:
         self._steps.labels(action).inc()
 
     def failed(self) -> None:
-        """Counts a failure. What the last look has found may be outdated."""
+        """Counts a failure. What the last evaluation has found may be outdated."""
         self._failures.inc()
         self._forget()
 

@@ -85,18 +85,18 @@ class Scaler:
         """What the scaler does, or why it does nothing."""
 
     async def run(self) -> None:
-        """Looks once per interval, until it is cancelled."""
+        """Evaluates the load once per interval, until it is cancelled."""
         try:
             while True:
-                await self.look()
+                await self.evaluate()
                 await asyncio.sleep(self._interval_s)
         finally:
             await self._abandon()
 
-    async def look(self) -> None:
+    async def evaluate(self) -> None:
         """Reads the map and the load. Begins, continues or ends a step, without waiting for it."""
         try:
-            reason = await self._look()
+            reason = await self._evaluate()
         except (RendezvousError, OSError) as error:
             # Without the map, this scaler cannot know whether another one has taken over.
             await self._abandon()
@@ -107,7 +107,7 @@ class Scaler:
             self.reason = reason
             self._log.info("scaler", doing=reason)
 
-    async def _look(self) -> str:
+    async def _evaluate(self) -> str:
         loads, problem = {}, ""
         try:
             loads = await self._prometheus.shard_loads()

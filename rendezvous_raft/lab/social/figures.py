@@ -14,7 +14,7 @@ from rendezvous_raft.lab.social.trace import Step
 
 BASELINE, NCC, RENDEZVOUS, KILLED = "baseline", "ncc", "rendezvous", "node killed"
 STEPS = ("request", "write", "publish", "arrival", "deliver")
-"""What happens to every post. `arrival` spans the two looks between which the standby got it."""
+"""What happens to every post. `arrival` spans the two polls between which the standby got it."""
 WAIT = f"{TIMELINE} wait"
 CALLS = (f"{COMPOSE} register", f"{COMPOSE} close", f"{STORAGE} close", WAIT, f"{TIMELINE} close")
 PUBLISHED_PERCENT = 7.0

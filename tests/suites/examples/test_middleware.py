@@ -319,7 +319,7 @@ def test_baggage_serves_in_place_of_the_header(python, other, item):
 
 def test_a_read_waits_for_a_replica_that_catches_up(python, start, database, item):
     written = context_of(python.post(item, context()))
-    has_looked = (
+    has_checked = (
         "SELECT count(*) > 0 FROM pg_stat_activity"
         " WHERE application_name = 'patient' AND query IN ('COMMIT', 'ROLLBACK')"
     )
@@ -329,7 +329,7 @@ def test_a_read_waits_for_a_replica_that_catches_up(python, start, database, ite
         patient.counting(),
     ):
         reading = pool.submit(patient.get, item, written)
-        await_query(database.replica, has_looked)
+        await_query(database.replica, has_checked)
         assert not reading.done()
         database.catch_up()
         assert reading.result().status_code == 200

@@ -185,7 +185,7 @@ def test_a_second_history_is_noticed_and_the_first_one_kept(seed: int) -> None:
     world = TwoHistories(seed)
     assert not world.run().violations
     if not world.copy_is_older:
-        assert set(world.stopped) == set(world.witnesses), "the majority serves on"
+        assert set(world.stopped) == set(world.holders), "the majority serves on"
 
 
 @pytest.mark.parametrize(("nodes", "is_leader"), [(3, False), (3, True), (5, True)])

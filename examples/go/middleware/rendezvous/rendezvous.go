@@ -50,7 +50,7 @@ type Store struct {
 	Service          string // the name of the data, the same in all applications that use it
 	Primary, Replica *sql.DB
 	Wait             time.Duration // how long all reads of a request together wait for the replica
-	Timeout          time.Duration // for a look or a marker, so that neither hangs a request. 0: 2 s
+	Timeout          time.Duration // limits each check or write of a marker. 0: 2 s
 	// Secret signs the cookie and the token. Set it only where users call the service directly.
 	Secret string
 	// Count gets the name of an event and perhaps its error, for your metrics. Nil: they are logged.
@@ -229,10 +229,10 @@ func (s *Store) Read(ctx context.Context, work func(Querier) error) error {
 		return work(s.Replica)
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	defer cancel() // ends the transactions of looks that have timed out
+	defer cancel() // ends the transactions of marker checks that have timed out
 
 	for pause := 2 * time.Millisecond; canLook; pause = min(2*pause, 100*time.Millisecond) {
-		tx, hasAll := s.look(ctx, req, s.Replica, ids)
+		tx, hasAll := s.checkMarkers(ctx, req, s.Replica, ids)
 		if tx == nil {
 			break
 		}
@@ -248,7 +248,7 @@ func (s *Store) Read(ctx context.Context, work func(Querier) error) error {
 		time.Sleep(min(pause, left))
 	}
 	// The primary needs evidence too: it lacks open transactions, and what a failover has lost.
-	tx, hasAll := s.look(ctx, req, s.Primary, ids)
+	tx, hasAll := s.checkMarkers(ctx, req, s.Primary, ids)
 	if tx != nil {
 		defer tx.Rollback()
 	}
@@ -275,8 +275,8 @@ func (req *request) budgetLeft(wait time.Duration) time.Duration {
 	return time.Until(req.deadline)
 }
 
-// look looks for markers in a new transaction, and leaves it open. It returns nil after a failure.
-func (s *Store) look(ctx context.Context, req *request, db *sql.DB, ids []string) (*sql.Tx, bool) {
+// checkMarkers looks for markers in a new transaction, and leaves it open. It returns nil after a failure.
+func (s *Store) checkMarkers(ctx context.Context, req *request, db *sql.DB, ids []string) (*sql.Tx, bool) {
 	req.Lock()
 	hasFailed := slices.Contains(req.failed, db)
 	req.Unlock()
