@@ -83,8 +83,6 @@ ROLE_S = 60.0
 """How long a writer remembers the role of a server."""
 KEYS_SEARCHED_MAX = 10_000
 """How many keys DBSIZE and RANDOMKEY may search to leave out the markers."""
-PIPELINED_MARKERS_MAX = 8
-"""With more markers, a look does not share the round trip of its read."""
 _CHECKPOINT = "rendezvous_checkpoint"
 """The option with which `checkpoint` passes a list for its rules through redis-py."""
 _CHECKPOINTING = CommandEffects(writes_any=True, is_unrepeatable=True)
@@ -318,11 +316,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         """
         changes = session.changes
         markers = self.reader.sufficient_markers(session, rule)
-        if (
-            not markers
-            or len(markers) > PIPELINED_MARKERS_MAX
-            or seen.is_settled(session, rule.service)
-        ):
+        if not markers or seen.is_settled(session, rule.service):
             return _UNPROVEN
         # A discarded read may end the connection, and with it a SELECT or a WATCH.
         has_state = borrowed.mode is not FRESH or getattr(call.store, "watching", False)
