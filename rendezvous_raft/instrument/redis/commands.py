@@ -165,8 +165,6 @@ def hide_markers(command: Command, answer: object, prefixes: tuple[str, ...]) ->
 
 def words_of(command: Command) -> list[Any]:
     """Returns a command as the server gets it, with its name as text in upper case."""
-    if command and type(command[0]) is str and command[0] in _KNOWN:
-        return list(command)  # the usual case: redis-py has spelled the name
     name, *rest = (text(command[0]).split() if command else ()) or [""]
     return [name.upper(), *rest, *command[1:]]
 

@@ -249,9 +249,7 @@ class RedisInstrumentor(OrderedInstrumentor):
                 return await resolved(call.send(call.connection))
         role, origin, peer = None, "", self._peer(borrowed)
         if written:
-            role = peer.role
-            if clock.monotonic() - peer.asked_s >= ROLE_S:
-                role, peer = await self._role(borrowed, ROLE_S), self._peer(borrowed)
+            role, peer = await self._role(borrowed, ROLE_S), self._peer(borrowed)
             origin = await self._prepare_write(session, borrowed, peer, written, effects, role)
             if origin and PrimaryHistory.of(peer.seen.identity).is_sharded:
                 self._count_write_to_cluster(written[0])  # Releases accept it with any rule.
@@ -271,9 +269,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         if borrowed.loss and (borrowed.mode.has_selected or getattr(call.store, "watching", False)):
             raise borrowed.loss  # a new connection would silently lack the SELECT or the WATCH
         borrowed.mode = after
-        peer = (
-            self._peer(borrowed) if borrowed.loss or read else peer
-        )  # it may have connected again
+        peer = self._peer(borrowed)
         if role is None:
             result = await resolved(call.send(call.connection))
         else:
@@ -356,7 +352,7 @@ class RedisInstrumentor(OrderedInstrumentor):
             return ""
         seen = peer.seen
         history, place = PrimaryHistory.of(seen.identity), MarkerPlace.of(written[0])
-        origin = history.recent_origin(place) or await history.origin(borrowed, place, role)
+        origin = await history.origin(borrowed, place, role)
         # A flush deletes the earlier markers, so its own has to replace all of them.
         at_least = 1 if effects.flushes else UNREPLACED_MAX
         for rule in written if session.earlier or not session.is_blank else ():
@@ -411,8 +407,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         if borrowed.loss and getattr(call.store, "watching", False):
             raise borrowed.loss
         if marking is not None:
-            if not self.reader.is_standalone:
-                await marking.write.confirm_async()
+            await marking.write.confirm_async()
             if call.checkpoint is not None:
                 call.checkpoint += written
         return result

@@ -174,11 +174,6 @@ class PrimaryHistory:
         """Notes that the server has deleted all keys."""
         self._notes = {}
 
-    def recent_origin(self, place: MarkerPlace) -> str:
-        """Returns the result of `origin` if that would send no command, or else an empty text."""
-        origin, due_s = self._notes.get(place, ("", 0.0))
-        return origin if clock.monotonic() < due_s else ""
-
     async def origin(self, borrowed: BorrowedConnection, place: MarkerPlace, role: Role) -> str:
         """Returns what a context says of a write. Once a minute, this also tidies the server."""
         origin, due_s = self._notes.get(place, ("", 0.0))
