@@ -175,36 +175,39 @@ class PrimaryHistory:
         self._notes = {}
 
     async def origin(self, borrowed: BorrowedConnection, place: MarkerPlace, role: Role) -> str:
-        """Returns what a context says of a write. Once a minute, this also tidies the server."""
+        """Returns the origin that a context names for a write. See `DataIdentity.text`.
+
+        Once in `NOTES_S`, it also reads the notes again and deletes old counters. A failure does
+        not raise, because the write that follows reports a broken connection.
+        """
         origin, due_s = self._notes.get(place, ("", 0.0))
-        if clock.monotonic() >= due_s:
-            # Concurrent writes do not ask too.
-            server = borrowed.address, borrowed.database, place
-            if not role.histories:
-                origin = _nameless_origins.get(server, origin)
-            origin = origin or _origin(borrowed, place, role, None).text
-            self._notes[place] = origin, clock.monotonic() + NOTES_S
-            try:
-                stored, is_tidy = await self._read_and_tidy(borrowed, place, role, origin)
-            except redis.RedisError:  # The write itself reports a broken connection.
-                self._notes[place] = origin, clock.monotonic() + self._backoff.note_failure()
-                return origin
-            self._backoff.note_success()
-            origin = _origin(borrowed, place, role, stored).text
-            self._notes[place] = origin, clock.monotonic() + NOTES_S * is_tidy
-            if stored and not role.histories:
-                if len(_nameless_origins) >= HISTORIES_MAX:
-                    _nameless_origins.clear()
-                _nameless_origins[server] = origin
+        if clock.monotonic() < due_s:
+            return origin
+        server = borrowed.address, borrowed.database, place
+        if not role.histories:
+            origin = _nameless_origins.get(server, origin)
+        origin = origin or _origin(borrowed, place, role, None).text
+        due_s = clock.monotonic() + NOTES_S
+        self._notes[place] = origin, due_s  # Concurrent writes do not ask too.
+        try:
+            stored = await self._read_notes(borrowed, place, role, origin)
+        except redis.RedisError:
+            self._notes[place] = origin, clock.monotonic() + self._backoff.note_failure()
+            return origin
+        self._backoff.note_success()
+        origin = _origin(borrowed, place, role, stored).text
+        self._notes[place] = origin, due_s
+        if stored and not role.histories:
+            if len(_nameless_origins) >= HISTORIES_MAX:
+                _nameless_origins.clear()
+            _nameless_origins[server] = origin
         return origin
 
-    async def _read_and_tidy(
+    async def _read_notes(
         self, borrowed: BorrowedConnection, place: MarkerPlace, role: Role, origin: str
-    ) -> tuple[Any, bool]:
-        """Returns the id of the data, and whether no old counter is left."""
-        origin_key, horizon_key = place.prefix + counters.ORIGIN, place.prefix + counters.HORIZON
-        registry = place.prefix + counters.REGISTRY
-        keys = [origin_key, horizon_key]
+    ) -> Any:
+        """Returns the data's stored id. Updates `clock` and `is_sharded`, and deletes counters."""
+        keys = [place.prefix + counters.ORIGIN, place.prefix + counters.HORIZON]
         commands = [origin_command(place, "" if role.histories else origin), ("MGET", *keys)]
         # Proxies that know no INFO may hang up on TIME too.
         commands += [("INFO", "cluster")] * role.has_info + [("TIME",)] * bool(role.histories)
@@ -214,38 +217,21 @@ class PrimaryHistory:
         if is_cross_slot(notes) and not self.is_sharded:
             notes = await _get_each(borrowed, place, keys)
         if isinstance(notes, Exception):
-            return None, True
-        now = facts[-1:] if role.histories else []
-        now_ms = None if not now or isinstance(now[0], Exception) else int(now[0][0]) * 1_000
+            return None
+        has_time = role.histories and not isinstance(facts[-1], Exception)
+        now_ms = int(facts[-1][0]) * 1_000 if has_time else None
         self.clock, latest = ServerClock(now_ms), text(notes[1] or "")
         self.clock.stay_after(latest)
-        if now_ms is None:  # A wrong clock must not raise the horizon.
-            return notes[0], True
-        limit_ms = now_ms - horizon.AGE_MS
-        # The margin allows for another writer that stores a slightly lower horizon afterwards.
-        old_ms = limit_ms - COUNTER_MS - horizon.STEP_MS
-        raised, names = await _ask(
-            borrowed,
-            place,
-            [
-                ("SET", horizon_key, max(horizon.as_digits(limit_ms), latest)),
-                ("ZRANGEBYSCORE", registry, 0, old_ms, "LIMIT", 0, horizon.DELETED_AT_ONCE_MAX),
-            ],
-        )
-        if isinstance(raised, Exception) or isinstance(names, Exception) or not names:
-            return notes[0], True
-        keys = [counters.key_of(text(one), place.prefix) for one in names]
-        deletes: list[Command] = [("DEL", one) for one in keys] if is_cluster else [("DEL", *keys)]
-        answers = await _ask(borrowed, place, [*deletes, ("ZREM", registry, *map(text, names))])
-        has_failed = any(isinstance(one, Exception) for one in answers)
-        return notes[0], has_failed or len(names) < horizon.DELETED_AT_ONCE_MAX
+        if now_ms is not None:  # This machine's clock may be wrong, and must not raise the horizon.
+            await _tidy(borrowed, place, latest, now_ms)
+        return notes[0]
 
 
 _histories: dict[str, PrimaryHistory] = {}
 os.register_at_fork(after_in_child=_histories.clear)  # two processes must not share a counter
 _nameless_origins: dict[tuple[str, object, MarkerPlace], str] = {}
-"""The last origin at each address, database and place. Without INFO, a `PrimaryHistory` ends with its
-connection, and the next connection must still restore the same id after a flush."""
+"""The last origin at each address, database and place. Without INFO, a `PrimaryHistory` ends with
+its connection, and the next connection must still restore the same id after a flush."""
 
 
 def origin_command(place: MarkerPlace, origin: str) -> Command:
@@ -326,6 +312,20 @@ def _origin(
         is_copy=role.is_cut_off,
         may_lose_ids=role.is_replica or not role.histories,
     )
+
+
+async def _tidy(borrowed: BorrowedConnection, place: MarkerPlace, latest: str, now_ms: int) -> None:
+    """Raises the horizon above `latest`, and deletes one batch of the counters that it covers."""
+    registry, limit_ms = place.prefix + counters.REGISTRY, now_ms - horizon.AGE_MS
+    # The margin allows for another writer that stores a slightly lower horizon afterwards.
+    old_ms = limit_ms - COUNTER_MS - horizon.STEP_MS
+    set_horizon = "SET", place.prefix + counters.HORIZON, max(horizon.as_digits(limit_ms), latest)
+    find_old = "ZRANGEBYSCORE", registry, 0, old_ms, "LIMIT", 0, horizon.DELETED_AT_ONCE_MAX
+    raised, names = await _ask(borrowed, place, [set_horizon, find_old])
+    if isinstance(names, list) and names and not isinstance(raised, Exception):
+        # A server in cluster mode refuses one DEL for the keys of several slots.
+        deletes = [("DEL", counters.key_of(text(one), place.prefix)) for one in names]
+        await _ask(borrowed, place, [*deletes, ("ZREM", registry, *map(text, names))])
 
 
 async def _is_only_shard(borrowed: BorrowedConnection) -> bool:
