@@ -59,8 +59,8 @@ def track_mode(
             is_occupied = options[1:] != ["ON"] if options[:1] == ["REPLY"] else is_occupied
         elif name != "SELECT":
             # After RESET, the server speaks RESP2, whatever the parser of the connection expects.
-            is_confused = name == "RESET" and str(_protocol(connection)) == "3"
-            is_occupied = name in _OCCUPYING or is_confused
+            protocol = str(getattr(_without_cache(connection), "protocol", 2))
+            is_occupied = name in _OCCUPYING or (name == "RESET" and protocol == "3")
         after = ConnectionMode(after.has_selected or name in {"RESET", "SELECT"}, is_occupied)
     if after is not FRESH:
         _modes[connection] = _socket(connection), after
@@ -71,7 +71,7 @@ class BorrowedConnection:
     """Our use of a connection."""
 
     def __init__(self, connection: Any, mode: ConnectionMode = FRESH) -> None:
-        self._connection = plain = _without_cache(connection)
+        self.connection = plain = _without_cache(connection)
         self.mode = mode
         self.database = int(getattr(plain, "db", 0) or 0)
         path, host, port = (getattr(plain, name, "") for name in ("path", "host", "port"))
@@ -83,7 +83,7 @@ class BorrowedConnection:
     @property
     def socket(self) -> object:
         """Stands for the connection until it is lost."""
-        return _socket(self._connection)
+        return _socket(self.connection)
 
     @property
     def is_connected(self) -> bool:
@@ -110,7 +110,7 @@ class BorrowedConnection:
         if self.mode.is_occupied:
             raise ConnectionOccupied("the connection is within MULTI, or gets no answers")
         try:
-            await resolved(self._connection.send_packed_command([_pack(commands)]))
+            await resolved(self.connection.send_packed_command([_pack(commands)]))
         except Exception as error:
             self.loss = error
             raise
@@ -120,9 +120,7 @@ class BorrowedConnection:
         answers: list[Any] = []
         for _ in range(count):
             try:
-                answers.append(
-                    await resolved(self._connection.read_response(disable_decoding=True))
-                )
+                answers.append(await resolved(self.connection.read_response(disable_decoding=True)))
             except redis.ResponseError as error:
                 answers.append(error)
             except BaseException as error:
@@ -133,7 +131,7 @@ class BorrowedConnection:
 
     async def close(self) -> None:
         """Disconnects, so that the application never takes an answer of ours for its own."""
-        await resolved(self._connection.disconnect())
+        await resolved(self.connection.disconnect())
 
 
 class _ConnectionProxy:
@@ -178,14 +176,9 @@ class CommandPrepender(_ConnectionProxy):
     """
 
     def __init__(
-        self,
-        connection: Any,
-        borrowed: BorrowedConnection,
-        commands: Sequence[Command],
-        *,
-        is_async: bool,
+        self, borrowed: BorrowedConnection, commands: Sequence[Command], *, is_async: bool
     ) -> None:
-        self._connection, self._borrowed, self._commands = connection, borrowed, commands
+        self._connection, self._borrowed, self._commands = borrowed.connection, borrowed, commands
         self._is_async = is_async
         self.answers: list[Any] | None = None
         """See `BorrowedConnection.receive`. None: they have not arrived."""
@@ -210,10 +203,6 @@ def _pack(commands: Sequence[Command]) -> bytes:
         for word in (str(one).encode() for one in command):
             packed += b"$%d\r\n%b\r\n" % (len(word), word)
     return bytes(packed)
-
-
-def _protocol(connection: Any) -> object:
-    return getattr(_without_cache(connection), "protocol", 2)
 
 
 def _without_cache(connection: Any) -> Any:

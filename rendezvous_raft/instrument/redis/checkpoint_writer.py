@@ -54,9 +54,8 @@ class _PrimaryConnection:
             raise NoCheckpoint(NO_CLUSTER)
         counter = history.take(now_ms := history.clock.now_ms())
         branch_id = branch_prefix(rule.service) + counter.advance(now_ms)
-        own = [
-            borrowed.addressed(one, place.database) for one in counter.commands(branch_id, place)
-        ]
+        own = counter.commands(branch_id, place)
+        own = [borrowed.addressed(one, place.database) for one in own]
         await borrowed.send([*own, ("INFO", "replication")])
         answer, *_, facts = await borrowed.receive(len(own) + 1)
         if isinstance(answer, Exception):

@@ -28,7 +28,7 @@ from redis.exceptions import ExecAbortError, NoPermissionError, NoScriptError, R
 from rendezvous_raft.client import evidence
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source, Write
+from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source
 from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.redis import markers as redis_markers
 from rendezvous_raft.instrument.redis.borrowed_connection import (
@@ -50,20 +50,12 @@ from rendezvous_raft.instrument.redis.commands import (
     text,
     words_of,
 )
-from rendezvous_raft.instrument.redis.markers import (
-    MarkerCounter,
-    MarkerPlace,
-    PrimaryHistory,
-    Role,
-    RoleQuery,
-)
+from rendezvous_raft.instrument.redis.markers import MarkerPlace, PrimaryHistory, Role, RoleQuery
 from rendezvous_raft.instrument.redis.sentinel import SentinelCoverage
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol import counters
 from rendezvous_raft.protocol.markers import (
-    COUNTED as COUNTED_LOCATOR,
-)
-from rendezvous_raft.protocol.markers import (
+    COUNTED,
     MARKER_PREFIX,
     MARKER_TTL_S,
     NO_CLUSTER,
@@ -131,20 +123,25 @@ class _Call:
     store: Any
     connection: Any
     commands: Sequence[Command]
-    original: Hook
-    arguments: tuple[Any, ...]
-    """Those of `original` after the store and the connection."""
-    options: dict[str, Any]
+    send: Callable[[Any], Any]
+    """Runs redis-py's own code on a connection. For asyncio, the result has to be awaited."""
     is_pipeline: bool = False
-    """Whether it is a pipeline without a transaction."""
+    """Whether the call is a pipeline without a transaction."""
     is_batch: bool = False
     """Whether the result is a list with an answer for each command."""
     checkpoint: list[Rule] | None = None
+    """For the PING of `checkpoint`: collects the rules that the checkpoint covers."""
     is_async: bool = False
+    borrowed: BorrowedConnection = field(init=False)
+    """The same connection, for the commands that Rendezvous adds."""
+    effects: CommandEffects = field(init=False)
+    written: list[Rule] = field(init=False)
+    """The rules for the data that the call may write."""
 
-    def send(self, connection: Any) -> Any:
-        """Executes it on a connection. For asyncio, the result has to be awaited."""
-        return self.original(self.store, connection, *self.arguments, **self.options)
+    @property
+    def is_watching(self) -> bool:
+        """Whether the application has sent a WATCH, which a new connection would lack."""
+        return bool(getattr(self.store, "watching", False))
 
 
 class RedisInstrumentor(OrderedInstrumentor):
@@ -189,11 +186,9 @@ class RedisInstrumentor(OrderedInstrumentor):
     async def checkpoint(self, target: object) -> bool:
         """See `OrderedInstrumentor.checkpoint`."""
         rules: list[Rule] = []
-        pipelines = redis.client.Pipeline | redis.asyncio.client.Pipeline
+        is_pipeline = isinstance(target, redis.client.Pipeline | redis.asyncio.client.Pipeline)
         store: Any = target
-        if isinstance(target, redis.Redis | redis.asyncio.Redis) and not isinstance(
-            target, pipelines
-        ):
+        if isinstance(target, redis.Redis | redis.asyncio.Redis) and not is_pipeline:
             await resolved(store.execute_command("PING", **{_CHECKPOINT: (self, rules)}))
         return bool(rules)
 
@@ -204,15 +199,17 @@ class RedisInstrumentor(OrderedInstrumentor):
     def _command(
         self, original: Hook, store: Any, connection: Any, /, *arguments: Any, **options: Any
     ) -> Any:
-        call = _Call(store, connection, (arguments[1:],), original, arguments, options)
+        def send(used: Any) -> Any:
+            return original(store, used, *arguments, **options)
+
+        call = _Call(store, connection, (arguments[1:],), send)
         if _CHECKPOINT in options and options[_CHECKPOINT][0] is self:
             call.checkpoint = options.pop(_CHECKPOINT)[1]
         return self._begin(call)
 
     def _pipeline(self, original: Hook, store: Any, connection: Any, *arguments: Any) -> Any:
-        call = _Call(
-            store, connection, [words for words, _ in arguments[0]], original, arguments, {}
-        )
+        commands = [words for words, _ in arguments[0]]
+        call = _Call(store, connection, commands, lambda used: original(store, used, *arguments))
         call.is_batch, call.is_pipeline = True, original.__name__ == "_execute_pipeline"
         return self._begin(call)
 
@@ -221,109 +218,87 @@ class RedisInstrumentor(OrderedInstrumentor):
         if is_suppressed():
             return call.send(call.connection)
         call.is_async = isinstance(call.store, redis.asyncio.Redis)
-        steps = self._execute(
-            call, current_session(), BorrowedConnection(call.connection, before), after
-        )
+        call.borrowed = BorrowedConnection(call.connection, before)
+        call.effects = effects_of(call.commands) if call.checkpoint is None else _CHECKPOINTING
+        steps = self._execute(call, current_session(), after)
         return steps if call.is_async else run_now(steps)
 
-    async def _execute(
-        self,
-        call: _Call,
-        session: Session | None,
-        borrowed: BorrowedConnection,
-        after: ConnectionMode,
-    ) -> Any:
-        effects = effects_of(call.commands) if call.checkpoint is None else _CHECKPOINTING
-        read, written = self._rules_for(borrowed.server, call.commands, effects)
+    async def _execute(self, call: _Call, session: Session | None, after: ConnectionMode) -> Any:
+        """Waits for what a call reads, executes the call, and marks what it writes."""
+        borrowed, effects = call.borrowed, call.effects
+        read, call.written = self._rules_for(call)
         self._sentinel.check(call.store.connection_pool, borrowed)
         if self.reader.observes:
             keys = keys_of(call.commands, written=False)
             prefix, colon, _ = next(iter(keys), "").partition(":")
             observations.name_data(colon and f"{prefix}:*")  # The rest of a key may be a secret.
-        if session is None or session.unprotected:
-            if not (effects.writes or effects.writes_any):
-                await self._count_read(
-                    call, borrowed, self.select(borrowed.server) if effects.reads_any else read
-                )
-            if session is None:
-                return await resolved(call.send(call.connection))
-        role, origin, peer = None, "", self._peer(borrowed)
-        if written:
+        if (session is None or session.unprotected) and not (effects.writes or effects.writes_any):
+            await self._count_read(call, read)
+        if session is None:
+            return await resolved(call.send(call.connection))
+        role, origin = None, ""  # Only a call that needs markers has a role.
+        if call.written:
             role, peer = await self._role(borrowed, ROLE_S), self._peer(borrowed)
-            origin = await self._prepare_write(session, borrowed, peer, written, effects, role)
+            origin = await _prepare_write(call, session, peer)
             if origin and PrimaryHistory.of(peer.seen.identity).is_sharded:
-                self._count_write_to_cluster(written[0])  # Releases accept it with any rule.
+                self._count_write_to_cluster(call.written[0])  # Releases accept it with any rule.
                 role = None
                 if call.checkpoint is not None:
-                    call.checkpoint += written
+                    call.checkpoint += call.written
         elif len(read) == 1 and not effects.is_unrepeatable:
-            result = await self._read_at_once(call, session, borrowed, peer.seen, read[0])
+            result = await self._read_at_once(call, session, read[0])
             if result is not _UNPROVEN:
                 return result
         if effects.reads_any:
-            read = await self._rules_for_any_key(borrowed, effects, read)
+            read = await self._rules_for_any_key(call, read)
         if read and not self.reader.is_idle(session):
             is_write = effects.writes and role is not None and not role.is_replica
-            source = self._source(call, borrowed, is_write=is_write and not effects.has_script)
+            source = self._source(call, is_write=is_write and not effects.has_script)
             await self.reader.wait(read, source, is_async=call.is_async)
-        if borrowed.loss and (borrowed.mode.has_selected or getattr(call.store, "watching", False)):
+        if borrowed.loss and (borrowed.mode.has_selected or call.is_watching):
             raise borrowed.loss  # a new connection would silently lack the SELECT or the WATCH
         borrowed.mode = after
-        peer = self._peer(borrowed)
         if role is None:
             result = await resolved(call.send(call.connection))
         else:
-            result = await self._write(call, session, borrowed, peer, effects, written, origin)
-        if effects.reads_any:
-            result = await self._hide_markers(call, borrowed, result)
-        return result
+            result = await self._write(call, session, origin)
+        return await self._hide_markers(call, result) if effects.reads_any else result
 
-    async def _count_read(
-        self, call: _Call, borrowed: BorrowedConnection, rules: list[Rule]
-    ) -> None:
-        """Reports a read that no request protects. See `tracking/unprotected.py`."""
-        # The question may end the connection, and with it a SELECT or a WATCH.
-        if rules and borrowed.mode is FRESH and not getattr(call.store, "watching", False):
-            await self._role(borrowed, ROLE_S)
-        unprotected.note_read(rules, is_replica=self._peer(borrowed).role.is_replica)
+    async def _count_read(self, call: _Call, named: list[Rule]) -> None:
+        """Counts a read that no request protects. `named` has the rules of the keys it names."""
+        rules = self.select(call.borrowed.server) if call.effects.reads_any else named
+        # A proxy may hang up on INFO, which would end a SELECT or a WATCH.
+        if rules and call.borrowed.mode is FRESH and not call.is_watching:
+            await self._role(call.borrowed, ROLE_S)
+        unprotected.note_read(rules, is_replica=self._peer(call.borrowed).role.is_replica)
 
-    async def _hide_markers(self, call: _Call, borrowed: BorrowedConnection, result: Any) -> Any:
-        prefixes = tuple(
-            MarkerPlace.of(one).prefix for one in self.rules if one.serves(borrowed.server)
-        )
+    async def _hide_markers(self, call: _Call, result: Any) -> Any:
+        """Returns the result that KEYS, SCAN, DBSIZE or RANDOMKEY would have without markers."""
+        prefixes = tuple(MarkerPlace.of(one).prefix for one in self.rules_of(call.borrowed.server))
         answers = result if call.is_batch else [result]
         for command, answer in zip(call.commands, answers, strict=False):
             hide_markers(command, answer, prefixes)
-        if prefixes and not call.is_batch and not borrowed.mode.is_occupied:
-            return await _without_markers(call, borrowed, result, prefixes)
+        if prefixes and not call.is_batch and not call.borrowed.mode.is_occupied:
+            return await _without_markers(call, result, prefixes)
         return result
 
-    async def _read_at_once(
-        self,
-        call: _Call,
-        session: Session,
-        borrowed: BorrowedConnection,
-        seen: SeenMarkers,
-        rule: Rule,
-    ) -> Any:
+    async def _read_at_once(self, call: _Call, session: Session, rule: Rule) -> Any:
         """Sends a read right behind the look for its counters. Returns its result, or `_UNPROVEN`.
 
         The server executes both in order. So if it has the markers, the read has seen their writes.
         """
-        changes = session.changes
+        borrowed, seen, changes = call.borrowed, self._peer(call.borrowed).seen, session.changes
         markers = self.reader.sufficient_markers(session, rule)
         if not markers or seen.is_settled(session, rule.service):
             return _UNPROVEN
         # A discarded read may end the connection, and with it a SELECT or a WATCH.
-        has_state = borrowed.mode is not FRESH or getattr(call.store, "watching", False)
+        has_state = borrowed.mode is not FRESH or call.is_watching
         if call.is_batch or has_state or not CommandAppender.fits(call.connection):
             return _UNPROVEN
         place = MarkerPlace.of(rule)
-        needed, gets = [], []
-        for branch_id in markers:
-            needed.append(counter := counters.counter_of(branch_id, place.prefix))
-            gets.append(borrowed.addressed(("GET", counter[0]), place.database))
-        prepender = CommandPrepender(call.connection, borrowed, gets, is_async=call.is_async)
+        needed = [counters.counter_of(one, place.prefix) for one in markers]
+        gets = [borrowed.addressed(("GET", key), place.database) for key, _ in needed]
+        prepender = CommandPrepender(borrowed, gets, is_async=call.is_async)
         try:
             result = await call.send(prepender) if call.is_async else call.send(prepender)
         except Exception as error:
@@ -338,48 +313,17 @@ class RedisInstrumentor(OrderedInstrumentor):
         seen.settle(session, rule.service, markers, changes)
         return result
 
-    async def _prepare_write(
-        self,
-        session: Session,
-        borrowed: BorrowedConnection,
-        peer: _PeerState,
-        written: list[Rule],
-        effects: CommandEffects,
-        role: Role,
-    ) -> str:
-        """Returns the origin of a write. It may send commands, so it precedes the call."""
-        if role.is_replica:
-            return ""
-        seen = peer.seen
-        history, place = PrimaryHistory.of(seen.identity), MarkerPlace.of(written[0])
-        origin = await history.origin(borrowed, place, role)
-        # A flush deletes the earlier markers, so its own has to replace all of them.
-        at_least = 1 if effects.flushes else UNREPLACED_MAX
-        for rule in written if session.earlier or not session.is_blank else ():
-            find_markers = partial(redis_markers.find_markers, borrowed)
-            await find_earlier_markers(session, rule, origin, seen, find_markers, at_least=at_least)
-        return origin
+    async def _write(self, call: _Call, session: Session, origin: str) -> Any:
+        """Executes a call with its markers, which usually follow the call in the same packet.
 
-    async def _write(
-        self,
-        call: _Call,
-        session: Session,
-        borrowed: BorrowedConnection,
-        peer: _PeerState,
-        effects: CommandEffects,
-        written: list[Rule],
-        origin: str,
-    ) -> Any:
-        """Executes a call with its markers.
-
-        The branch of a call that may block, or may turn out to be a read, begins after the answer.
+        The markers get a round trip of their own if the call may block, or if the server seems to
+        be a replica, where a script is only a read. The branch then begins after the answer.
         """
-        role = peer.role
-        is_plain = not (effects.may_block or role.is_replica or borrowed.mode.is_occupied)
+        borrowed, peer = call.borrowed, self._peer(call.borrowed)
+        is_plain = not (call.effects.may_block or peer.role.is_replica or borrowed.mode.is_occupied)
         marking = None
         if is_plain and CommandAppender.fits(call.connection):
-            marking = self._begin_marking(call, borrowed, peer, role, effects, written, origin)
-        result: Any = None
+            marking = _MarkerWriter(self, call, peer, origin)
         error: BaseException | None = None
         try:
             result = call.send(marking.appender if marking else call.connection)
@@ -390,58 +334,28 @@ class RedisInstrumentor(OrderedInstrumentor):
         finally:
             if not _is_answered(call, error) and (marking is None or marking.appender.is_sent):
                 await borrowed.close()
-            is_rejected = _is_rejected(call, effects, error)
+            is_rejected = _is_rejected(call, error)
             if marking is not None:
                 await marking.end_together(error, is_rejected=is_rejected)
             elif not is_rejected:
-                if role.is_replica and borrowed.is_connected:  # it may have been promoted
-                    role = await self._role(borrowed, 0.0)
-                    origin = await self._prepare_write(
-                        session, borrowed, self._peer(borrowed), written, effects, role
-                    )
-                if not role.is_replica:
-                    marking = self._begin_marking(
-                        call, borrowed, peer, role, effects, written, origin
-                    )
+                if peer.role.is_replica and borrowed.is_connected:  # it may have been promoted
+                    await self._role(borrowed, 0.0)
+                    peer = self._peer(borrowed)
+                    origin = await _prepare_write(call, session, peer)
+                if not peer.role.is_replica:
+                    marking = _MarkerWriter(self, call, peer, origin)
                     await marking.end_afterwards(error)
-        if borrowed.loss and getattr(call.store, "watching", False):
+        if borrowed.loss and call.is_watching:
             raise borrowed.loss
         if marking is not None:
             await marking.write.confirm_async()
             if call.checkpoint is not None:
-                call.checkpoint += written
+                call.checkpoint += call.written
         return result
 
-    def _begin_marking(
-        self,
-        call: _Call,
-        borrowed: BorrowedConnection,
-        peer: _PeerState,
-        role: Role,
-        effects: CommandEffects,
-        written: list[Rule],
-        origin: str,
-    ) -> _MarkerWriter:
-        history = PrimaryHistory.of(peer.seen.identity)
-        counter = history.take(now_ms := history.clock.now_ms())
-        write = self.begin_write(
-            written,
-            borrowed.address,
-            origin=origin,
-            is_async=call.is_async,
-            witness=peer.seen,
-            ulid=partial(str, counter.advance(now_ms)),
-            locator=COUNTED_LOCATOR + origin.encode(),
-        )
-        if effects.flushes:
-            history.forget_notes()
-        extras = not self.reader.is_standalone, origin if effects.flushes else None
-        return _MarkerWriter(call, borrowed, write, role, history, counter, extras)
-
-    def _rules_for(
-        self, server: str, commands: Sequence[Command], effects: CommandEffects
-    ) -> tuple[list[Rule], list[Rule]]:
+    def _rules_for(self, call: _Call) -> tuple[list[Rule], list[Rule]]:
         """Returns the rules for the keys that a call reads, and those for what it may write."""
+        server, commands, effects = call.borrowed.server, call.commands, call.effects
         read = self.select(server, keys_of(commands, written=False)) if effects.reads else []
         written = self.select(server, keys_of(commands, written=True)) if effects.writes else []
         for rule in read + written:
@@ -450,19 +364,14 @@ class RedisInstrumentor(OrderedInstrumentor):
             written = self.select(server)
         elif effects.has_script:
             # A server that has only locks or queues may have no monitor that closes a branch.
-            written = self._at_home(server)
+            written = [one for one in self.select(server) if (one.service, server) in self._homes]
         return read, written
 
-    def _at_home(self, server: str) -> list[Rule]:
-        return [one for one in self.select(server) if (one.service, server) in self._homes]
-
-    async def _rules_for_any_key(
-        self, borrowed: BorrowedConnection, effects: CommandEffects, named: list[Rule]
-    ) -> list[Rule]:
+    async def _rules_for_any_key(self, call: _Call, named: list[Rule]) -> list[Rule]:
         """Returns the rules that a call waits for if it may read keys that it does not name."""
-        rules = self.select(borrowed.server)
-        if rules and (effects.writes or effects.writes_any):
-            role = await self._role(borrowed, ROLE_S)
+        rules = self.select(call.borrowed.server)
+        if rules and (call.effects.writes or call.effects.writes_any):
+            role = await self._role(call.borrowed, ROLE_S)
             if role.histories and not role.is_replica:  # a write must not depend on Rendezvous
                 return [one for one in rules if one in named or not one.trust_connection]
         return rules
@@ -485,8 +394,8 @@ class RedisInstrumentor(OrderedInstrumentor):
             peer.seen.identity = ServerClock().ulid()
         return role
 
-    def _source(self, call: _Call, borrowed: BorrowedConnection, *, is_write: bool) -> Source:
-        peer = self._peer(borrowed)
+    def _source(self, call: _Call, *, is_write: bool) -> Source:
+        borrowed, peer = call.borrowed, self._peer(call.borrowed)
 
         async def find_markers(rule: Rule, branch_ids: Sequence[str]) -> list[str]:
             try:
@@ -495,20 +404,24 @@ class RedisInstrumentor(OrderedInstrumentor):
                 await self._role(borrowed, ROLE_S)  # the primary needs no look
                 if redis_markers.is_cross_slot(error):
                     raise RuntimeError(NO_CLUSTER) from None
-                raise (
-                    RuntimeError(error) if isinstance(error, NoPermissionError) else error
-                ) from None
+                if isinstance(error, NoPermissionError):
+                    raise RuntimeError(error) from None  # noqa: TRY004 - see `Source.look`
+                raise
             except (redis.ConnectionError, redis.TimeoutError) as error:
                 raise ConnectionError(str(error)) from error
 
         async def explain(rule: Rule, missing: Mapping[str, str]) -> dict[str, AbsenceReason]:
-            place = MarkerPlace.of(rule)
-            if place not in peer.origins or not redis_markers.is_lagging(
-                peer.origins[place], missing
-            ):
+            # An earlier description may only prolong a wait. Any other reason could end the wait.
+            place, lagging = MarkerPlace.of(rule), dict.fromkeys(missing, AbsenceReason.LAGGING)
+            if place not in peer.origins or peer.origins[place].explain(missing, "") != lagging:
                 role = await self._role(borrowed, 0.0)
                 peer.origins[place] = await redis_markers.describe(borrowed, rule, role)
             return peer.origins[place].explain(missing, "")
+
+        async def has_lost(rule: Rule, branch_ids: Sequence[str]) -> bool:
+            role = await self._role(borrowed, ROLE_S)
+            is_primary = bool(role.histories) and not role.is_replica
+            return is_primary or await redis_markers.are_evicted(borrowed, rule, branch_ids)
 
         async def origin() -> str:
             return _identity(await self._role(borrowed, ROLE_S), borrowed)
@@ -519,26 +432,16 @@ class RedisInstrumentor(OrderedInstrumentor):
                 self._primaries, borrowed, pool, ask_role, call.is_async, is_write
             )
 
-        has_lost = partial(self._has_lost, borrowed)
         return Source(
             borrowed.address,
             find_markers,
             origin,
-            None,
-            peer.seen,
-            explain,
+            witness=peer.seen,
+            explain=explain,
             has_lost=has_lost,
             upstream=checkpoint_writer,
             is_replica=lambda: self._peer(borrowed).role.is_replica,
         )
-
-    async def _has_lost(
-        self, borrowed: BorrowedConnection, rule: Rule, branch_ids: Sequence[str]
-    ) -> bool:
-        """See `Source.has_lost`."""
-        role = await self._role(borrowed, ROLE_S)
-        is_primary = bool(role.histories) and not role.is_replica
-        return is_primary or await redis_markers.are_evicted(borrowed, rule, branch_ids)
 
     def _command_in_cluster(
         self, original: Hook, store: Any, /, *command: Any, **options: Any
@@ -574,25 +477,30 @@ class _MarkerWriter:
     """Writes the markers of one call, and ends its `Write`. Raises only if it is cancelled."""
 
     def __init__(
-        self,
-        call: _Call,
-        borrowed: BorrowedConnection,
-        write: Write,
-        role: Role,
-        history: PrimaryHistory,
-        counter: MarkerCounter,
-        extras: tuple[bool, str | None],
+        self, instrumentor: RedisInstrumentor, call: _Call, peer: _PeerState, origin: str
     ) -> None:
-        self.write = write
-        self._counter, self._borrowed, self._pool = counter, borrowed, call.store.connection_pool
-        self._announces, self._flushed_origin = extras
-        self._restored = () if self._flushed_origin is None else write.replaces
-        """The markers that a flush deletes, although monitors may still look for them."""
-        self._identity = _identity(role, borrowed)
+        self._borrowed, self._pool = call.borrowed, call.store.connection_pool
+        self._history = history = PrimaryHistory.of(peer.seen.identity)
+        self._counter = history.take(now_ms := history.clock.now_ms())
+        self.write = instrumentor.begin_write(
+            call.written,
+            call.borrowed.address,
+            origin=origin,
+            is_async=call.is_async,
+            witness=peer.seen,
+            ulid=partial(str, self._counter.advance(now_ms)),
+            locator=COUNTED + origin.encode(),
+        )
+        if call.effects.flushes:
+            history.forget_notes()
+        self._announces = not instrumentor.reader.is_standalone
+        self._flushed_origin = origin if call.effects.flushes else ""
+        self._restored = self.write.replaces if call.effects.flushes else ()
+        """The markers that a flush deletes, although monitors may still probe for them."""
+        self._identity = _identity(peer.role, call.borrowed)
         """Empty: a marker on another connection may reach another history."""
-        self._history = history
         self._steps = self._plan(uses_counter=True)
-        self.appender = CommandAppender(call.connection, _addressed(borrowed, self._steps))
+        self.appender = CommandAppender(call.connection, _addressed(call.borrowed, self._steps))
 
     async def end_together(self, error: BaseException | None, *, is_rejected: bool) -> None:
         """Takes the answers to the markers that `appender` has sent."""
@@ -656,6 +564,20 @@ class _MarkerWriter:
         return steps
 
 
+async def _prepare_write(call: _Call, session: Session, peer: _PeerState) -> str:
+    """Returns the origin of a write, and finds the earlier markers that its marker can replace."""
+    if peer.role.is_replica:
+        return ""
+    seen, place = peer.seen, MarkerPlace.of(call.written[0])
+    origin = await PrimaryHistory.of(seen.identity).origin(call.borrowed, place, peer.role)
+    # A flush deletes the earlier markers, so the flush's marker has to replace all of them.
+    at_least = 1 if call.effects.flushes else UNREPLACED_MAX
+    for rule in call.written if session.earlier or not session.is_blank else ():
+        find_markers = partial(redis_markers.find_markers, call.borrowed)
+        await find_earlier_markers(session, rule, origin, seen, find_markers, at_least=at_least)
+    return origin
+
+
 async def _mark_apart(pool: Any, identity: str, steps: list[_Step]) -> None:
     """Writes markers on a new connection, which takes no place in the pool."""
     connection = pool.connection_class(**pool.connection_kwargs)
@@ -691,7 +613,7 @@ def _is_answered(call: _Call, error: BaseException | None) -> bool:
     return isinstance(error, Exception) and not call.is_pipeline
 
 
-def _is_rejected(call: _Call, effects: CommandEffects, error: BaseException | None) -> bool:
+def _is_rejected(call: _Call, error: BaseException | None) -> bool:
     """Returns whether a call has definitely changed nothing. Redis does not roll back."""
     if error is None:
         return False
@@ -701,7 +623,7 @@ def _is_rejected(call: _Call, effects: CommandEffects, error: BaseException | No
         # The cause of an error can also be an older one that the application is handling.
         cause = error.__context__
         return isinstance(cause, ExecAbortError) and _was_caught_within(cause, error)
-    may_be_partial = effects.has_script or effects.writes_any
+    may_be_partial = call.effects.has_script or call.effects.writes_any
     return isinstance(error, NoScriptError if may_be_partial else redis.ResponseError)
 
 
@@ -710,16 +632,14 @@ def _was_caught_within(cause: BaseException, error: BaseException) -> bool:
     return cause.__traceback__ is not None and cause.__traceback__.tb_frame in frames
 
 
-async def _without_markers(
-    call: _Call, borrowed: BorrowedConnection, answer: Any, prefixes: tuple[str, ...]
-) -> Any:
+async def _without_markers(call: _Call, answer: Any, prefixes: tuple[str, ...]) -> Any:
     """Corrects the answer to DBSIZE or RANDOMKEY, as far as a short search allows."""
     name = words_of(call.commands[0])[0]
     is_size = name == "DBSIZE" and type(answer) is int and 0 < answer <= KEYS_SEARCHED_MAX
     if not is_size and not (name == "RANDOMKEY" and is_marker(answer, prefixes)):
         return answer
     try:
-        cursor, keys = await borrowed.ask(("SCAN", 0, "COUNT", KEYS_SEARCHED_MAX + 1))
+        cursor, keys = await call.borrowed.ask(("SCAN", 0, "COUNT", KEYS_SEARCHED_MAX + 1))
     except redis.ResponseError:  # no permission
         return answer
     own = [key for key in set(keys) if not is_marker(key, prefixes)]

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress as ignore
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -23,7 +23,6 @@ from rendezvous_raft.protocol.markers import MARKER_PREFIX, MARKER_TTL_S, marker
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.data_identity import ID_LENGTH, DataIdentity
-from rendezvous_raft.tracking.sources import AbsenceReason
 from rendezvous_raft.tracking.writes import ServerClock
 
 NOTES_S = 60.0
@@ -294,11 +293,6 @@ async def describe(borrowed: BorrowedConnection, rule: Any, role: Role) -> DataI
 def is_cross_slot(answer: object) -> bool:
     """Returns whether an answer is a cluster's refusal of keys that may be on several servers."""
     return isinstance(answer, redis.ResponseError) and "same slot" in str(answer)
-
-
-def is_lagging(origin: DataIdentity, missing: Mapping[str, str]) -> bool:
-    """Returns whether an earlier description says that all of these markers are on their way."""
-    return list(origin.explain(missing, "").values()) == [AbsenceReason.LAGGING] * len(missing)
 
 
 def _origin(
