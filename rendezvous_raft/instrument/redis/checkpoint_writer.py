@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 import redis
 
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
-from rendezvous_raft.instrument.redis.markers import MarkerPlace, PrimaryHistory, Role
+from rendezvous_raft.instrument.redis.markers import MarkerPlace, Role, history_of
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import NO_CLUSTER
@@ -45,7 +45,7 @@ class _PrimaryConnection:
 
     async def commit(self, rule: Rule) -> str:
         borrowed, place = BorrowedConnection(self.connection), MarkerPlace.of(rule)
-        history = PrimaryHistory.of(f"{self.role.histories[0]}/{borrowed.database}")
+        history = history_of(f"{self.role.histories[0]}/{borrowed.database}")
         await history.origin(borrowed, place, self.role)  # deletes old counters
         if borrowed.loss is not None:
             raise borrowed.loss

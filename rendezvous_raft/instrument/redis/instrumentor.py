@@ -50,7 +50,7 @@ from rendezvous_raft.instrument.redis.commands import (
     text,
     words_of,
 )
-from rendezvous_raft.instrument.redis.markers import MarkerPlace, PrimaryHistory, Role, RoleQuery
+from rendezvous_raft.instrument.redis.markers import MarkerPlace, Role, RoleQuery, history_of
 from rendezvous_raft.instrument.redis.sentinel import SentinelCoverage
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol import counters
@@ -240,7 +240,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         if call.written:
             role, peer = await self._role(borrowed, ROLE_S), self._peer(borrowed)
             origin = await _prepare_write(call, session, peer)
-            if origin and PrimaryHistory.of(peer.seen.identity).is_sharded:
+            if origin and history_of(peer.seen.identity).is_sharded:
                 self._count_write_to_cluster(call.written[0])  # Releases accept it with any rule.
                 role = None
                 if call.checkpoint is not None:
@@ -480,7 +480,7 @@ class _MarkerWriter:
         self, instrumentor: RedisInstrumentor, call: _Call, peer: _PeerState, origin: str
     ) -> None:
         self._borrowed, self._pool = call.borrowed, call.store.connection_pool
-        self._history = history = PrimaryHistory.of(peer.seen.identity)
+        self._history = history = history_of(peer.seen.identity)
         self._counter = history.take(now_ms := history.clock.now_ms())
         self.write = instrumentor.begin_write(
             call.written,
@@ -569,7 +569,7 @@ async def _prepare_write(call: _Call, session: Session, peer: _PeerState) -> str
     if peer.role.is_replica:
         return ""
     seen, place = peer.seen, MarkerPlace.of(call.written[0])
-    origin = await PrimaryHistory.of(seen.identity).origin(call.borrowed, place, peer.role)
+    origin = await history_of(seen.identity).origin(call.borrowed, place, peer.role)
     # A flush deletes the earlier markers, so the flush's marker has to replace all of them.
     at_least = 1 if call.effects.flushes else UNREPLACED_MAX
     for rule in call.written if session.earlier or not session.is_blank else ():

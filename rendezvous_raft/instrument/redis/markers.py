@@ -12,6 +12,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress as ignore
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import redis
@@ -149,13 +150,6 @@ class PrimaryHistory:
         self._notes: dict[MarkerPlace, tuple[str, float]] = {}
         """The origin of writes, and when to ask again."""
 
-    @classmethod
-    def of(cls, identity: str) -> PrimaryHistory:
-        """Returns the history of a `SeenMarkers.identity`."""
-        if identity not in _histories and len(_histories) >= HISTORIES_MAX:
-            _histories.clear()
-        return _histories.get(identity) or _histories.setdefault(identity, cls())
-
     def take(self, now_ms: int) -> MarkerCounter:
         """Returns a counter that no write uses. The time is that of `clock`."""
         try:
@@ -226,8 +220,16 @@ class PrimaryHistory:
         return notes[0]
 
 
-_histories: dict[str, PrimaryHistory] = {}
-os.register_at_fork(after_in_child=_histories.clear)  # two processes must not share a counter
+@lru_cache(HISTORIES_MAX)
+def history_of(_identity: str) -> PrimaryHistory:
+    """Returns the history of a primary's `SeenMarkers.identity`.
+
+    Two threads may each create one, which is harmless because they share no counter.
+    """
+    return PrimaryHistory()
+
+
+os.register_at_fork(after_in_child=history_of.cache_clear)  # Processes must not share a counter.
 _nameless_origins: dict[tuple[str, object, MarkerPlace], str] = {}
 """The last origin at each address, database and place. Without INFO, a `PrimaryHistory` ends with
 its connection, and the next connection must still restore the same id after a flush."""
