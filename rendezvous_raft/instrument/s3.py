@@ -99,7 +99,11 @@ class S3Instrumentor(Instrumentor):
             self.refuse(names, operation, REFUSED[operation])
         elif operation == WRITE and {"Bucket", "Key"} <= options.keys():
             if rules := self.matching(names):
-                return self._put(store, rules[0], **options)
+                rest = dict(options)
+                bucket, key, body = rest.pop("Bucket"), rest.pop("Key"), rest.pop("Body", b"")
+                if isinstance(body, str | bytearray):  # boto3 accepts them, too
+                    body = body.encode() if isinstance(body, str) else bytes(body)
+                return self._write(rules[0], put_object, store, bucket, key, body, rest)
         elif operation in READS:
             self.wait(self.matching(names))
         elif operation in LISTS:
@@ -119,21 +123,6 @@ class S3Instrumentor(Instrumentor):
             self.wait(self.matching([f"{source.get('Bucket')}/{source.get('Key')}"]))
         elif isinstance(source, str):
             self.wait(self.matching([source.removeprefix("/").partition("?versionId=")[0]]))
-
-    def _put(
-        self,
-        store: Any,
-        rule: Rule,
-        *,
-        Bucket: str,  # noqa: N803 - the names of S3
-        Key: str,  # noqa: N803
-        Body: Any = b"",  # noqa: N803
-        **options: Any,
-    ) -> dict[str, Any]:
-        """Writes an object with its marker, and returns what S3 has answered."""
-        if isinstance(Body, str | bytearray):  # boto3 accepts them, too
-            Body = Body.encode() if isinstance(Body, str) else bytes(Body)  # noqa: N806
-        return self._write(rule, put_object, store, Bucket, Key, Body, options)
 
     def _write(
         self,

@@ -36,7 +36,7 @@ from pymongo.server_type import SERVER_TYPE
 from pymongo.topology_description import TOPOLOGY_TYPE
 
 from rendezvous_raft.context import Session, current_session
-from rendezvous_raft.instrument.mongodb import calls as mongodb_calls
+from rendezvous_raft.instrument.mongodb import calls
 from rendezvous_raft.instrument.mongodb.calls import READS, WRITES, CallEffects, Namespace
 from rendezvous_raft.instrument.mongodb.checkpoint_writer import (
     MongoDbCheckpointWriter,
@@ -63,6 +63,7 @@ _INTERNAL = frozenset({"", "$external", "admin", "config", "local"})
 _ROUTERS = frozenset({SERVER_TYPE.Mongos, SERVER_TYPE.LoadBalancer})
 """They choose a member for each call."""
 _UNAUTHORIZED = 13
+_ABORTED = "TransientTransactionError"
 
 
 @dataclass(slots=True)
@@ -121,9 +122,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         """The primaries that may have acknowledged writes of this process without a majority."""
         self._notes: dict[str, DatabaseNotes] = {}
         """By the identity of a primary and its database."""
-        self._seen_by_session: WeakKeyDictionary[Session, dict[str, SeenMarkers]] = (
-            WeakKeyDictionary()
-        )
+        self._seen: WeakKeyDictionary[Session, dict[str, SeenMarkers]] = WeakKeyDictionary()
         self._backoffs: WeakKeyDictionary[Session, Backoff] = WeakKeyDictionary()
         """For each request that has met a silent primary, when its reads may move again."""
         self._answered_s: WeakKeyDictionary[Session, dict[int, float]] = WeakKeyDictionary()
@@ -133,7 +132,6 @@ class MongoDbInstrumentor(OrderedInstrumentor):
 
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
         """See `Instrumentor.hooks`."""
-        calls = mongodb_calls
         public = [
             ("collection.{}Collection", (*WRITES, *READS, *calls.DEFINITIONS), calls.of_collection),
             ("database.{}Database", calls.DATABASE_METHODS, calls.of_database),
@@ -281,7 +279,8 @@ class MongoDbInstrumentor(OrderedInstrumentor):
 
         async def fall_back(_rule: Rule, left_s: float) -> bool:
             # The members of a replica set name their primary, and all get the same user.
-            has_primary = _topology(client) == TOPOLOGY_TYPE.ReplicaSetWithPrimary
+            topology = client._topology.description  # noqa: SLF001 - the public one opens it
+            has_primary = topology.topology_type == TOPOLOGY_TYPE.ReplicaSetWithPrimary
             if member.description.is_writable or call.effects.written or not has_primary:
                 return False
             return await self._has_live_primary(client, member, left_s)
@@ -330,7 +329,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         process = (member.topology_version or {}).get("processId")
         server = f"{member.address} {process} {member.election_id} {markers.database}"
         identity = server if member.is_writable and not is_behind else ""
-        seen_by_server = self._seen_by_session.setdefault(session, {})
+        seen_by_server = self._seen.setdefault(session, {})
         key = f"{server} {markers.level} {identity}"
         return seen_by_server.get(key) or seen_by_server.setdefault(key, SeenMarkers(identity))
 
@@ -367,7 +366,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             markers = MarkerCollection(writes.client, writes.member, place[0])
             seen = self._seen_markers(markers)
             if key not in writes.by_database:
-                notes = await self._notes_of(markers, seen)
+                notes = await self._notes_of(markers)
                 writes.journals = notes.needs_journal and not writes.may_be_lost
                 origin = markers.origin(notes.ids).text
                 for rule in rules:
@@ -384,10 +383,8 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             writes.by_database[key].move_to(server, seen)  # a retry may find another primary
             writes.by_database[key].add(rules)
 
-    async def _notes_of(
-        self, markers: MarkerCollection, seen: SeenMarkers | None = None
-    ) -> DatabaseNotes:
-        identity = (seen or self._seen_markers(markers)).identity
+    async def _notes_of(self, markers: MarkerCollection) -> DatabaseNotes:
+        identity = self._seen_markers(markers).identity
         notes = self._notes.get(identity)
         if notes is None or clock.monotonic() >= notes.expires_s:
             self._notes = self._notes if len(self._notes) < DATABASES_MAX else {}
@@ -419,9 +416,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         try:
             await resolved(original(session))
         except BaseException as error:
-            is_aborted = isinstance(error, PyMongoError) and error.has_error_label(
-                "TransientTransactionError"
-            )
+            is_aborted = isinstance(error, PyMongoError) and error.has_error_label(_ABORTED)
             if is_aborted and not writes.may_be_committed:
                 _withdraw(writes)
                 await _mark(writes, error)
@@ -510,7 +505,7 @@ def _has_aborted(error: OperationFailure) -> bool:
     """Returns whether the server has ended the transaction. It survives some refused commands."""
     if isinstance(error, BulkWriteError):
         return bool(error.details.get("writeErrors"))
-    return isinstance(error, WriteError) or error.has_error_label("TransientTransactionError")
+    return isinstance(error, WriteError) or error.has_error_label(_ABORTED)
 
 
 def _hide_markers(listed: Any) -> None:
@@ -530,10 +525,6 @@ async def _next_change(original: Hook, stream: Any) -> Any:
             return change
         if MARKER_TABLE in f"{stream._target!r} {stream._pipeline}":  # noqa: SLF001
             return change
-
-
-def _topology(client: Any) -> int:
-    return int(client._topology.description.topology_type)  # noqa: SLF001 - the public one opens it
 
 
 def _withdraw(writes: _Writes) -> None:
