@@ -694,6 +694,31 @@ def test_what_matches_nothing_is_reported(servers, instrument, rendezvous_server
     assert re.findall(r"'(\S+)' in the", caplog.text) == ["odrer:*", "cache:6379"]
 
 
+@pytest.mark.parametrize(
+    ("command", "database", "is_counted"),
+    [
+        ("GET order:1", 0, True),
+        ("SCAN 0", 0, True),
+        ("GET order:1", 1, False),
+        ("GET page:1", 0, False),
+        ("PING", 0, False),
+    ],
+)
+def test_a_read_only_process_counts_reads_of_an_omitted_sentinel_replica(
+    servers, instrument, monkeypatch, caplog, command, database, is_counted
+):
+    """A fixed answer stands in for the Sentinel processes."""
+    sentinel, costs = redis.Sentinel([]), Costs(monkeypatch, caplog)
+    sentinel.discover_slaves = lambda _: [(HOST, servers.ports[1])]
+    client = instrument(patterns=["order:*"], servers=[f"{HOST}:{servers.ports[0]}/0"])
+    with client.request(), sentinel.slave_for("shop", db=database, **APP) as replica:
+        for _ in range(2):
+            replica.execute_command(*command.split())
+        replica.connection_pool.disconnect()
+    assert costs.counted == ({"unwatched_server": 2} if is_counted else {})
+    assert caplog.text.count("Sentinel has chosen") == is_counted
+
+
 def test_the_recipe_for_caches_stores_nothing_stale(
     servers, instrument, rendezvous_server, redis_server
 ):

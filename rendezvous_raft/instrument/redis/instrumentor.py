@@ -227,7 +227,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         """Waits for what a call reads, executes the call, and marks what it writes."""
         borrowed, effects = call.borrowed, call.effects
         read, call.written = self._rules_for(call)
-        self._sentinel.check(call.store.connection_pool, borrowed)
+        self._sentinel.check(call.store.connection_pool, borrowed, call.commands)
         if self.reader.observes:
             keys = keys_of(call.commands, written=False)
             prefix, colon, _ = next(iter(keys), "").partition(":")

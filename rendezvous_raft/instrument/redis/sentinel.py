@@ -4,13 +4,15 @@ A rule can list addresses, but under Sentinel the application does not choose th
 or a replaced machine, a write can get no marker, and a read can skip its marker check.
 
 An application may also use Sentinel for data that it leaves unprotected on purpose, such as a task
-queue. So a call is counted only once a rule has covered another server of the same group. Until
-then, only a replica causes a warning.
+queue on a primary. So only these calls to an uncovered server are counted and logged:
+
+- a read through `slave_for` whose keys and database number match a rule;
+- any call, once a rule has covered another server of the same group.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -18,7 +20,7 @@ from weakref import WeakKeyDictionary
 from rendezvous_raft.client import evidence
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
-from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.redis.commands import Command, effects_of, keys_of
 from rendezvous_raft.system import Logger
 from rendezvous_raft.tracking.missing_evidence import reported
 
@@ -38,8 +40,8 @@ class SentinelCoverage:
         self._covered: WeakKeyDictionary[Any, set[tuple[str, int]]] = WeakKeyDictionary()
         """For each `Sentinel` client, the groups and databases in which a rule has applied."""
 
-    def check(self, pool: Any, connection: BorrowedConnection) -> None:
-        """Reports a call that is about to use an uncovered server, if Sentinel has chosen it."""
+    def check(self, pool: Any, connection: BorrowedConnection, commands: Sequence[Command]) -> None:
+        """Counts a call that is about to use an uncovered server, if Sentinel has chosen it."""
         sentinel = getattr(pool, "sentinel_manager", None)
         if sentinel is None or not connection.is_connected:  # Connecting chooses the server.
             return
@@ -47,16 +49,15 @@ class SentinelCoverage:
         group, covered = (pool.service_name, database), self._covered.setdefault(sentinel, set())
         if self._instrumentor.rules_of(server):
             covered.add(group)
-            return
-        if group in covered:
+        elif group in covered or (not pool.is_master and self._reads_rule_data(commands, database)):
             evidence.count(evidence.Reason.UNWATCHED_SERVER)
-        elif pool.is_master or not _names_database(self._instrumentor.rules, database):
-            return
-        if reported.add((_UNCOVERED, server)):
-            _log.warning(_UNCOVERED, server, pool.service_name, database)
+            if reported.add((_UNCOVERED, server)):
+                _log.warning(_UNCOVERED, server, pool.service_name, database)
 
-
-def _names_database(rules: Iterable[Rule], database: int) -> bool:
-    """Returns whether a rule covers the database with this number on any server."""
-    patterns = (one.partition("/")[2] or "*" for rule in rules for one in rule.servers)
-    return any(fnmatchcase(str(database), one) for one in patterns)
+    def _reads_rule_data(self, commands: Sequence[Command], database: int) -> bool:
+        """Returns whether a rule would protect these reads if it listed the server's address."""
+        rules = self._instrumentor.active_rules
+        if not effects_of(commands).reads_any:
+            rules = self._instrumentor.matching(keys_of(commands, written=False))
+        patterns = (one.partition("/")[2] or "*" for rule in rules for one in rule.servers)
+        return any(fnmatchcase(str(database), one) for one in patterns)

@@ -143,14 +143,14 @@ def test_a_replica_that_sentinel_chooses_and_the_rule_omits_is_reported(processe
         assert (shop.log.count(omitted), shop.log.count(remedy)) == (1, 1)
 
 
-def test_a_sentinel_group_with_other_data_is_not_counted(processes):
+def test_only_replica_reads_are_counted_in_a_sentinel_group_that_no_rule_covers(processes):
     group = SentinelGroup(processes)
     init(group.urls[0], "--server", "127.0.0.1:1/0")
     shop = Shop(processes, "redis", *group.sentinels)
     shop.visit("add")
-    assert "Sentinel" not in shop.log
+    assert ("Sentinel" in shop.log, shop.counted) == (False, {})
     shop.visit("has")
-    assert ("Sentinel has chosen" in shop.log, shop.counted) == (True, {})
+    assert ("Sentinel has chosen" in shop.log, shop.counted) == (True, {"unwatched_server": 1})
 
 
 def test_protection_returns_after_each_failover_of_patroni(processes):
