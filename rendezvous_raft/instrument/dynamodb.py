@@ -1,8 +1,12 @@
 """Instruments DynamoDB in boto3, clients as well as resources.
 
-The names of data are tables. `put_item` and `update_item` become writes with the marker of
-`shims/dynamodb.py`. Reads wait, and become consistent reads: others may return an older version of
-an item, also after the wait. A global index has no consistent reads, which a warning says.
+DynamoDB replicates items in no particular order, so the marker must be part of the item. Each item
+lists the branches of its recent writes, and reads wait at their node until a monitor has closed the
+request's branches. That needs a cluster.
+
+A rule's patterns match table names. `put_item` and `update_item` become writes with the marker of
+`shims/dynamodb.py`. Reads become consistent reads, because other reads may return an older version
+of an item even after the wait. A global index has no consistent reads, which a warning says.
 
 `batch_write_item`, which is also behind `Table.batch_writer`, writes each item by itself, because a
 batch has no conditions. `transact_write_items` marks each item, because other regions get the items
@@ -68,7 +72,7 @@ PARTIQL_READ = re.compile(
 OWN = {DYNAMODB_BRANCH, DYNAMODB_BRANCHES, ":rv_bid", ":rv_new", ":rv_old", EMPTY_LIST}
 """What the shim adds to items and expressions."""
 BATCH_MAX = 25
-"""Largest number of items in one BatchWriteItem."""
+"""DynamoDB's limit for the items in one BatchWriteItem. A larger batch must still fail."""
 THROTTLED = {
     "ProvisionedThroughputExceededException",
     "ThrottlingException",
@@ -107,7 +111,7 @@ class DynamoDbInstrumentor(Instrumentor):
         self._warn_once = cache(_log.warning)
 
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
-        """See `Instrumentor.hooks`."""
+        """Yields the one function of boto3 through which all requests pass, with its hook."""
         yield BaseClient, "_make_api_call", self._call
 
     def _call(self, original: Hook, store: Any, operation: str, options: Options) -> Any:
@@ -448,6 +452,6 @@ def _mark(name: str, branches: list[str], options: Options) -> Options:
 
 
 def _encode_own(values: Options) -> Options:
-    """Returns the values of a client, after the shim has added its own as values of Python."""
+    """Converts the values that the shim has added to DynamoDB's format, as a client needs them."""
     encode = TypeSerializer().serialize
     return {name: encode(value) if name in OWN else value for name, value in values.items()}

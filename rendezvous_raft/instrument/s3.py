@@ -1,9 +1,13 @@
 """Instruments S3 in boto3.
 
-The names of data are `<bucket>/<key>`. `put_object`, `upload_file` and `upload_fileobj` become
-writes of `shims/s3.py`. Reads, downloads and lists wait, and so do copies from configured data.
-Copies, deletes and other multipart uploads are refused, because they would remove the list of
-branches.
+S3 replicates objects in no particular order, so a separate marker alone proves nothing. Each object
+lists the branches of its recent writes in its metadata, and reads wait at their node until a
+monitor has closed the request's branches. That needs a cluster.
+
+A rule's patterns match `<bucket>/<key>`. `put_object`, `upload_file` and `upload_fileobj` become
+writes of `shims/s3.py`. Reads, downloads and lists wait, and so do copies from data that a rule
+covers. Copies to such data, deletes and other multipart uploads are refused, because they would
+remove the list of branches.
 
 boto3 transfers files in threads, which do not belong to the request. So the hooks are where the
 application hands over a file. The transfer manager of `boto3[crt]` makes its requests without
@@ -60,8 +64,8 @@ REFUSED = {
     "delete": INSTEAD_OF_DELETE,
     "upload": INSTEAD_OF_CRT,
 }
-"""What changes an object without its marker: operations of S3, and methods of the transfer manager.
-And what to do instead."""
+"""The S3 operations and transfer methods that would change an object without its marker, each with
+the advice for the error message."""
 
 
 class S3Instrumentor(Instrumentor):
@@ -79,7 +83,7 @@ class S3Instrumentor(Instrumentor):
         return Pruner(self._client)
 
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
-        """See `Instrumentor.hooks`."""
+        """Yields the functions of boto3 to patch, each with its hook."""
         yield BaseClient, "_make_api_call", self._call
         yield TransferManager, "upload", self._upload
         for name in ("download", "copy", "delete"):
@@ -134,7 +138,10 @@ class S3Instrumentor(Instrumentor):
         body: Source,
         options: dict[str, Any],
     ) -> dict[str, Any]:
-        """An object belongs to one service. If several rules match, the first one counts."""
+        """Writes an object with its marker, and returns S3's answer.
+
+        An object belongs to one service, so callers pass the first rule that matches.
+        """
         if "SSECustomerKey" in options:
             self.refuse([f"{bucket}/{key}"], "a write with SSE-C", INSTEAD_OF_SSE_C)
         put = MarkedPut(store, bucket, key, body, options, send=send, is_instrumented=True)
@@ -180,7 +187,7 @@ class S3Instrumentor(Instrumentor):
 
 
 def _hide_markers(operation: str, page: dict[str, Any]) -> None:
-    """Removes our objects from a page of a list."""
+    """Removes the marker objects from one page of a listing."""
     if operation == "ListObjects" and page.get("IsTruncated") and page.get("Contents"):
         page.setdefault("NextMarker", page["Contents"][-1]["Key"])  # else the last key counts
     for part in page.keys() & {"Contents", "Versions", "DeleteMarkers", "CommonPrefixes"}:

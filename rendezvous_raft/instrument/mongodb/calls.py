@@ -1,6 +1,8 @@
 """Says which calls of pymongo read or write, and which collections.
 
-A command that the tables lack counts as a read and a write of its whole database.
+The instrumentor needs that to decide whether a call waits for markers, gets a marker, or neither. A
+command that the tables lack counts as a read and a write of its whole database. The functions
+accept wrong arguments too, so that the application gets pymongo's own error.
 """
 
 from __future__ import annotations
@@ -33,9 +35,9 @@ READS = (
     "list_indexes",
     "options",
 )
-"""Those that read without the cursor of `find`. An aggregation can also write."""
+"""The methods that read without the cursor of `find`. An aggregation can also write."""
 DEFINITIONS = ("create_index", "create_indexes", "drop_index", "drop_indexes", "rename")
-"""Those that change the collection itself."""
+"""The methods that change the collection itself."""
 DATABASE_METHODS = (
     "aggregate",
     "command",
@@ -63,12 +65,12 @@ Namespace = tuple[str, str | None]
 
 @dataclass(slots=True)
 class CallEffects:
-    """What one call may do. The functions accept wrong arguments too, for pymongo to refuse."""
+    """What one call may read and write."""
 
     read: Namespace | None = None
     written: list[Namespace] = field(default_factory=list)
     is_forwarded: bool = False
-    """Whether a secondary that executes it sends its writes to the primary."""
+    """Whether a secondary that executes the call sends the writes to the primary, as for `$out`."""
 
 
 def of_collection(collection: Any, method: str, call: Mapping[str, Any]) -> CallEffects:
@@ -82,7 +84,7 @@ def of_collection(collection: Any, method: str, call: Mapping[str, Any]) -> Call
 
 
 def of_database(database: Any, method: str, call: Mapping[str, Any]) -> CallEffects:
-    """Does the same for a database."""
+    """Returns the effects of a method of a database, given its arguments by name."""
     if method == "aggregate":
         return _of_pipeline((database.name, None), call.get("pipeline"))
     if method.startswith("list"):
@@ -96,7 +98,7 @@ def of_database(database: Any, method: str, call: Mapping[str, Any]) -> CallEffe
 
 
 def of_client(_: Any, method: str, call: Mapping[str, Any]) -> CallEffects:
-    """Does the same for a client."""
+    """Returns the effects of a method of a client, given its arguments by name."""
     if method == "drop_database":
         return CallEffects(written=[(_name(call.get("name_or_database")) or "", None)])
     models = call.get("models")

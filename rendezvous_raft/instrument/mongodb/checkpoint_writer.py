@@ -1,4 +1,15 @@
-"""Finds a client that reaches the primary of a member of MongoDB, and commits checkpoints there."""
+"""Commits checkpoints on the primary of a MongoDB replica set, through the application's clients.
+
+A checkpoint is a marker without data. A secondary that has the checkpoint also has every earlier
+write, which is the evidence that a fresh read needs.
+
+Rendezvous creates no client of its own. For example, an application reads through a direct
+connection to a secondary, and writes through a second client. The writer tries the reading client,
+finds that it reaches no primary, and uses the second one. It writes only to a primary of the
+reader's own replica set.
+
+`on_primary` keeps a frozen primary from stalling the read, and still gives a distant one its time.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +38,8 @@ from rendezvous_raft.tracking.sources import NoCheckpoint
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 ROUND_TRIPS_MAX = 16
-"""What a step can take: a login, a checkpoint, and the deletion of old markers."""
+"""The round trips of a login, a checkpoint and the deletion of old markers. A step gets that much
+extra time, or else fresh reads far from the primary would never get their checkpoint."""
 
 ResultT = TypeVar("ResultT")
 _tasks: set[asyncio.Task[Any]] = set()
@@ -36,26 +48,27 @@ _tasks: set[asyncio.Task[Any]] = set()
 
 @dataclass(slots=True)
 class MongoDbCheckpointWriter:
-    """See `CheckpointWriter`. It belongs to one call of the application."""
+    """The `CheckpointWriter` for one MongoDB read of the application."""
 
     read: MarkerCollection
+    """The marker collection on the member that the application reads."""
     is_majority: bool
     """Whether the read sees only what a majority has, which lags on a primary too."""
     clients: WeakValueDictionary[int, Any]
-    """Those of the application. The reader's may be read-only, or reach only one member."""
+    """The application's clients. The reading one may be read-only, or reach only one member."""
     notes_of: Callable[[MarkerCollection], Awaitable[DatabaseNotes]]
 
     @property
     def key(self) -> Hashable:
-        """See `CheckpointWriter.key`. One checkpoint serves all members of a replica set."""
+        """The replica set and the database. One checkpoint serves the reads of all members."""
         return self.read.origin_text() or (self.read.member.description.address, self.read.database)
 
     async def is_primary(self, _rule: Rule) -> bool:
-        """See `CheckpointWriter.is_primary`."""
+        """Returns whether the read sees all commits anyway, and so needs no checkpoint."""
         return self.read.member.description.is_writable and not self.is_majority
 
     async def commit(self, rule: Rule, timeout_s: float) -> str:
-        """See `CheckpointWriter.commit`."""
+        """Commits a checkpoint and returns its branch id, or raises `NoCheckpoint`."""
         failures: list[NoCheckpoint] = []
         for client in self._candidates(rule):
             try:
@@ -116,7 +129,7 @@ async def on_primary(
         client: A client of the application.
         reader: The `Server` of the read. It names the primary before a new client has found it.
         step: Gets the `Server` of the primary.
-        timeout_s: The longest silence.
+        timeout_s: How long the primary may send nothing.
 
     Raises:
         PyMongoError: The step has failed or timed out.

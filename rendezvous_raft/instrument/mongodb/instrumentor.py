@@ -1,10 +1,20 @@
-"""Instruments pymongo, synchronous and asyncio.
+"""Instruments pymongo, synchronous and asyncio, so that reads see their request's writes.
 
-The names of data are `<database>.<collection>`. The hook of a public method notes what the call may
-do. When pymongo has selected a member for it, a read waits for this member, and a write begins its
-branch. After the call, the marker goes into the collection `rendezvous_branches` of the database.
+A rule's patterns match `<database>.<collection>`. Only pymongo's public methods know what a call
+does, and only its server selection knows which member of the replica set runs the call. So both
+have a hook, and a context variable carries the `_Call` from the first to the second.
 
-The marker of a transaction follows its commit. Within it, a refused marker would abort it.
+A marker is always written after its data. Secondaries apply writes in order, so a member that has
+the marker also has the data. For example, a request calls `insert_one` and then `find_one`:
+
+1. `_method` notes that `insert_one` writes. Once pymongo has selected the primary, `_select` begins
+   the branch.
+2. After the insert, `_mark` puts the marker into the database's collection `rendezvous_branches`.
+3. For `find_one`, pymongo selects a secondary, and `_select` checks for the marker there. If the
+   secondary lags, the read waits, or falls back: `_select` then returns the primary instead.
+
+The marker of a transaction follows the commit, because a refused marker within the transaction
+would abort it.
 """
 
 from __future__ import annotations
@@ -57,13 +67,14 @@ from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
 from rendezvous_raft.tracking.writes import find_earlier_markers
 
 DATABASES_MAX = 1_000
-"""Databases whose notes a process remembers."""
+"""How many `DatabaseNotes` a process remembers, which bounds its memory."""
 _INTERNAL = frozenset({"", "$external", "admin", "config", "local"})
 """The databases without data of the application."""
 _ROUTERS = frozenset({SERVER_TYPE.Mongos, SERVER_TYPE.LoadBalancer})
-"""They choose a member for each call."""
+"""The servers that choose another member for each call, so a marker check proves nothing there."""
 _UNAUTHORIZED = 13
 _ABORTED = "TransientTransactionError"
+"""The label of the errors after which a transaction is known not to have committed."""
 
 
 @dataclass(slots=True)
@@ -73,7 +84,7 @@ class _Writes:
     by_database: dict[tuple[str, Session | None], Write] = field(default_factory=dict)
     client: Any = None
     member: Any = None
-    """The `Server` of pymongo that has executed it."""
+    """The `Server` of pymongo that has executed the writes."""
     attempts: int = 0
     may_be_lost: bool = False
     """Whether the application has an acknowledgement that a failover can void."""
@@ -81,7 +92,7 @@ class _Writes:
     """Whether a commit has ended with an unknown outcome."""
     journals: bool = False
     """Whether the marker waits for the primary's journal, as the write itself has done."""
-    watcher: Any = None
+    finalizer: Any = None
     """Ends a transaction whose session the application drops without ending it."""
 
 
@@ -91,12 +102,13 @@ class _Call:
 
     effects: CallEffects
     owner: Any
-    """Its collection, database or client."""
+    """The collection, database or client whose method it is."""
     write_concern: Any = None
     writes: _Writes = field(default_factory=_Writes)
-    """Those outside of a transaction."""
+    """The call's writes, unless they belong to a transaction."""
     runner: object = None
-    """Who executes it, until it ends. The tasks that pymongo starts meanwhile inherit the call."""
+    """The task or thread that executes the call. Background tasks that pymongo starts meanwhile
+    inherit the context variable, and must not act for the call."""
     session: Any = None
     """The `ClientSession` in whose transaction it runs."""
 
@@ -119,19 +131,23 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         self._transactions: WeakKeyDictionary[Any, _Writes] = WeakKeyDictionary()
         self._snapshots: WeakKeyDictionary[Any, Snapshot] = WeakKeyDictionary()
         self._ahead_of_majority: set[str] = set()
-        """The primaries that may have acknowledged writes of this process without a majority."""
+        """The primaries that may have acknowledged writes of this process without a majority. On
+        any other primary, a majority read need not wait for the markers of those writes."""
         self._notes: dict[str, DatabaseNotes] = {}
         """By the identity of a primary and its database."""
         self._seen: WeakKeyDictionary[Session, dict[str, SeenMarkers]] = WeakKeyDictionary()
         self._backoffs: WeakKeyDictionary[Session, Backoff] = WeakKeyDictionary()
-        """For each request that has met a silent primary, when its reads may move again."""
+        """For each request whose primary has not answered, when its reads may fall back again.
+        Otherwise each of its reads would wait for that primary."""
         self._answered_s: WeakKeyDictionary[Session, dict[int, float]] = WeakKeyDictionary()
-        """For each request and client, when the primary has last answered a ping."""
+        """For each request and client, when the primary last answered a ping. A ping before each
+        fallback would double the commands on the primary."""
         self._clients: WeakValueDictionary[int, Any] = WeakValueDictionary()
-        """For checkpoints. Clients with the same hosts are equal, whatever their users are."""
+        """The application's clients, for checkpoints. The key is the `id`, because clients with the
+        same hosts are equal even if their users differ."""
 
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
-        """See `Instrumentor.hooks`."""
+        """Yields the functions of pymongo to patch, each with its hook."""
         public = [
             ("collection.{}Collection", (*WRITES, *READS, *calls.DEFINITIONS), calls.of_collection),
             ("database.{}Database", calls.DATABASE_METHODS, calls.of_database),
@@ -139,19 +155,19 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         ]
         session = "client_session.{}ClientSession"
         hooks: list[tuple[str, str, Hook]] = [
-            (place, name, partial(_either, partial(self._method, describe)))
+            (place, name, partial(_run_hook, partial(self._method, describe)))
             for place, names, describe in public
             for name in names
         ]
         hooks += [
             ("mongo_client.{}MongoClient", "__init__", Always(self._create_client)),
-            ("cursor.{}Cursor", "_refresh", partial(_either, self._fetch)),
-            ("mongo_client.{}MongoClient", "_select_server", partial(_either, self._select)),
-            ("change_stream.{}ChangeStream", "try_next", Always(_either, _next_change)),
-            ("pool.Pool", "checkin", partial(_either, self._check_in)),  # codespell:ignore
-            (session, "commit_transaction", Always(_either, self._commit)),
-            (session, "abort_transaction", Always(_either, self._abort)),
-            (session, "_end_session", Always(_either, self._abort)),
+            ("cursor.{}Cursor", "_refresh", partial(_run_hook, self._fetch)),
+            ("mongo_client.{}MongoClient", "_select_server", partial(_run_hook, self._select)),
+            ("change_stream.{}ChangeStream", "try_next", Always(_run_hook, _next_change)),
+            ("pool.Pool", "checkin", partial(_run_hook, self._check_in)),  # codespell:ignore
+            (session, "commit_transaction", Always(_run_hook, self._commit)),
+            (session, "abort_transaction", Always(_run_hook, self._abort)),
+            (session, "_end_session", Always(_run_hook, self._abort)),
         ]
         for package, prefix in (("synchronous", ""), ("asynchronous", "Async")):
             for place, name, hook in hooks:
@@ -159,7 +175,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
                 yield getattr(import_module(f"pymongo.{package}.{module}"), kind), name, hook
 
     async def checkpoint(self, target: Any) -> bool:
-        """See `OrderedInstrumentor.checkpoint`."""
+        """Writes markers without data to a `Database`. Returns whether a rule has applied."""
         client = getattr(target, "client", None)
         if not isinstance(client, MongoClient | AsyncMongoClient):
             return False
@@ -180,6 +196,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
     async def _method(
         self, describe: Hook, original: Hook, owner: Any, /, *arguments: Any, **options: Any
     ) -> Any:
+        """Runs a public method of pymongo, and then writes the markers for what it has written."""
         method = original.__name__
         named = dict(zip(_parameters(original), arguments, strict=False)) | options
         concern = options.get("write_concern") if method == "bulk_write" else None
@@ -198,6 +215,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         return result
 
     async def _fetch(self, original: Hook, cursor: Any) -> Any:
+        """Fetches a cursor's next batch. Only the first batch is a read that may have to wait."""
         collection = cursor.collection
         is_new = cursor.cursor_id is None
         effects = CallEffects((collection.database.name, collection.name) if is_new else None)
@@ -218,6 +236,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
     async def _select(
         self, original: Hook, client: Any, selector: Any, session: Any, *rest: Any, **options: Any
     ) -> Any:
+        """Returns the member for the current call. A read waits first, and a write begins."""
         member = await resolved(original(client, selector, session, *rest, **options))
         call = self._call.get()
         if call is None or call.runner != _runner():
@@ -239,9 +258,9 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             writes, concern = call.writes, call.write_concern
             if session is not None and session.in_transaction:
                 writes = self._transactions.setdefault(session, _Writes())
-                if writes.watcher is None:
-                    writes.watcher = finalize(session, _abandon, writes, os.getpid())
-                    writes.watcher.atexit = False
+                if writes.finalizer is None:
+                    writes.finalizer = finalize(session, _abandon, writes, os.getpid())
+                    writes.finalizer.atexit = False
                 concern = session._transaction.opts.write_concern  # noqa: SLF001
             writes.client = client
             writes.member = member if member.description.is_writable else await primary_of(client)
@@ -258,7 +277,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
     async def _wait(
         self, call: _Call, client: Any, member: Any, session: Any, selector: Any
     ) -> bool:
-        """Waits until a member has the writes. Returns True if the read moves to the primary."""
+        """Waits until a member has the writes. Returns True if the read falls back instead."""
         place, snapshot = call.effects.read, None
         if session is not None and (session.in_transaction or session.options.snapshot):
             snapshot = self._snapshot(session)
@@ -290,7 +309,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         return await self.reader.wait(rules, source, is_async=isinstance(client, AsyncMongoClient))
 
     async def _has_live_primary(self, client: Any, reader: Any, left_s: float) -> bool:
-        """Asks the primary for an answer. pymongo takes long to notice a silent member."""
+        """Pings the primary before a fallback. pymongo takes long to notice a frozen member."""
         session = current_session()
         if session is None or (backoff := self._backoffs.setdefault(session, Backoff())).is_active:
             return False
@@ -310,12 +329,13 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         return True
 
     def _source(self, markers: MarkerCollection, *, is_majority: bool, **more: Any) -> Source:
+        """Returns the functions with which `tracking/reads.py` examines the read's member."""
         address = _address(markers.member)
-        # Such a view can lack what this process has written.
+        # Even on the primary, a majority read can miss what this process has written there.
         is_behind = is_majority and address in self._ahead_of_majority
         seen = self._seen_markers(markers, is_behind=is_behind)
         seen.is_primary = markers.member.description.server_type == SERVER_TYPE.RSPrimary
-        seen.is_primary &= not is_majority  # that view lags, and waiting helps
+        seen.is_primary &= not is_majority  # A majority read lags there too, so waiting helps.
         more |= {"witness": seen, "explain": markers.explain}
         more["upstream"] = partial(
             MongoDbCheckpointWriter, markers, is_majority, self._clients, self._notes_of
@@ -323,7 +343,11 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         return Source(address, markers.find_markers, markers.origin_text, **more)
 
     def _seen_markers(self, markers: MarkerCollection, *, is_behind: bool = False) -> SeenMarkers:
-        """Returns that of a member in the current request. pymongo hides its connections."""
+        """Returns the markers that the current request has seen on a member.
+
+        pymongo hides its connections, so the member's process id and election id reveal a restart
+        or a failover. With `is_behind`, having written to the member is no evidence.
+        """
         member, session = markers.member.description, current_session()
         assert session is not None  # noqa: S101 - hooks run only within a request
         process = (member.topology_version or {}).get("processId")
@@ -357,6 +381,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         ]
 
     async def _begin(self, writes: _Writes, places: Iterable[Namespace]) -> None:
+        """Begins a `Write` for each database in which a rule covers the written data."""
         session = current_session()
         assert session is not None  # noqa: S101 - hooks run only within a request
         for place in places:
@@ -392,7 +417,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         return notes
 
     async def _finish(self, writes: _Writes) -> None:
-        """Marks writes that have succeeded. They also pay for the deletion of old markers."""
+        """Writes the markers of successful writes, and deletes old markers if that is due."""
         pending = dict(writes.by_database)
         await _mark(writes)
         for (database, _), write in pending.items():
@@ -441,12 +466,12 @@ class MongoDbInstrumentor(OrderedInstrumentor):
 
     def _forget(self, session: Any) -> _Writes | None:
         if (writes := self._transactions.pop(session, None)) is not None:
-            writes.watcher.detach()
+            writes.finalizer.detach()
         return writes
 
 
-def _either(hook: Hook, original: Hook, /, *arguments: Any, **options: Any) -> Any:
-    """Runs a coroutine function as the hook of a function of either kind."""
+def _run_hook(hook: Hook, original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    """Runs a coroutine function as the hook of a synchronous or an asyncio function."""
     steps = hook(original, *arguments, **options)
     return steps if iscoroutinefunction(original) else run_now(steps)
 
@@ -471,7 +496,7 @@ def _may_match(database: str, pattern: str) -> bool:
 
 
 def _distrusting(rule: Rule) -> Rule:
-    """Returns a copy without `trust_connection`. It may be `fresh`, which a user's rule may not."""
+    """Returns a copy without `trust_connection`. The constructor would refuse a `fresh` one."""
     other = copy(rule)
     object.__setattr__(other, "trust_connection", False)
     return other
@@ -494,7 +519,7 @@ def _writer(member: Any) -> str:
 
 
 def _is_rejected(method: str, error: BaseException) -> bool:
-    """Returns whether a call has changed nothing. Others can fail after some documents."""
+    """Returns whether a failed call has changed nothing. A bulk write can fail halfway."""
     if isinstance(error, WriteError):
         return "_one" in method
     is_forbidden = isinstance(error, OperationFailure) and error.code == _UNAUTHORIZED
@@ -509,7 +534,7 @@ def _has_aborted(error: OperationFailure) -> bool:
 
 
 def _hide_markers(listed: Any) -> None:
-    """Removes our collection from a list of names, or from the first batch of a cursor."""
+    """Removes the marker collection from a list of names, or from a cursor's first batch."""
     entries = listed if isinstance(listed, list) else listed._data  # noqa: SLF001
     for entry in list(entries):
         if (entry if isinstance(entry, str) else entry["name"]) == MARKER_TABLE:
@@ -528,7 +553,7 @@ async def _next_change(original: Hook, stream: Any) -> Any:
 
 
 def _withdraw(writes: _Writes) -> None:
-    """Ends writes without data. Those that a reader may know of stay, to get their markers."""
+    """Ends writes that have changed nothing. Those that a reader may await still get markers."""
     for key, write in list(writes.by_database.items()):
         write.rolled_back()
         if not write.is_awaited:
@@ -578,6 +603,7 @@ def _is_cancellation(error: BaseException | None) -> bool:
 
 
 async def _insert_again(client: Any, primary: object, database: str, branch_ids: list[str]) -> None:
+    """Retries failed markers. With the address of a `primary`, it refuses any other member."""
     member = await primary_of(client)
     if primary not in (None, member.description.address):
         raise NotPrimaryError("the primary has changed, and may have lost the write")

@@ -1,4 +1,14 @@
-"""Writes, finds and deletes the markers and notes of one database, on one member of MongoDB."""
+"""Writes, finds and deletes the markers of one database, on one member of a MongoDB replica set.
+
+A marker is a document in the collection `rendezvous_branches`, whose `_id` is a branch id. The
+collection also holds a few *notes*, which `protocol/horizon.py` describes. One is a random id of
+the data, which helps to tell a lagging secondary from an unrelated server. Another is the horizon,
+a time before which all writes count as visible.
+
+A writer stores a horizon before it deletes the markers that the horizon covers. So a member that
+has a write always shows one of the two. For example, a message arrives after two hours, and
+`find_markers` misses its marker. `explain` then finds a later horizon, and the read goes ahead.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +37,10 @@ from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.writes import ServerClock
 
 NOTES_S = 60.0
-"""How often a process reads the notes of a database that it writes."""
+"""How often a writer reads a database's notes. That takes two round trips, too many for each write.
+It must recur, because the deletion of old markers follows it."""
 NOTES_MAX = 100
+"""Bounds the answer to the query for notes. A database normally has only a few."""
 _BAD_VALUE = 2
 _DUPLICATE_KEY = 11000
 _NOTES = {"_id": {"$gt": horizon.NOTE, "$lt": horizon.AFTER_NOTES}}
@@ -38,12 +50,13 @@ _log = Logger("rendezvous_raft.instrument.mongodb_markers")  # the released name
 
 @dataclass(slots=True)
 class DatabaseNotes:
-    """What a writer knows about a database. See `protocol/horizon.py`."""
+    """What a writer remembers about a database for `NOTES_S`: its notes and its primary's clock."""
 
     ids: list[str] = field(default_factory=list)
     clock: ServerClock = field(default_factory=ServerClock)
     expires_s: float = 0.0
     is_tidy: bool = False
+    """Whether writes can skip `MarkerCollection.tidy` until the notes expire."""
     needs_journal: bool = False
     """Whether a majority may need the primary's journal, which is otherwise synced only every
     100 ms. Two secondaries that vote are a majority without it, and they sync at once."""
@@ -51,7 +64,7 @@ class DatabaseNotes:
 
 @dataclass(frozen=True, slots=True)
 class MarkerCollection:
-    """The collection of markers as one member shows it."""
+    """The marker collection on one member, reached through the application's client."""
 
     client: Any
     member: Any
@@ -60,25 +73,28 @@ class MarkerCollection:
     level: str = "local"
     """The read concern."""
     session: Any = None
-    """Its snapshot replaces the read concern."""
+    """The application's `ClientSession`, if the marker check must use that session's snapshot."""
     collection: str | None = None
-    """In a snapshot, where the branches of a shim may be."""
+    """In a snapshot: the collection that is read, in whose documents a shim stores its markers."""
     journals: bool = False
     """Whether a write waits for the member's journal. See `DatabaseNotes.needs_journal`."""
 
     def origin_text(self) -> str:
-        """See `Source.origin`. The name of a replica set alone is often just `rs0`."""
+        """Returns a name for the database that all members share. Empty: there is no replica set.
+
+        It includes a host, because the name of a replica set is often just `rs0`.
+        """
         name, hosts = self.member.description.replica_set_name, self.member.description.all_hosts
         return "{}@{}:{}/{}".format(name, *min(hosts), self.database) if name and hosts else ""
 
     def origin(self, notes: Sequence[str]) -> DataIdentity:
-        """Returns the data that the member holds."""
+        """Returns the identity of the member's data, given the ids of its notes."""
         servers = [self.origin_text().partition("/")[0]]
         ids = horizon.origin_ids(notes)
         return DataIdentity(kind="d", servers=servers, database=self.database, ids=ids)
 
     async def find_markers(self, _: object, branch_ids: Sequence[str]) -> set[str]:
-        """See `Source.look`."""
+        """Returns the branches whose markers the member has. This is the marker check."""
         wanted, count = {"$in": list(branch_ids)}, len(branch_ids)
         found = {one["_id"] for one in await self._find({"_id": wanted}, count)}
         if self.collection is not None and len(found) < count:  # a shim may have written it
@@ -87,7 +103,7 @@ class MarkerCollection:
         return found
 
     async def explain(self, _: object, missing: Mapping[str, str]) -> dict[str, AbsenceReason]:
-        """See `Source.explain`."""
+        """Returns why each marker is missing, such as lag or deletion, given its origin."""
         notes = await self._notes()
         return self.origin(notes).explain(missing, horizon.latest(notes))
 

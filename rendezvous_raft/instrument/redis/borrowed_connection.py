@@ -1,6 +1,14 @@
-"""Sends our commands on a connection of the application, without disturbing it.
+"""Sends Rendezvous's commands on the application's Redis connection, without disturbing it.
 
-The coroutines serve both kinds of connections of redis-py. See `tracking/sync_async.py`.
+A marker must follow its write on the same connection, and a marker check must ask the server that
+will answer the read. So both borrow the application's connection.
+
+Redis matches answers to commands only by their order. The answer to every added command must
+therefore be read before the application reads its next one, or else the connection must be closed.
+For example, if a task is cancelled while the `OK` for a marker is in flight, `receive` disconnects.
+Otherwise the application's next `GET` would return that `OK`.
+
+The coroutines serve both synchronous and asyncio connections. See `tracking/sync_async.py`.
 """
 
 from __future__ import annotations
@@ -24,7 +32,10 @@ _MODAL = _OCCUPYING | {"CLIENT", "DISCARD", "EXEC", "RESET", "SELECT"}
 
 
 class ConnectionOccupied(redis.RedisError, RuntimeError):
-    """The connection cannot take a command of ours. See `Source.look` for the second base."""
+    """The connection cannot take an added command, for example within MULTI.
+
+    As a `RuntimeError`, it tells the waiting read that another marker check would fail too.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,12 +43,13 @@ class ConnectionMode:
     """What earlier commands have done to a connection."""
 
     has_selected: bool = False
-    """It may use another database than the one of its settings."""
+    """Whether the connection may use another database than the one in its settings."""
     is_occupied: bool = False
-    """The server would queue a command of ours, or not answer it."""
+    """Whether the server would queue an added command, or not answer it."""
 
 
-FRESH = ConnectionMode()
+DEFAULT_MODE = ConnectionMode()
+"""The mode of a new connection."""
 _modes: WeakKeyDictionary[Any, tuple[object, ConnectionMode]] = WeakKeyDictionary()
 """The mode of each connection, and the socket to which it applies. None: the next socket."""
 
@@ -46,9 +58,11 @@ def track_mode(
     connection: Any, commands: Iterable[Command]
 ) -> tuple[ConnectionMode, ConnectionMode]:
     """Notes commands that are about to be sent. Returns the mode before them and after them."""
-    socket, before = _modes.get(connection, (None, FRESH)) if _modes else (None, FRESH)
+    socket, before = (
+        _modes.get(connection, (None, DEFAULT_MODE)) if _modes else (None, DEFAULT_MODE)
+    )
     if socket is not None and socket is not _socket(connection):
-        before = FRESH
+        before = DEFAULT_MODE
     after = before
     for command in commands:
         if (name := name_of(command)) not in _MODAL:
@@ -62,15 +76,18 @@ def track_mode(
             protocol = str(getattr(_without_cache(connection), "protocol", 2))
             is_occupied = name in _OCCUPYING or (name == "RESET" and protocol == "3")
         after = ConnectionMode(after.has_selected or name in {"RESET", "SELECT"}, is_occupied)
-    if after is not FRESH:
+    if after is not DEFAULT_MODE:
         _modes[connection] = _socket(connection), after
     return before, after
 
 
 class BorrowedConnection:
-    """Our use of a connection."""
+    """Sends Rendezvous's commands on a connection, during one call of the application.
 
-    def __init__(self, connection: Any, mode: ConnectionMode = FRESH) -> None:
+    The commands bypass redis-py's client-side cache, its decoding and its command retries.
+    """
+
+    def __init__(self, connection: Any, mode: ConnectionMode = DEFAULT_MODE) -> None:
         self.connection = plain = _without_cache(connection)
         self.mode = mode
         self.database = int(getattr(plain, "db", 0) or 0)
@@ -78,11 +95,11 @@ class BorrowedConnection:
         self.address: str = path or f"{host}:{port}"
         self.server = f"{self.address}/{self.database}"
         self.loss: BaseException | None = None
-        """The error with which the connection broke during a command of ours."""
+        """The error with which the connection broke during an added command."""
 
     @property
     def socket(self) -> object:
-        """Stands for the connection until it is lost."""
+        """The current socket, or None. After a reconnect, the server may be another one."""
         return _socket(self.connection)
 
     @property
@@ -116,7 +133,7 @@ class BorrowedConnection:
             raise
 
     async def receive(self, count: int) -> list[Any]:
-        """Returns the next answers. That of a refused command is its error."""
+        """Returns the next answers, undecoded. The answer to a refused command is its error."""
         answers: list[Any] = []
         for _ in range(count):
             try:
@@ -130,7 +147,7 @@ class BorrowedConnection:
         return answers
 
     async def close(self) -> None:
-        """Disconnects, so that the application never takes an answer of ours for its own."""
+        """Disconnects, so that the application never reads the answer to an added command."""
         await resolved(self.connection.disconnect())
 
 
@@ -144,7 +161,10 @@ class _ConnectionProxy:
 
 
 class CommandAppender(_ConnectionProxy):
-    """Stands in for a connection, and sends our commands right after those of the application."""
+    """Stands in for a connection, and appends markers to the packet of the application's write.
+
+    If `is_sent`, the caller must receive the markers' answers after redis-py has read its own.
+    """
 
     def __init__(self, connection: Any, commands: Sequence[Command]) -> None:
         self._connection = connection
@@ -158,19 +178,19 @@ class CommandAppender(_ConnectionProxy):
         return name == "AbstractConnection.send_command"
 
     def send_command(self, *words: Any, **options: Any) -> Any:
-        """See `redis.Connection`."""
+        """Sends one command of the application, and then the added commands."""
         packed = self._connection.pack_command(*words)
         return self.send_packed_command(packed, check_health=options.get("check_health", True))
 
     def send_packed_command(self, pieces: Iterable[bytes], **options: Any) -> Any:
-        """See `redis.Connection`."""
+        """Sends the application's encoded commands, and then the added commands."""
         *first, last = pieces
         self.is_sent = True
         return self._connection.send_packed_command([*first, bytes(last) + self._packed], **options)
 
 
 class CommandPrepender(_ConnectionProxy):
-    """Stands in for a connection, and sends our commands right before one of the application.
+    """Stands in for a connection, and puts a marker check in front of the application's read.
 
     It needs a connection that `CommandAppender.fits`.
     """
@@ -181,10 +201,10 @@ class CommandPrepender(_ConnectionProxy):
         self._connection, self._borrowed, self._commands = borrowed.connection, borrowed, commands
         self._is_async = is_async
         self.answers: list[Any] | None = None
-        """See `BorrowedConnection.receive`. None: they have not arrived."""
+        """The answers to the added commands. None: they have not arrived."""
 
     def send_command(self, *words: Any, **options: Any) -> Any:
-        """See `redis.Connection`. It also receives our answers."""
+        """Sends the added commands and the read. Leaves only the read's answer for redis-py."""
         first, *rest = self._connection.pack_command(*words)
         pieces = [_pack(self._commands) + first, *rest]
         steps = self._exchange(pieces, options.get("check_health", True))

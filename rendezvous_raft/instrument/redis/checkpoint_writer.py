@@ -1,9 +1,18 @@
-"""Finds the primary behind a connection to Redis, and commits checkpoints there.
+"""Finds the primary behind a Redis connection, and commits checkpoints there.
 
-A checkpoint advances a counter, as the marker of a write does. It runs on a connection of our own,
-which takes no place in a pool and has our time limit. That connection blocks, so with asyncio a
-thread uses it: a connection for asyncio would end with its event loop. The limit applies to each
-answer, so a login at a distant primary may take longer.
+A checkpoint is a marker without data. A replica that has the checkpoint also has every earlier
+write, which is the evidence that a fresh read needs. That holds only for the replica's own primary.
+So the writer compares their answers to `INFO replication`, and asks the primary again in the
+checkpoint's packet.
+
+For example, a fresh read goes to a replica that names 10.0.1.20:6379 as its primary. The writer
+connects there with the login of the application's pool for that address, advances a counter, and
+keeps the connection for the next checkpoint. If that fails, it tries the addresses of the
+application's other pools, and then the rule's `primary`.
+
+Rendezvous opens that connection itself, so it takes no place in a pool and has its own time limit.
+The connection blocks, so with asyncio a thread uses it: a connection for asyncio would end with its
+event loop. The limit applies to each answer, so a login at a distant primary may take longer.
 """
 
 from __future__ import annotations
@@ -29,18 +38,20 @@ from rendezvous_raft.tracking.sources import NoCheckpoint
 from rendezvous_raft.tracking.sync_async import run_now
 
 CHOICE_S = 5.0
-"""How long a process relies on its choice of a primary."""
+"""How long a process relies on its choice of a primary. A replica can begin to follow another one,
+so the choice must expire. Confirming it each time would add two round trips to each checkpoint."""
 CONNECTIONS_MAX = 100
-"""Idle connections of ours in a process."""
+"""Bounds the idle primary connections of a process, which pile up if addresses keep changing."""
 _LOGIN = ("username", "password", "credential_provider", "protocol")
 
 
 @dataclass(slots=True)
 class _PrimaryConnection:
-    """Our connection to a server that may be the primary."""
+    """A connection that Rendezvous opens for checkpoints, to a server that may be the primary."""
 
     connection: Any
     until_s: float
+    """When to confirm again that the reader's server follows this one."""
     role: Role = field(default_factory=Role)
 
     async def commit(self, rule: Rule) -> str:
@@ -73,22 +84,23 @@ class RedisPrimaries:
     """What an instrumentor knows about the servers that may be primaries."""
 
     pools: WeakValueDictionary[int, Any] = field(default_factory=WeakValueDictionary)
-    """Those of the application, whether they have connected or not."""
+    """The application's pools, connected or not. They supply addresses and logins."""
     idle: dict[Hashable, _PrimaryConnection] = field(default_factory=dict)
 
     def close(self) -> None:
-        """Closes our connections. redis-py leaves those of a parent process open for the parent."""
+        """Closes the idle connections. After a fork, redis-py leaves them open for the parent."""
         idle, self.idle = self.idle, {}
-        for writer in list(idle.values()):
-            writer.connection.disconnect()
+        for primary in list(idle.values()):
+            primary.connection.disconnect()
 
 
 @dataclass(slots=True)
 class RedisCheckpointWriter:
-    """See `CheckpointWriter`. It belongs to one call of the application."""
+    """The `CheckpointWriter` for one Redis read of the application."""
 
     known: RedisPrimaries
     borrowed: BorrowedConnection
+    """The connection of the read. `pool` is its pool, and `ask_role` asks its server."""
     pool: Any
     ask_role: Callable[[], Awaitable[Role]]
     is_async: bool
@@ -97,42 +109,49 @@ class RedisCheckpointWriter:
 
     @property
     def key(self) -> str:
-        """See `CheckpointWriter.key`."""
+        """The read's server and database. Reads with the same key share checkpoints."""
         return self.borrowed.server
 
     async def is_primary(self, _rule: Rule) -> bool:
-        """See `CheckpointWriter.is_primary`. A proxy can send a mere read elsewhere without any sign."""
+        """Returns whether the call is sure to run on the primary, and so needs no checkpoint.
+
+        Only a call that writes is, because a proxy can send a read elsewhere without any sign.
+        """
         return self.is_write
 
     async def commit(self, rule: Rule, timeout_s: float) -> str:
-        """See `CheckpointWriter.commit`."""
+        """Commits a checkpoint and returns its branch id, or raises `NoCheckpoint`.
+
+        An address that has not answered within `timeout_s` is not tried with another login.
+        """
         key = os.getpid(), self.key, rule.service, self.is_async, timeout_s
         failures: list[NoCheckpoint] = []
         silent: set[str] = set()
 
-        def attempt(writer: _PrimaryConnection, reader: Role | None) -> str:
-            borrowed = BorrowedConnection(writer.connection)
+        def attempt(primary: _PrimaryConnection, reader: Role | None) -> str:
+            """Returns no id on failure. With `reader`, it first confirms the choice of primary."""
+            borrowed = BorrowedConnection(primary.connection)
             try:
                 if reader is not None:
-                    writer.connection.connect()
+                    primary.connection.connect()
                     note_answer()
-                    writer.role = run_now(_role_of_primary(borrowed, reader))
-                branch_id = run_now(writer.commit(rule))
+                    primary.role = run_now(_role_of_primary(borrowed, reader))
+                branch_id = run_now(primary.commit(rule))
             except (redis.RedisError, NoCheckpoint) as error:
-                writer.connection.disconnect()
+                primary.connection.disconnect()
                 is_silent = isinstance(error, redis.TimeoutError)
                 silent.update([borrowed.address] * is_silent)
                 failures.append(NoCheckpoint(f"{borrowed.address}: {error}", is_silent=is_silent))
                 return ""
             if len(self.known.idle) >= CONNECTIONS_MAX:
                 self.known.close()
-            self.known.idle[key] = writer
+            self.known.idle[key] = primary
             return branch_id
 
-        async def run(writer: _PrimaryConnection, reader: Role | None) -> str:
+        async def run(primary: _PrimaryConnection, reader: Role | None) -> str:
             if self.is_async:
-                return await asyncio.to_thread(attempt, writer, reader)
-            return attempt(writer, reader)
+                return await asyncio.to_thread(attempt, primary, reader)
+            return attempt(primary, reader)
 
         if (last := self.known.idle.pop(key, None)) is not None:
             if is_due := clock.monotonic() >= last.until_s:
@@ -142,9 +161,9 @@ class RedisCheckpointWriter:
         if not (role := await self.ask_role()).histories:
             raise NoCheckpoint("the server does not answer INFO replication")
         for connection in self._candidates(rule, role, timeout_s):
-            writer = _PrimaryConnection(connection, clock.monotonic() + CHOICE_S)
+            primary = _PrimaryConnection(connection, clock.monotonic() + CHOICE_S)
             if BorrowedConnection(connection).address not in silent and (
-                branch_id := await run(writer, role)
+                branch_id := await run(primary, role)
             ):
                 return branch_id
         raise NoCheckpoint.of_all(failures)
@@ -152,21 +171,21 @@ class RedisCheckpointWriter:
     def _candidates(self, rule: Rule, role: Role, timeout_s: float) -> Iterator[Any]:
         """Yields connections that are not open yet, the most likely one first."""
         likely, database = role.primary or self.borrowed.address, self.borrowed.database
-        ways: list[tuple[str, Any]] = []
+        routes: list[tuple[str, Any]] = []
         for pool in (*filter(None, [one() for one in self.known.pools.valuerefs()]), self.pool):
             options = pool.connection_kwargs
             own = f"{options.get('host', 'localhost')}:{options.get('port', 6379)}"
             is_of_sentinel = hasattr(pool, "service_name")
             if not is_of_sentinel:
-                ways.append((options.get("path") or own, pool))
+                routes.append((options.get("path") or own, pool))
             elif pool.service_name == getattr(self.pool, "service_name", None):
-                ways.append((likely, pool))
-        ways.append((likely, self.pool))
-        ways = [one for one in ways if rule.serves(f"{one[0]}/{database}")]
-        ways.sort(key=lambda one: one[0] != likely)
+                routes.append((likely, pool))
+        routes.append((likely, self.pool))
+        routes = [one for one in routes if rule.serves(f"{one[0]}/{database}")]
+        routes.sort(key=lambda one: one[0] != likely)
         if (place := rule.primary_address) is not None:
-            ways.append(("{}:{}".format(*place), self.pool))
-        for address, pool in dict.fromkeys(ways):
+            routes.append(("{}:{}".format(*place), self.pool))
+        for address, pool in dict.fromkeys(routes):
             yield _connection(address, pool, database, timeout_s)
 
 

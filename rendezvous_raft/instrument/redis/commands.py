@@ -1,6 +1,7 @@
-"""Says which commands of Redis read or write, and which keys.
+"""Says which Redis commands read or write, and which keys.
 
-The tables only save work. A command that they lack counts as a read and a write of any key.
+The instrumentor needs that to decide whether a call waits for markers, gets a marker, or neither.
+The tables only save work: a command that they lack counts as a read and a write of any key.
 """
 
 from __future__ import annotations
@@ -79,10 +80,14 @@ NEUTRAL = frozenset(_WITHOUT_DATA.split())
 _KNOWN = WRITES | READS | NEUTRAL
 _SCRIPTS = frozenset({"EVAL", "EVALSHA", "FCALL"})
 _STORING = frozenset({"GEORADIUS", "GEORADIUSBYMEMBER", "SORT"})
-"""They write only with the option STORE."""
-_OURS = re.compile(r"stream:.+|.+-[0-9A-Z]{26}|counter:[0-9A-Z]{14}|note:(horizon|origin|counters)")
+"""The commands that write only with the option STORE."""
+_MARKER_KEY = re.compile(
+    r"stream:.+|.+-[0-9A-Z]{26}|counter:[0-9A-Z]{14}|note:(horizon|origin|counters)"
+)
+"""Matches the keys that Rendezvous stores, after their prefix."""
 _ANY_KEY = frozenset(_READING_ANY_KEY.split())
 _REPEATABLE = READS - _ANY_KEY - {"MEMORY", "OBJECT", "TOUCH", "WATCH", "XREAD"}
+"""The reads whose result may be discarded, because sending them again changes nothing."""
 _ANYWHERE = frozenset(_WITH_KEYS_ANYWHERE.split())
 
 
@@ -92,13 +97,13 @@ class CommandEffects(NamedTuple):
     reads: bool = False
     writes: bool = False
     reads_any: bool = False
-    """It may read keys that it does not name."""
+    """A command may read keys that it does not name."""
     writes_any: bool = False
-    """It has a write that names no keys."""
+    """A command may write, and names no keys."""
     has_script: bool = False
-    """It may write other keys besides those that it names."""
+    """A script may write other keys besides those that it names."""
     flushes: bool = False
-    """It may remove the markers of earlier writes."""
+    """A command may remove the markers of earlier writes."""
     may_block: bool = False
     """A command blocks, or is unknown."""
     is_unrepeatable: bool = False
@@ -121,7 +126,7 @@ def keys_of(commands: Iterable[Command], *, written: bool) -> Iterator[str]:
         effects = _effects_of(command)
         if effects.writes if written else effects.reads:
             words = words_of(command)
-            yield from map(text, words[_place(words[0], words)])
+            yield from map(text, words[_key_positions(words[0], words)])
 
 
 def _effects_of(command: Command) -> CommandEffects:
@@ -154,7 +159,7 @@ _EFFECTS = {
 
 
 def hide_markers(command: Command, answer: object, prefixes: tuple[str, ...]) -> None:
-    """Removes our keys from the answer to KEYS or SCAN, unless the command asks for them."""
+    """Removes the markers from the answer to KEYS or SCAN, unless the command asks for them."""
     name, *arguments = words_of(command)
     if name not in {"KEYS", "SCAN"} or any(text(one).startswith(prefixes) for one in arguments):
         return
@@ -170,7 +175,7 @@ def words_of(command: Command) -> list[Any]:
 
 
 def name_of(command: Command) -> str:
-    """Returns the first of `words_of`."""
+    """Returns the name of a command in upper case."""
     if command and type(name := command[0]) is str and name in _KNOWN:
         return name
     return str(words_of(command[:1])[0])
@@ -186,12 +191,12 @@ def text(word: object) -> str:
 
 
 def is_marker(key: object, prefixes: tuple[str, ...]) -> bool:
-    """Returns whether a key is ours. Keys of the application may have the same prefix."""
+    """Returns whether Rendezvous has stored a key. The application may use the same prefix."""
     name = text(key)
-    return any(name.startswith(one) and _OURS.fullmatch(name, len(one)) for one in prefixes)
+    return any(name.startswith(one) and _MARKER_KEY.fullmatch(name, len(one)) for one in prefixes)
 
 
-def _place(name: str, words: Command) -> slice:
+def _key_positions(name: str, words: Command) -> slice:
     if name in _ANYWHERE:
         return slice(1, None)
     if name in COUNTED:

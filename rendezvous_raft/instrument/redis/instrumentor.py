@@ -1,9 +1,21 @@
-"""Instruments redis-py, synchronous and asyncio.
+"""Instruments redis-py, synchronous and asyncio, so that reads see their request's writes.
 
-The hooks run where redis-py has chosen the connection for a command or a pipeline. The markers
-follow the unchanged commands on this connection, and a look precedes a read, both usually in the
-same round trip. In a Redis Cluster, writes are refused or counted, unless a plain client uses its
-only shard.
+The hooks run where redis-py has chosen the connection for a command or a pipeline. They never
+change the application's commands, and only add commands on the same connection. Redis executes and
+replicates those in order. So a server that has a write's marker also has the write, and a read that
+follows a successful marker check sees the write.
+
+For example, a request runs `SET post:1 hello` on the primary, and `GET post:1` on a replica:
+
+1. `_write` appends `SET rendezvous:counter:<name> <value>` to the write's packet. That counter is
+   the marker, and the request's context names it.
+2. `_read_with_check` puts a `GET` of the counter in front of the read. If the counter has reached
+   the value, the application gets the result, and has paid no extra round trip.
+3. Otherwise the replica lags. The hook discards the result, waits in `tracking/reads.py`, and sends
+   the read again. Redis reads never fall back to the primary.
+
+A Redis Cluster has no common order. Its writes are refused, or increment the metric of reads
+without evidence, unless a plain client uses the cluster's only shard.
 """
 
 from __future__ import annotations
@@ -32,7 +44,7 @@ from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source
 from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.redis import markers as redis_markers
 from rendezvous_raft.instrument.redis.borrowed_connection import (
-    FRESH,
+    DEFAULT_MODE,
     BorrowedConnection,
     CommandAppender,
     CommandPrepender,
@@ -72,13 +84,16 @@ from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.writes import UNREPLACED_MAX, ServerClock, find_earlier_markers
 
 ROLE_S = 60.0
-"""How long a writer remembers the role of a server."""
+"""How long a connection relies on its server's role. Connections outlast a switchover, so the role
+must expire. Asking before each write would double the write's round trips."""
 KEYS_SEARCHED_MAX = 10_000
-"""How many keys DBSIZE and RANDOMKEY may search to leave out the markers."""
+"""How many keys DBSIZE and RANDOMKEY may scan to leave out the markers. A scan blocks the
+server."""
 _CHECKPOINT = "rendezvous_checkpoint"
 """The option with which `checkpoint` passes a list for its rules through redis-py."""
 _CHECKPOINTING = CommandEffects(writes_any=True, is_unrepeatable=True)
 _UNPROVEN = object()
+"""Stands for the result of a read that has no evidence yet. None is a valid result."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,11 +124,14 @@ class RedisRule(Rule):
 class _PeerState:
     """What the server at the other end of one socket has said."""
 
-    # A proxy can send the reads of a connection elsewhere without any sign, so reads always look.
+    # A proxy can send a connection's reads to another server without any sign. So even the
+    # connection that has written must check for the markers.
     seen: SeenMarkers = field(default_factory=lambda: SeenMarkers(is_direct=False))
     role: Role = field(default_factory=Role)
     asked_s: float = float("-inf")
-    origins: dict[MarkerPlace, DataIdentity] = field(default_factory=dict)
+    """When the connection last asked for `role`."""
+    data: dict[MarkerPlace, DataIdentity] = field(default_factory=dict)
+    """Which data the server holds. Remembering that saves two round trips for a read during lag."""
 
 
 @dataclass(slots=True)
@@ -161,13 +179,16 @@ class RedisInstrumentor(OrderedInstrumentor):
         """By socket: behind one address, there may be several servers."""
         self._role_queries: defaultdict[str, RoleQuery] = defaultdict(RoleQuery)
         """By address."""
-        self._homes: set[tuple[str, str]] = set()
-        """Each service, with the servers on which this process has used its keys."""
+        self._used_on: set[tuple[str, str]] = set()
+        """Pairs of a service and a server on which this process has used the service's keys."""
         self._primaries = RedisPrimaries()
         self._sentinel = SentinelCoverage(self)
 
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
-        """See `Instrumentor.hooks`. A SELECT matters also if it comes before the request."""
+        """Yields the functions of redis-py to patch, each with its hook.
+
+        Most hooks also run outside of requests, because an earlier SELECT matters to a request.
+        """
         for client in (redis.client, redis.asyncio.client):
             yield client.Redis, "_send_command_parse_response", Always(self._command)
             yield client.Pipeline, "_execute_transaction", Always(self._pipeline)
@@ -179,12 +200,12 @@ class RedisInstrumentor(OrderedInstrumentor):
             yield pool, "__init__", Always(self._create_pool)
 
     def uninstrument(self) -> None:
-        """See `Instrumentor.uninstrument`."""
+        """Removes the hooks, and closes the connections that checkpoints have opened."""
         super().uninstrument()
         self._primaries.close()
 
     async def checkpoint(self, target: object) -> bool:
-        """See `OrderedInstrumentor.checkpoint`."""
+        """Sends a PING that gets markers as a write does. Returns whether a rule has applied."""
         rules: list[Rule] = []
         is_pipeline = isinstance(target, redis.client.Pipeline | redis.asyncio.client.Pipeline)
         store: Any = target
@@ -241,12 +262,12 @@ class RedisInstrumentor(OrderedInstrumentor):
             role, peer = await self._role(borrowed, ROLE_S), self._peer(borrowed)
             origin = await _prepare_write(call, session, peer)
             if origin and history_of(peer.seen.identity).is_sharded:
-                self._count_write_to_cluster(call.written[0])  # Releases accept it with any rule.
+                self._count_write_to_cluster(call.written[0])  # It never raises, whatever the rule.
                 role = None
                 if call.checkpoint is not None:
                     call.checkpoint += call.written
         elif len(read) == 1 and not effects.is_unrepeatable:
-            result = await self._read_at_once(call, session, read[0])
+            result = await self._read_with_check(call, session, read[0])
             if result is not _UNPROVEN:
                 return result
         if effects.reads_any:
@@ -268,7 +289,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         """Counts a read that no request protects. `named` has the rules of the keys it names."""
         rules = self.select(call.borrowed.server) if call.effects.reads_any else named
         # A proxy may hang up on INFO, which would end a SELECT or a WATCH.
-        if rules and call.borrowed.mode is FRESH and not call.is_watching:
+        if rules and call.borrowed.mode is DEFAULT_MODE and not call.is_watching:
             await self._role(call.borrowed, ROLE_S)
         unprotected.note_read(rules, is_replica=self._peer(call.borrowed).role.is_replica)
 
@@ -279,11 +300,11 @@ class RedisInstrumentor(OrderedInstrumentor):
         for command, answer in zip(call.commands, answers, strict=False):
             hide_markers(command, answer, prefixes)
         if prefixes and not call.is_batch and not call.borrowed.mode.is_occupied:
-            return await _without_markers(call, result, prefixes)
+            return await _correct_size_or_random_key(call, result, prefixes)
         return result
 
-    async def _read_at_once(self, call: _Call, session: Session, rule: Rule) -> Any:
-        """Sends a read right behind the look for its counters. Returns its result, or `_UNPROVEN`.
+    async def _read_with_check(self, call: _Call, session: Session, rule: Rule) -> Any:
+        """Sends a marker check and a read in one packet. Returns the result, or `_UNPROVEN`.
 
         The server executes both in order. So if it has the markers, the read has seen their writes.
         """
@@ -292,7 +313,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         if not markers or seen.is_settled(session, rule.service):
             return _UNPROVEN
         # A discarded read may end the connection, and with it a SELECT or a WATCH.
-        has_state = borrowed.mode is not FRESH or call.is_watching
+        has_state = borrowed.mode is not DEFAULT_MODE or call.is_watching
         if call.is_batch or has_state or not CommandAppender.fits(call.connection):
             return _UNPROVEN
         place = MarkerPlace.of(rule)
@@ -359,12 +380,12 @@ class RedisInstrumentor(OrderedInstrumentor):
         read = self.select(server, keys_of(commands, written=False)) if effects.reads else []
         written = self.select(server, keys_of(commands, written=True)) if effects.writes else []
         for rule in read + written:
-            self._homes.add((rule.service, server))
+            self._used_on.add((rule.service, server))
         if effects.writes_any:
             written = self.select(server)
         elif effects.has_script:
             # A server that has only locks or queues may have no monitor that closes a branch.
-            written = [one for one in self.select(server) if (one.service, server) in self._homes]
+            written = [one for one in self.select(server) if (one.service, server) in self._used_on]
         return read, written
 
     async def _rules_for_any_key(self, call: _Call, named: list[Rule]) -> list[Rule]:
@@ -382,6 +403,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         return self._peers.get(socket) or self._peers.setdefault(socket, _PeerState())
 
     async def _role(self, borrowed: BorrowedConnection, age_s_max: float) -> Role:
+        """Returns the server's role. Sends INFO unless its answer is younger than `age_s_max`."""
         peer, now_s = self._peer(borrowed), clock.monotonic()
         if now_s - peer.asked_s < age_s_max:
             return peer.role
@@ -395,17 +417,18 @@ class RedisInstrumentor(OrderedInstrumentor):
         return role
 
     def _source(self, call: _Call, *, is_write: bool) -> Source:
+        """Returns the functions with which `tracking/reads.py` examines the call's server."""
         borrowed, peer = call.borrowed, self._peer(call.borrowed)
 
         async def find_markers(rule: Rule, branch_ids: Sequence[str]) -> list[str]:
             try:
                 return await redis_markers.find_markers(borrowed, rule, branch_ids)
             except redis.ResponseError as error:
-                await self._role(borrowed, ROLE_S)  # the primary needs no look
+                await self._role(borrowed, ROLE_S)  # The primary of the writes needs no check.
                 if redis_markers.is_cross_slot(error):
                     raise RuntimeError(NO_CLUSTER) from None
                 if isinstance(error, NoPermissionError):
-                    raise RuntimeError(error) from None  # noqa: TRY004 - see `Source.look`
+                    raise RuntimeError(error) from None  # noqa: TRY004 - no retry can succeed
                 raise
             except (redis.ConnectionError, redis.TimeoutError) as error:
                 raise ConnectionError(str(error)) from error
@@ -413,10 +436,10 @@ class RedisInstrumentor(OrderedInstrumentor):
         async def explain(rule: Rule, missing: Mapping[str, str]) -> dict[str, AbsenceReason]:
             # An earlier description may only prolong a wait. Any other reason could end the wait.
             place, lagging = MarkerPlace.of(rule), dict.fromkeys(missing, AbsenceReason.LAGGING)
-            if place not in peer.origins or peer.origins[place].explain(missing, "") != lagging:
+            if place not in peer.data or peer.data[place].explain(missing, "") != lagging:
                 role = await self._role(borrowed, 0.0)
-                peer.origins[place] = await redis_markers.describe(borrowed, rule, role)
-            return peer.origins[place].explain(missing, "")
+                peer.data[place] = await redis_markers.describe(borrowed, rule, role)
+            return peer.data[place].explain(missing, "")
 
         async def has_lost(rule: Rule, branch_ids: Sequence[str]) -> bool:
             role = await self._role(borrowed, ROLE_S)
@@ -457,7 +480,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         return original(store, *command, **options)
 
     def _count_write_to_cluster(self, rule: Rule) -> None:
-        """Counts the write itself, because no read will know of it."""
+        """Counts a write as a read without evidence, because no later read will know of it."""
         if self.reader.observes:
             finding = observations.Finding.UNTRACKED
             observations.note(finding, rule.service, place_in_application(), NO_CLUSTER)
@@ -470,11 +493,19 @@ _LEAVE_CLUSTER = f"{NO_CLUSTER}. Use a server without cluster mode."
 
 
 _Step = tuple[Command, int | None, bool]
-"""A command, its database, and whether a marker depends on it."""
+"""A command, its database, and whether the command is the marker itself, which must not fail."""
 
 
 class _MarkerWriter:
-    """Writes the markers of one call, and ends its `Write`. Raises only if it is cancelled."""
+    """Begins the `Write` of one call, stores its markers, and ends the `Write`.
+
+    A failed marker never fails the application's call, so the methods raise only if they are
+    cancelled. The marker is then written again in the background, on a new connection.
+
+    A counter also proves all of its earlier writes. So a retry may set the counter only on a
+    primary with the same replication id: after a failover, the new primary may lack those writes.
+    If the id is unknown, the retry stores a key that proves only this write.
+    """
 
     def __init__(
         self, instrumentor: RedisInstrumentor, call: _Call, peer: _PeerState, origin: str
@@ -498,7 +529,7 @@ class _MarkerWriter:
         self._restored = self.write.replaces if call.effects.flushes else ()
         """The markers that a flush deletes, although monitors may still probe for them."""
         self._identity = _identity(peer.role, call.borrowed)
-        """Empty: a marker on another connection may reach another history."""
+        """The primary that a retry must find. Empty: a retry must not use the counter."""
         self._steps = self._plan(uses_counter=True)
         self.appender = CommandAppender(call.connection, _addressed(call.borrowed, self._steps))
 
@@ -514,14 +545,14 @@ class _MarkerWriter:
     async def end_afterwards(self, error: BaseException | None) -> None:
         """Writes the markers after the answer to the call."""
         if self._borrowed.mode.is_occupied:
-            await self._end(error, self._apart())
+            await self._end(error, self._on_new_connection())
         else:
             await self._end(error, partial(_mark, self._borrowed, self._steps))
 
     async def _end(self, error: BaseException | None, mark: Callable[[], Any]) -> None:
         if error is not None and not self._borrowed.is_connected:
             self._identity = ""  # nothing was acknowledged, so a failover loses nothing
-            self.write.marker_failed(error, self._apart())
+            self.write.marker_failed(error, self._on_new_connection())
             return
         try:
             await mark()
@@ -529,7 +560,9 @@ class _MarkerWriter:
             # A server that was not known as a primary, and is a replica, has changed nothing.
             if isinstance(failure, ReadOnlyError) and not self._identity:
                 self.write.rolled_back()
-            self.write.marker_failed(failure, self._apart(), checks_server=bool(self._identity))
+            self.write.marker_failed(
+                failure, self._on_new_connection(), checks_server=bool(self._identity)
+            )
             if not isinstance(failure, Exception):
                 raise
         else:
@@ -539,10 +572,10 @@ class _MarkerWriter:
             if self._identity or not self._borrowed.mode.is_occupied:
                 self._history.give_back(self._counter)
 
-    def _apart(self) -> Callable[[], Any]:
-        """Returns what writes the markers on a new connection. It keeps nothing of the call."""
+    def _on_new_connection(self) -> Callable[[], Any]:
+        """Returns a function that writes the markers. It does not keep the request alive."""
         steps = self._plan(uses_counter=bool(self._identity))
-        return partial(_mark_apart, self._pool, self._identity, steps)
+        return partial(_mark_on_new_connection, self._pool, self._identity, steps)
 
     def _plan(self, *, uses_counter: bool) -> list[_Step]:
         steps: list[_Step] = []
@@ -578,7 +611,7 @@ async def _prepare_write(call: _Call, session: Session, peer: _PeerState) -> str
     return origin
 
 
-async def _mark_apart(pool: Any, identity: str, steps: list[_Step]) -> None:
+async def _mark_on_new_connection(pool: Any, identity: str, steps: list[_Step]) -> None:
     """Writes markers on a new connection, which takes no place in the pool."""
     connection = pool.connection_class(**pool.connection_kwargs)
     borrowed = BorrowedConnection(connection)
@@ -632,7 +665,7 @@ def _was_caught_within(cause: BaseException, error: BaseException) -> bool:
     return cause.__traceback__ is not None and cause.__traceback__.tb_frame in frames
 
 
-async def _without_markers(call: _Call, answer: Any, prefixes: tuple[str, ...]) -> Any:
+async def _correct_size_or_random_key(call: _Call, answer: Any, prefixes: tuple[str, ...]) -> Any:
     """Corrects the answer to DBSIZE or RANDOMKEY, as far as a short search allows."""
     name = words_of(call.commands[0])[0]
     is_size = name == "DBSIZE" and type(answer) is int and 0 < answer <= KEYS_SEARCHED_MAX
@@ -652,4 +685,5 @@ async def _without_markers(call: _Call, answer: Any, prefixes: tuple[str, ...]) 
 
 
 def _identity(role: Role, borrowed: BorrowedConnection) -> str:
+    """Returns the server's replication id and the database. Empty: the server names no id."""
     return f"{role.histories[0]}/{borrowed.database}" if role.histories else ""

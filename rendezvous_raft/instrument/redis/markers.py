@@ -1,8 +1,26 @@
-"""Writes and finds the markers of instrumented calls in Redis.
+"""Writes, finds and deletes the markers of instrumented calls in Redis.
 
-`protocol/counters.py` has the format. A counter belongs to this process and to one history of the
-primary, and serves one write at a time. It is not tied to a connection, so an application that
-connects for each request needs no more counters than one with a pool.
+A key for each write would fill the server's memory. So the marker of a write is a value of a
+*counter*, a key that many writes reuse. A branch id contains the counter's name and that value.
+`protocol/counters.py` has the format.
+
+The invariant: a server whose counter has reached a value has every write that used this counter
+with that value or a lower one. Two rules keep it true:
+
+- A counter belongs to one process and serves one write at a time, so its values arrive in order.
+- A counter belongs to one *history*: one replication id of the primary. A failover can lose writes,
+  but it also changes that id, so later writes use new counters.
+
+For example, two writes set the counter A to 7 and then to 8. A replica with A = 8 has both writes.
+If a replica with A = 7 is promoted, the second write is lost. The next write then sets a new
+counter B, and not A = 9, so no reader takes the lost write for visible.
+
+A counter is not tied to a connection, so an application that connects for each request needs no
+more counters than one with a pool. Beside the counters, a server has three keys called *notes*:
+
+- a random id of the data, which helps to tell a lagging replica from an unrelated server;
+- the horizon, a time before which all writes count as visible, so that old counters can go;
+- the registry, which lists the counters by age.
 """
 
 from __future__ import annotations
@@ -27,18 +45,21 @@ from rendezvous_raft.tracking.data_identity import ID_LENGTH, DataIdentity
 from rendezvous_raft.tracking.writes import ServerClock
 
 NOTES_S = 60.0
-"""How often a process reads the notes of a primary, and deletes old counters."""
+"""How often a writer reads a primary's notes and deletes old counters. That takes two round trips,
+too many for each write. It must recur, so that the writer notices a flush or a new shard."""
 COUNTER_MS = 600_000
-"""How long a counter is used. After that, any writer may delete it behind the horizon."""
+"""How long a counter is used. The limit lets any writer delete old counters without asking their
+owners, which bounds the server's memory."""
 SEQUENCE_BITS = 10
+"""The low bits of a counter's value, which number its writes within one millisecond."""
 STREAM_ENTRIES_MAX = 1_000
-"""Length of the stream for monitors, roughly. They also find the markers that it has dropped."""
+"""Bounds the memory of the monitors' change feed. Their probes find the markers that it drops."""
 HISTORIES_MAX = 1_000
-"""Primaries that a process remembers."""
+"""How many primaries a process remembers, which bounds its memory."""
 
 
 class MarkerPlace(NamedTuple):
-    """Where a rule has its markers."""
+    """Where a rule stores its markers, and for how long. Database None: that of the connection."""
 
     prefix: str
     database: int | None
@@ -68,7 +89,7 @@ class Role(NamedTuple):
 
     @classmethod
     async def ask(cls, borrowed: BorrowedConnection) -> Role:
-        """Asks the server."""
+        """Sends `INFO replication`. Returns an empty role if that fails."""
         try:
             return cls.of(await borrowed.ask(("INFO", "replication")))
         except redis.RedisError:
@@ -116,20 +137,21 @@ class RoleQuery:
 
 @dataclass(slots=True)
 class MarkerCounter:
-    """A counter that a write has taken."""
+    """This process's state of one counter. Only the write that has taken it may change it."""
 
     began_ms: int
     name: str = field(default_factory=lambda: _random_digits(counters.NAME_LENGTH))
     value: int = 0
     listed_in: set[MarkerPlace] = field(default_factory=set)
+    """The places whose registry lists the counter. Further writes there save a ZADD."""
 
     def advance(self, now_ms: int) -> str:
-        """Returns the end of the id of the next write."""
+        """Raises the value for a new write. Returns the end of that write's branch id."""
         self.value = max(now_ms << SEQUENCE_BITS, self.value + 1)
         return horizon.as_digits(self.value, counters.VALUE_LENGTH) + self.name
 
     def commands(self, branch_id: str, place: MarkerPlace) -> list[Command]:
-        """Returns the command that proves a write, and then one that may fail."""
+        """Returns the SET that is the marker. A new counter also gets a ZADD, which may fail."""
         key = counters.key_of(self.name, place.prefix)
         value = branch_id[-horizon.ULID_LENGTH : -counters.NAME_LENGTH]
         commands: list[Command] = [("SET", key, value, "EX", place.ttl_s)]
@@ -139,12 +161,12 @@ class MarkerCounter:
 
 
 class PrimaryHistory:
-    """What this process knows about a primary, until its replication id changes."""
+    """This process's counters and notes for one primary, until its replication id changes."""
 
     def __init__(self) -> None:
         self.clock = ServerClock()
         self.is_sharded = False
-        """Whether it runs in cluster mode, and has not shown that it is the only shard."""
+        """Whether the primary runs in cluster mode, and has not shown that it is the only shard."""
         self._idle: list[MarkerCounter] = []
         self._backoff = Backoff()
         self._notes: dict[MarkerPlace, tuple[str, float]] = {}
@@ -160,11 +182,14 @@ class PrimaryHistory:
         return counter
 
     def give_back(self, counter: MarkerCounter) -> None:
-        """Frees a counter whose new value was acknowledged or never sent. No other is reused."""
+        """Frees a counter whose new value was acknowledged or never sent.
+
+        Any other counter must stay unused, because its write could still arrive after a later one.
+        """
         self._idle.append(counter)
 
     def forget_notes(self) -> None:
-        """Notes that the server has deleted all keys."""
+        """Makes the next write read the notes again, because a flush deletes them."""
         self._notes = {}
 
     async def origin(self, borrowed: BorrowedConnection, place: MarkerPlace, role: Role) -> str:
@@ -178,8 +203,8 @@ class PrimaryHistory:
             return origin
         server = borrowed.address, borrowed.database, place
         if not role.histories:
-            origin = _nameless_origins.get(server, origin)
-        origin = origin or _origin(borrowed, place, role, None).text
+            origin = _origins_without_info.get(server, origin)
+        origin = origin or _data_identity(borrowed, place, role, None).text
         due_s = clock.monotonic() + NOTES_S
         self._notes[place] = origin, due_s  # Concurrent writes do not ask too.
         try:
@@ -188,12 +213,12 @@ class PrimaryHistory:
             self._notes[place] = origin, clock.monotonic() + self._backoff.note_failure()
             return origin
         self._backoff.note_success()
-        origin = _origin(borrowed, place, role, stored).text
+        origin = _data_identity(borrowed, place, role, stored).text
         self._notes[place] = origin, due_s
         if stored and not role.histories:
-            if len(_nameless_origins) >= HISTORIES_MAX:
-                _nameless_origins.clear()
-            _nameless_origins[server] = origin
+            if len(_origins_without_info) >= HISTORIES_MAX:
+                _origins_without_info.clear()
+            _origins_without_info[server] = origin
         return origin
 
     async def _read_notes(
@@ -230,22 +255,23 @@ def history_of(_identity: str) -> PrimaryHistory:
 
 
 os.register_at_fork(after_in_child=history_of.cache_clear)  # Processes must not share a counter.
-_nameless_origins: dict[tuple[str, object, MarkerPlace], str] = {}
+_origins_without_info: dict[tuple[str, object, MarkerPlace], str] = {}
 """The last origin at each address, database and place. Without INFO, a `PrimaryHistory` ends with
 its connection, and the next connection must still restore the same id after a flush."""
 
 
 def origin_command(place: MarkerPlace, origin: str) -> Command:
-    """Returns the command that gives data without an id that of an origin, or else a new one.
+    """Returns the command that stores a missing id of the data: the origin's, or a new one.
 
-    Without INFO, only this id tells a late replica from another shard, so it must outlast a flush.
+    Without INFO, only this id tells a lagging replica from another shard, so it must outlast a
+    flush.
     """
     stored = origin.rpartition(".")[2] or _random_digits(ID_LENGTH)
     return "SET", place.prefix + counters.ORIGIN, stored, "NX"
 
 
 def lone_marker(branch_id: str, place: MarkerPlace) -> Command:
-    """Returns the command for a marker that proves no other write, in whichever history."""
+    """Returns the command for a marker that proves only its own write, on whichever primary."""
     return "SET", marker_key(branch_id, place.prefix), clock.time_ns() // 10**6, "EX", place.ttl_s
 
 
@@ -258,7 +284,7 @@ def announcement(branch_id: str, service: str, place: MarkerPlace) -> Command:
 async def find_markers(
     borrowed: BorrowedConnection, rule: Any, branch_ids: Sequence[str]
 ) -> list[str]:
-    """See `Source.look`."""
+    """Returns the branches whose writes the connection's server has. This is the marker check."""
     place = MarkerPlace.of(rule)
     keys = counters.keys_to_read(branch_ids, place.prefix)
     try:
@@ -273,8 +299,9 @@ async def find_markers(
 async def are_evicted(borrowed: BorrowedConnection, rule: Any, branch_ids: Sequence[str]) -> bool:
     """Returns whether the server has had the counters of all these writes, and has none of them.
 
-    The registry does not expire, so it outlasts them. This is no evidence for a read: a later write
-    may have set a counter again.
+    Without this question, each such read would wait for its whole timeout. The registry does not
+    expire, so it outlasts the counters. The answer is no evidence for a read: a later write may
+    have set a counter again on the primary.
     """
     place = MarkerPlace.of(rule)
     names = {one[-counters.NAME_LENGTH :] for one in branch_ids}
@@ -286,10 +313,10 @@ async def are_evicted(borrowed: BorrowedConnection, rule: Any, branch_ids: Seque
 
 
 async def describe(borrowed: BorrowedConnection, rule: Any, role: Role) -> DataIdentity:
-    """Returns the data that the server of a connection holds."""
+    """Asks which data the server holds, to tell a lagging replica from an unrelated server."""
     place = MarkerPlace.of(rule)
     command = borrowed.addressed(("MGET", place.prefix + counters.ORIGIN), place.database)
-    return _origin(borrowed, place, role, (await borrowed.ask(command))[0])
+    return _data_identity(borrowed, place, role, (await borrowed.ask(command))[0])
 
 
 def is_cross_slot(answer: object) -> bool:
@@ -297,7 +324,7 @@ def is_cross_slot(answer: object) -> bool:
     return isinstance(answer, redis.ResponseError) and "same slot" in str(answer)
 
 
-def _origin(
+def _data_identity(
     borrowed: BorrowedConnection, place: MarkerPlace, role: Role, stored: bytes | None
 ) -> DataIdentity:
     return DataIdentity(
