@@ -535,7 +535,11 @@ def test_an_application_is_instrumented_from_outside(
     assert (status, "no-such-program: No such file" in message) == (2, True)
 
 
-def test_a_read_does_not_repeat_a_wait(store: redis.Redis, rendezvous_server: TestServer) -> None:
+def test_a_read_does_not_repeat_a_wait(
+    store: redis.Redis, rendezvous_server: TestServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rendezvous_raft.tracking.required_writes.ASK_AGAIN_S", 600.0)
+
     def waits(*keys: str) -> int:
         """Returns how many of these reads ask the node for the branches of their service."""
         before = len(rendezvous_server.calls)
