@@ -17,7 +17,7 @@ from collections.abc import Hashable
 from concurrent.futures import Future
 from contextlib import suppress as ignore
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
@@ -51,6 +51,12 @@ def note_answer() -> None:
         queue.backoff.note_success()
 
 
+def note_primary(identity: str) -> None:
+    """Notes which primary takes the caller's checkpoint. A failover must change the identity."""
+    if (queue := _committing.get()) is not None:
+        queue.primary = identity
+
+
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
     """One attempt to commit a checkpoint."""
@@ -59,6 +65,8 @@ class Checkpoint:
     ended_s: float
     branch_id: str = ""
     failure: NoCheckpoint | None = None
+    primary: str = ""
+    """The identity of the primary that has committed the checkpoint."""
 
     def serves(self, since_s: float) -> bool:
         """Returns whether it is about all that was committed before a moment."""
@@ -78,9 +86,10 @@ class CheckpointQueue:
     """The waiting reads, by kind of driver: a read that blocks its loop cannot wait for a task."""
     backoff: Backoff = field(default_factory=lambda: Backoff(first_s=0.0))
     """For the primary. It does not grow, because each read during a pause may be stale."""
-    _stuck: Backoff = field(default_factory=Backoff)
-    _overdue: dict[int, str] = field(default_factory=dict)
-    """By the second in which a read has given the checkpoint up."""
+    primary: str = ""
+    """The identity that a checkpoint writer has last passed to `note_primary`."""
+    _overdue: dict[int, Checkpoint] = field(default_factory=dict)
+    """Checkpoints that reads have given up on, by second. `ended_s` is the end of the wait."""
     _lagging_since_s: float = math.inf
     _lagging_until_s: float = -math.inf
     answered_s: float = -math.inf
@@ -116,11 +125,7 @@ class CheckpointQueue:
             if (waiting := self._in_flight.setdefault(is_async, own)) is own:
                 token = _committing.set(self)
                 try:
-                    self._latest = latest = await _commit(writer, rule, timeout_s)
-                    if latest.failure is None:
-                        self.backoff.note_success()
-                    else:
-                        self.backoff.note_failure(latest.ended_s - latest.began_s)
+                    self._latest = latest = await self._commit(writer, rule, timeout_s)
                     return latest
                 finally:
                     del self._in_flight[is_async]
@@ -158,26 +163,43 @@ class CheckpointQueue:
         self._lagging_since_s = min(self._lagging_since_s, now_s) if has_fallen_back else math.inf
         self._lagging_until_s = now_s + min(now_s - self._lagging_since_s, SKIP_S_MAX)
 
-    @property
-    def overdue(self) -> list[str]:
-        """Checkpoints that reads have just given up. A server that lacks them all is stuck."""
-        return list(self._overdue.values()) if self._stuck.is_active else []
+    def overdue(self, awaited: Checkpoint) -> list[str]:
+        """Returns ids that reads have given up on. A replica that still lacks them all is stuck.
 
-    def note_overdue(self, branch_id: str, limit_s: float) -> None:
-        """Notes a checkpoint that a read with this time limit has given up.
-
-        One checkpoint cannot show that a server is still stuck, because a failover may have lost
-        it. So the reads that do not wait add theirs, one each second. Without such reads, the
-        back-off ends, and the next read waits again.
+        Only checkpoints from the same primary as `awaited` count, because a failover may have lost
+        the others. Old checkpoints do not count either, because writers delete old markers.
         """
-        now_s, known = clock.monotonic(), self._overdue if self._stuck.is_active else {}
+        recent = (one for one in self._overdue.values() if one.is_recent(awaited.ended_s))
+        return [one.branch_id for one in recent if one.primary == awaited.primary]
+
+    def note_overdue(self, checkpoint: Checkpoint, limit_s: float) -> None:
+        """Notes a checkpoint that a read with this time limit has given up on.
+
+        Reads that skip their wait add their checkpoints too, because a flush or an eviction can
+        delete the first one. The queue keeps one checkpoint for each second of the time limit.
+        """
+        known, now_s = self._overdue, clock.monotonic()
         recent = {second: known[second] for second in known if second + 1 >= now_s - limit_s}
-        self._overdue = {int(now_s): branch_id} | recent
-        self._stuck.note_timeout()
+        self._overdue = {int(now_s): replace(checkpoint, ended_s=now_s)} | recent
 
     def note_progress(self) -> None:
-        """Notes that the server has shown one of the `overdue` checkpoints."""
-        self._stuck.note_success()
+        """Notes that the replica has shown an `overdue` checkpoint, and so is not stuck."""
+        self._overdue = {}
+
+    async def _commit(
+        self, writer: CheckpointWriter, rule: RuleSettings, timeout_s: float
+    ) -> Checkpoint:
+        began_s = clock.monotonic()
+        try:
+            with suppress():
+                branch_id = await writer.commit(rule, timeout_s)
+        except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
+            self.backoff.note_failure(clock.monotonic() - began_s)
+            # A copy has no traceback, which would keep the application's connection alive.
+            failure = NoCheckpoint(str(error), is_silent=getattr(error, "is_silent", False))
+            return Checkpoint(began_s, clock.monotonic(), failure=failure)
+        self.backoff.note_success()
+        return Checkpoint(began_s, clock.monotonic(), branch_id, primary=self.primary)
 
     def _backs_off(self, failed: Checkpoint) -> bool:
         """Returns False for the one read that tries a silent primary again."""
@@ -198,15 +220,3 @@ class CheckpointQueues:
         if key not in self._queues and len(self._queues) >= QUEUES_MAX:
             self._queues = {}
         return self._queues.get(key) or self._queues.setdefault(key, CheckpointQueue())
-
-
-async def _commit(writer: CheckpointWriter, rule: RuleSettings, timeout_s: float) -> Checkpoint:
-    began_s = clock.monotonic()
-    try:
-        with suppress():
-            branch_id = await writer.commit(rule, timeout_s)
-    except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
-        # A copy has no traceback, which would keep the application's connection alive.
-        failure = NoCheckpoint(str(error), is_silent=getattr(error, "is_silent", False))
-        return Checkpoint(began_s, clock.monotonic(), failure=failure)
-    return Checkpoint(began_s, clock.monotonic(), branch_id)

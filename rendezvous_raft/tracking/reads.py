@@ -611,9 +611,9 @@ class _Read:
     ) -> EvidenceGap:
         """Returns the likely reason why a look has not found these markers."""
         if isinstance(required, CheckpointWrites):
-            if required.queue and (overdue := dict.fromkeys(required.queue.overdue, "")):
+            if required.queue and (overdue := required.queue.overdue(required.checkpoint)):
                 checks.checkpoints.update(overdue)
-                if len(await checks.absent(overdue)) == len(overdue):
+                if set(await checks.absent(dict.fromkeys(overdue, ""))) == set(overdue):
                     return EvidenceGap.OVERDUE
                 required.queue.note_progress()
             return EvidenceGap.LAGGING
@@ -719,7 +719,7 @@ class _Read:
         if isinstance(required, CheckpointWrites):
             has_waited = gap is EvidenceGap.LAGGING and clock.monotonic() - self._began_s >= limit_s
             if required.queue and (has_waited or gap is EvidenceGap.OVERDUE):
-                required.queue.note_overdue(first, limit_s)
+                required.queue.note_overdue(required.checkpoint, limit_s)
         # The age keeps a context from spoiling the wait for a write that is yet to be made.
         elif (
             gap is EvidenceGap.LAGGING and self._is_cookie(required) and _age_s(lacking) >= limit_s

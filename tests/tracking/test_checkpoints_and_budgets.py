@@ -13,7 +13,7 @@ from tracking_bench import LENIENT, MOVING, STRICT, answering, request
 
 from rendezvous_raft.tracking import checkpoints, missing_evidence
 from rendezvous_raft.tracking.blocks import is_suppressed
-from rendezvous_raft.tracking.checkpoints import CheckpointQueue
+from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
 from rendezvous_raft.tracking.sources import MARKERS_PER_CHECK_MAX, NoCheckpoint, SeenMarkers
 from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.tracking.wait_budget import WaitBudget
@@ -175,8 +175,8 @@ def test_a_stuck_server_is_asked_for_one_checkpoint_of_each_recent_second(world)
     queue = CheckpointQueue()
     for number in range(400):
         world.sleep(0.25)
-        queue.note_overdue(f"shop-{number}", 5)
-    assert len(queue.overdue) == 6
+        queue.note_overdue(last := Checkpoint(0, world.now_s, f"shop-{number}"), 5)
+    assert len(queue.overdue(last)) == 6
 
 
 def test_the_number_of_lines_is_bounded(server, monkeypatch):

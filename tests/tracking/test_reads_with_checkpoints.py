@@ -170,16 +170,32 @@ def test_a_replica_is_stuck_only_after_a_whole_wait_for_one_checkpoint(server):
     assert [server.read(fresh(), MOVING)[1] for _ in "12"] == [1, 0]
 
 
-def test_steady_reads_wait_only_once_for_a_stuck_replica(server, world):
-    server.lag_s, waits = inf, []
-    for _ in range(30):
-        waits.append(server.read(fresh(), MOVING)[1])
-        world.sleep(2)
-    assert waits == [1] + [0] * 29
+@pytest.mark.parametrize("pause_s", [0.1, 2, 4, 50])
+@pytest.mark.parametrize("is_script", [False, True])
+def test_reads_wait_once_for_a_stuck_replica_and_again_when_it_recovers(
+    server, world, pause_s, is_script
+):
+    def read():
+        world.sleep(pause_s)
+        return server.read(script if is_script else fresh(), MOVING)
+
+    server.lag_s, script = inf, ScriptSession(lambda: "r", {}, bool, bool)
+    assert [read()[1] for _ in range(30)] == [1] + [0] * 29
+    server.lag_s, server.arrivals_s = 0.3, dict.fromkeys(server.arrivals_s, 0)
+    assert read() == ("read", 0.3)
 
 
-@pytest.mark.parametrize("pauses", [[3], [1, 0.5], [0.125] * 12], ids=["idle", "calm", "busy"])
-def test_reads_soon_wait_again_after_a_failover_has_lost_a_checkpoint(server, world, pauses):
+@pytest.mark.parametrize("pause_s", [0, 5])
+def test_checkpoints_that_a_failover_has_lost_end_no_wait(server, world, pause_s):
+    server.lag_s = inf
+    assert [server.read(fresh(), MOVING)[1] for _ in "123"] == [1, 0, 0]
+    server.lag_s, server.primary = 0.3, "second primary"
+    world.sleep(pause_s)
+    assert server.read(fresh(), MOVING) == ("read", 0.3)
+
+
+@pytest.mark.parametrize("pauses", [[60], [1, 0.5], [0.125] * 12], ids=["idle", "calm", "busy"])
+def test_reads_wait_again_after_the_primary_has_deleted_a_checkpoint(server, world, pauses):
     server.lag_s = inf
     server.read(fresh(), MOVING)
     server.lag_s = 0.3

@@ -20,6 +20,7 @@ from rendezvous_raft.instrument import Rule
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import missing_evidence, reads, unprotected, writes
+from rendezvous_raft.tracking.checkpoints import note_primary
 from rendezvous_raft.tracking.sources import SeenMarkers, Source
 from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.types import Status, Verdict
@@ -125,7 +126,7 @@ def answering(answer, calls=None):
 class Server:
     """One connection to a replica, and its `CheckpointWriter`."""
 
-    key = "replica"
+    key, primary = "replica", "first primary"
 
     def __init__(self, world, node=None):
         # An instrumentor has both clients, and must use the one that suits the driver.
@@ -147,6 +148,7 @@ class Server:
 
     async def commit(self, rule, timeout_s):
         self.checkpoints.append(timeout_s)
+        note_primary(self.primary)
         return self.write(self.lag_s)
 
     def source(self, **fields):

@@ -32,7 +32,7 @@ from rendezvous_raft.instrument.mongodb.markers import DatabaseNotes, MarkerColl
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.checkpoints import note_answer
+from rendezvous_raft.tracking.checkpoints import note_answer, note_primary
 from rendezvous_raft.tracking.primary_liveness import EXTENSION_S_MAX, wait_for_login
 from rendezvous_raft.tracking.sources import NoCheckpoint
 from rendezvous_raft.tracking.sync_async import resolved, run_now
@@ -103,6 +103,7 @@ class MongoDbCheckpointWriter:
         branch_id = branch_prefix(rule.service) + notes.clock.ulid()
         journals = notes.needs_journal and self.is_majority
         await replace(markers, journals=journals).insert([branch_id])
+        note_primary(str(member.description.election_id))
         if not notes.is_tidy:
             note_answer()
             await markers.tidy(notes)

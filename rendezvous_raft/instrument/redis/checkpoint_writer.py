@@ -33,7 +33,7 @@ from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import NO_CLUSTER
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking.checkpoints import note_answer
+from rendezvous_raft.tracking.checkpoints import note_answer, note_primary
 from rendezvous_raft.tracking.sources import NoCheckpoint
 from rendezvous_raft.tracking.sync_async import run_now
 
@@ -74,6 +74,7 @@ class _PrimaryConnection:
         role = Role.of(facts)
         if role.is_replica or role.histories[:1] != self.role.histories[:1]:
             raise NoCheckpoint("it is no longer the primary")  # Connections outlast a switchover.
+        note_primary(role.histories[0])
         counter.listed_in.add(place)
         history.give_back(counter)
         return branch_id

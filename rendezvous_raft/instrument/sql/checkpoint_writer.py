@@ -249,6 +249,7 @@ class SqlCheckpointWriter:
             if recent is None:
                 self._known.chosen[key] = target, clock.monotonic() + CHOICE_S
             self._known.note_marker(identity, rule.service, branch_id)
+            checkpoints.note_primary(identity)
             return branch_id
         raise NoCheckpoint.of_all(failures.values())
 
