@@ -20,10 +20,6 @@ from rendezvous_raft.tracking.sync_async import resolved
 
 ANSWER_S = 1.0
 """How long a request waits for a node if it can do without."""
-RETRY_S = 0.2
-"""The same for the first request after the pause of an outage."""
-THOROUGH_S = 30.0
-"""How often one of them gets `ANSWER_S` again, which a distant node may need."""
 _USED_SHARE = 0.25
 """A call that fails after this share of its timeout has used it up.
 
@@ -43,34 +39,31 @@ class ClusterOutages:
     """
 
     def __init__(self) -> None:
-        times = memoryview(mmap.mmap(-1, 2 * 8 * SHARDS_MAX)).cast("d")
-        self._until_s, self._thorough_s = times[:SHARDS_MAX], times[SHARDS_MAX:]
+        self._until_s = memoryview(mmap.mmap(-1, 8 * SHARDS_MAX)).cast("d")
 
     def is_known(self, session: Session) -> bool:
         """Returns whether a request need not ask its shard."""
         return clock.monotonic() < self._until_s[_slot(session)]
 
-    def patience_s(self, session: Session) -> float:
-        """Returns the timeout for a call that a request can do without."""
-        return RETRY_S if clock.monotonic() < self._thorough_s[_slot(session)] else ANSWER_S
+    def note_attempt(self, session: Session) -> None:
+        """Extends a pause that has just ended, so that only the caller waits for the retry."""
+        slot, now_s = _slot(session), clock.monotonic()
+        if 0 < self._until_s[slot] <= now_s < self._until_s[slot] + ANSWER_S:
+            self._until_s[slot] = now_s + ANSWER_S
 
     def begin(self, session: Session) -> None:
         """Notes that the shard of a request does not answer."""
-        slot, now_s = _slot(session), clock.monotonic()
-        self._until_s[slot] = now_s + backoff.PAUSE_S_MAX
-        if now_s >= self._thorough_s[slot]:
-            self._thorough_s[slot] = now_s + THOROUGH_S
+        self._until_s[_slot(session)] = clock.monotonic() + backoff.PAUSE_S_MAX
 
     def end(self, session: Session) -> None:
         """Notes that the shard of a request has answered."""
-        slot = _slot(session)
-        self._until_s[slot] = self._thorough_s[slot] = 0.0
+        self._until_s[_slot(session)] = 0.0
 
     async def note_failure(
         self, client: Any, session: Session, error: RendezvousError, began_s: float
     ) -> bool:
         """Notes a failed call. Returns whether it has used up its time without an answer."""
-        is_quick = clock.monotonic() - began_s < self.patience_s(session) * _USED_SHARE
+        is_quick = clock.monotonic() - began_s < ANSWER_S * _USED_SHARE
         if is_quick or not _is_unanswered(error):
             return False
         if session.min_revision > FIRST_REVISION or session.cluster_identity or session.unnamed:
@@ -81,13 +74,15 @@ class ClusterOutages:
 
     async def check(self, client: Any, session: Session) -> None:
         """Asks the shard of a request without its context, and notes an outage if that fails."""
-        timeout_s = min(self.patience_s(session), ANSWER_S / 2)
+        self.note_attempt(session)
         try:
             with use_session(None):
-                await resolved(client.check_request(session.request_id, timeout=timeout_s))
+                await resolved(client.check_request(session.request_id, timeout=ANSWER_S / 2))
         except RendezvousError as error:
             if _is_unanswered(error):
                 self.begin(session)
+                return
+        self.end(session)
 
 
 def _slot(session: Session) -> int:
