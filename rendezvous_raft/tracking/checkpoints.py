@@ -12,8 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
-from collections.abc import Hashable
 from concurrent.futures import Future
 from contextlib import suppress as ignore
 from contextvars import ContextVar
@@ -32,8 +30,6 @@ USABLE_S = 60.0
 """A request that lasts longer takes another checkpoint, because markers get deleted or lost."""
 SKIP_S_MAX = 0.5
 """How long reads move without a checkpoint, while each one arrives too late to be of use."""
-QUEUES_MAX = 1_000
-"""Servers whose checkpoints a process remembers."""
 _STEPS_MAX = 3
 """How many unanswered steps of another read's checkpoint a read waits for."""
 
@@ -206,17 +202,3 @@ class CheckpointQueue:
         is_silent = failed.failure and failed.failure.is_silent
         is_tried = is_silent and self._in_flight and self.answered_s <= failed.ended_s
         return bool(is_tried) or self.backoff.is_active
-
-
-class CheckpointQueues:
-    """The `CheckpointQueue` of each server and rule."""
-
-    def __init__(self) -> None:
-        self._queues: dict[Hashable, CheckpointQueue] = {}
-
-    def queue(self, writer: CheckpointWriter, rule: RuleSettings) -> CheckpointQueue:
-        """Returns that of a read. A child process inherits no checkpoint in flight."""
-        key = os.getpid(), writer.key, id(rule)
-        if key not in self._queues and len(self._queues) >= QUEUES_MAX:
-            self._queues = {}
-        return self._queues.get(key) or self._queues.setdefault(key, CheckpointQueue())

@@ -14,11 +14,12 @@ The time for waiting and moving is one budget for the whole request.
 
 from __future__ import annotations
 
+import os
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rendezvous_raft.client import evidence
@@ -31,12 +32,7 @@ from rendezvous_raft.system import clock
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import missing_evidence, observations, startup_reads, unprotected
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.checkpoints import (
-    GRACE_S,
-    Checkpoint,
-    CheckpointQueue,
-    CheckpointQueues,
-)
+from rendezvous_raft.tracking.checkpoints import GRACE_S, Checkpoint, CheckpointQueue
 from rendezvous_raft.tracking.decision import Action, Evidence, EvidenceGap, Policy, Timing, decide
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.observations import Finding
@@ -85,6 +81,8 @@ LAGGING_S = 0.5
 """How long the reads of a request stay on the primary before they try their replica again."""
 FREE_S = 0.1
 """A shorter wait is ordinary replication. It does not bring a long request closer to an error."""
+QUEUES_MAX = 1_000
+"""Checkpoint queues that a `Reader` keeps. This bounds the memory if addresses keep changing."""
 
 _NO_TIME = Timing(limit_s=0.0, left_s=0.0, has_paused=True)
 _IMPOSSIBLE = Checkpoint(0.0, 0.0, failure=NoCheckpoint("this read cannot look for markers"))
@@ -109,7 +107,7 @@ class Reader:
         rules: Iterable[RuleSettings] = (),
     ) -> None:
         self._fresh_rules = [one for one in rules if one.fresh]
-        self._checkpoints = CheckpointQueues()
+        self._queue_for = lru_cache(QUEUES_MAX)(lambda *_key: CheckpointQueue())
         # The callers of a bare client get each outcome, so only instrumented processes log totals.
         evidence._totals.is_on = True  # noqa: SLF001 - the module is public, and this is not
         self._clusters = [
@@ -244,7 +242,7 @@ class Reader:
             read = _Read(session, rule, cluster, startup, is_async=is_async, decides=decides)
             if source is None:
                 await read.wait_for_monitors()
-            elif await read.wait(source, self._checkpoints):
+            elif await read.wait(source, self._queue_for):
                 return True
             if decides and read.problems:
                 read.conclude()
@@ -348,7 +346,7 @@ class _Read:
         """The requests whose unnamed writes a checkpoint covers."""
         self.problems: list[_Problem] = []
 
-    async def wait(self, source: Source, checkpoints: CheckpointQueues) -> bool:
+    async def wait(self, source: Source, queue_for: Callable[..., CheckpointQueue]) -> bool:
         """Steps 1 to 4. Returns whether the read has moved."""
         checks = MarkerChecks(self._session, self._rule, source)
         pending: Collection[RequiredWrites] = self._required
@@ -357,7 +355,7 @@ class _Read:
         misses_own = await checks.misses_own_transaction()
         try:
             if (requirement := self._required_checkpoint()) is not None:
-                added = await self._add_checkpoint(source, checks, checkpoints, requirement)
+                added = await self._add_checkpoint(source, checks, queue_for, requirement)
             for required in pending:
                 if required.has_node:
                     is_on_primary = checks.is_on_primary(required.session.markers)
@@ -474,7 +472,7 @@ class _Read:
         self,
         source: Source,
         checks: MarkerChecks,
-        checkpoints: CheckpointQueues,
+        queue_for: Callable[..., CheckpointQueue],
         requirement: RequiredCheckpoint,
     ) -> CheckpointWrites | None:
         """Adds a checkpoint to the needs of the read, unless its server is the primary.
@@ -484,7 +482,9 @@ class _Read:
         """
         rule, queue, checkpoint = self._rule, None, _IMPOSSIBLE
         if source.upstream is not None and rule.trust_connection:
-            queue = checkpoints.queue(writer := source.upstream(), rule)
+            writer = source.upstream()
+            # A forked process must not wait for a checkpoint that its parent has in flight.
+            queue = queue_for(os.getpid(), writer.key, id(rule))
             state = self._server_state(source, checks, queue)
             if (choice := choose(requirement, state)) is CheckpointChoice.ASK_ROLE:
                 with suppress():

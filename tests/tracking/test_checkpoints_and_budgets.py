@@ -9,7 +9,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from tracking_bench import LENIENT, MOVING, STRICT, answering, request
+from tracking_bench import LENIENT, MOVING, STRICT, Server, answering, request
 
 from rendezvous_raft.tracking import checkpoints, missing_evidence
 from rendezvous_raft.tracking.blocks import is_suppressed
@@ -162,13 +162,15 @@ def test_a_server_counts_as_late_for_as_long_again_as_reads_have_moved(world, us
     assert sum(eighths) / 8 == late_s
 
 
-def test_a_child_process_and_another_server_get_their_own_line(server, monkeypatch):
-    known = checkpoints.CheckpointQueues()
-    first = known.queue(server, STRICT)
-    assert known.queue(SimpleNamespace(key="other"), STRICT) is not first
-    assert known.queue(server, STRICT) is first
-    monkeypatch.setattr(checkpoints, "os", SimpleNamespace(getpid=lambda: -1))
-    assert known.queue(server, STRICT) is not first
+def test_a_child_process_and_another_server_get_their_own_checkpoint(server, monkeypatch):
+    sessions, counts = [request().fresh_from_now() for _ in range(4)], []
+    for server.key, pid in ("a", 1), ("b", 1), ("a", 1), ("a", 2):
+        monkeypatch.setattr(
+            "rendezvous_raft.tracking.reads.os", SimpleNamespace(getpid=pid.__int__)
+        )
+        server.read(sessions.pop())
+        counts.append(len(server.checkpoints))
+    assert counts == [1, 2, 2, 3]
 
 
 def test_a_stuck_server_is_asked_for_one_checkpoint_of_each_recent_second(world):
@@ -179,11 +181,13 @@ def test_a_stuck_server_is_asked_for_one_checkpoint_of_each_recent_second(world)
     assert len(queue.overdue(last)) == 6
 
 
-def test_the_number_of_lines_is_bounded(server, monkeypatch):
-    monkeypatch.setattr(checkpoints, "QUEUES_MAX", 2)
-    known = checkpoints.CheckpointQueues()
-    queues = [known.queue(server, rule) for rule in (STRICT, LENIENT, STRICT, MOVING, STRICT)]
-    assert list(map(queues.index, queues)) == [0, 1, 0, 3, 4]
+def test_the_number_of_queues_is_bounded(world, monkeypatch):
+    monkeypatch.setattr("rendezvous_raft.tracking.reads.QUEUES_MAX", 2)
+    server, sessions, counts = Server(world), [request().fresh_from_now() for _ in range(5)], []
+    for rule in STRICT, LENIENT, STRICT, MOVING, LENIENT:
+        server.read(sessions.pop(), rule)
+        counts.append(len(server.checkpoints))
+    assert counts == [1, 2, 2, 3, 4]
 
 
 def test_the_failures_of_several_servers_become_one():
