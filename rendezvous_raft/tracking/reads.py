@@ -393,9 +393,7 @@ class _Read:
         if misses_own and self._decides and not self.problems:
             unprotected.count(Reason.OWN_TRANSACTION, self._rule.service, _UNCOMMITTED)
         can_settle = self._rule.trust_connection and not (checks.seen.is_pooled or source.snapshot)
-        has_asked |= self._has_paused and (
-            added is None or any(one.has_node for one in self._required)
-        )
+        has_asked |= self._has_paused and any(one.has_node for one in self._required)
         if can_settle and not (self.problems or has_asked or misses_own):
             checks.seen.settle(self._session, self._rule.service, (), changes)
         return False

@@ -217,13 +217,13 @@ def test_a_replica_whose_looks_fail_does_not_count_as_stuck(server):
     ("has_node", "is_fresh", "lag_s", "is_settled"),
     [
         (False, False, 0, True),
-        (False, False, 0.01, False),
+        (False, False, 0.01, True),
         (False, True, 0.01, True),
         (True, True, 0, True),
         (True, True, 0.01, False),
     ],
 )
-def test_a_pause_for_a_checkpoint_settles_a_connection_unless_a_node_may_know_more(
+def test_a_read_that_has_paused_settles_a_connection_unless_a_node_may_know_more(
     world, node, has_node, is_fresh, lag_s, is_settled
 ):
     server = Server(world, node if has_node else None)
