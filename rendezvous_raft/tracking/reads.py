@@ -17,7 +17,7 @@ from __future__ import annotations
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -32,7 +32,7 @@ from rendezvous_raft.system import clock
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import missing_evidence, observations, startup_reads, unprotected
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.checkpoints import GRACE_S, Checkpoint, CheckpointQueue
+from rendezvous_raft.tracking.checkpoints import GRACE_S, CheckpointQueue
 from rendezvous_raft.tracking.decision import Action, Evidence, EvidenceGap, Policy, Timing, decide
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.observations import Finding
@@ -54,7 +54,6 @@ from rendezvous_raft.tracking.script_session import ScriptSession
 from rendezvous_raft.tracking.sources import (
     AbsenceReason,
     MissingTable,
-    NoCheckpoint,
     RuleSettings,
     SeenMarkers,
     Source,
@@ -84,8 +83,9 @@ FREE_S = 0.1
 QUEUES_MAX = 1_000
 """Checkpoint queues that a `Reader` keeps. This bounds the memory if addresses keep changing."""
 
+_Lacking = dict[str, AbsenceReason]
+"""The branches whose markers a server lacks, each with the reason."""
 _NO_TIME = Timing(limit_s=0.0, left_s=0.0, has_paused=True)
-_IMPOSSIBLE = Checkpoint(0.0, 0.0, failure=NoCheckpoint("this read cannot look for markers"))
 _UNCOMMITTED = "no replica has an uncommitted write. Send such reads to the primary"
 _fallbacks: Counter[str] = Counter()
 _overdue = missing_evidence.ExpiringSet()
@@ -152,23 +152,35 @@ class Reader:
         Raises:
             RendezvousError: Do not read.
         """
-        session = current_session()
+        session, has_fallen_back = current_session(), False
         if session is not None and not self.is_idle(session):
             read_state_of(session)
-            rules, startup = tuple(rules), None
+            rules, cluster, startup = tuple(rules), self._clusters[is_async], None
             if source is not None and (script := self._startup_session(session)):
                 is_replica = await resolved(source.is_replica())
                 startup = startup_reads.StartupRead(script, source, is_replica=is_replica)
-            has_fallen_back = await self._wait(
-                session, rules, source, startup, is_async=is_async, decides=decides
-            )
+            needs_checkpoint = startup is not None and startup.since_s is not None
+            seen = source.witness if source and not (source.snapshot or needs_checkpoint) else None
+            for rule in rules:
+                if seen and rule.trust_connection and seen.is_settled(session, rule.service):
+                    continue
+                if self.observes:
+                    if decides:
+                        await self._observe(session, rule, source)
+                    continue
+                read = _Read(session, rule, cluster, startup, is_async=is_async, decides=decides)
+                if source is None:
+                    await read.wait_for_monitors()
+                elif has_fallen_back := await read.wait(source, self._queue_for):
+                    break
+                if decides and read.problems:
+                    read.conclude()
             if startup is not None:
                 startup.end(rules, is_final=decides, has_fallen_back=has_fallen_back)
-            if has_fallen_back:
-                return True
-        if decides and source and source.snapshot and not source.snapshot.is_taken:
-            source.snapshot.taken_s = clock.monotonic()
-        return False
+        snapshot = source.snapshot if source and decides and not has_fallen_back else None
+        if snapshot and not snapshot.is_taken:
+            snapshot.taken_s = clock.monotonic()
+        return has_fallen_back
 
     def charge(self, began_s: float) -> None:
         """Charges the current request for the time since then, in which a primary was silent."""
@@ -218,66 +230,28 @@ class Reader:
             return session
         return None
 
-    async def _wait(
-        self,
-        session: Session,
-        rules: Sequence[RuleSettings],
-        source: Source | None,
-        startup: startup_reads.StartupRead | None,
-        *,
-        is_async: bool,
-        decides: bool,
-    ) -> bool:
-        """Waits for the data of each rule in turn. Returns whether the read has moved."""
-        needs_more = startup is not None and startup.since_s is not None
-        seen = source.witness if source and not (source.snapshot or needs_more) else None
-        for rule in rules:
-            if seen and rule.trust_connection and seen.is_settled(session, rule.service):
-                continue
-            if self.observes:
-                if decides:
-                    await self._observe(session, rule, source)
-                continue
-            cluster = self._clusters[is_async]
-            read = _Read(session, rule, cluster, startup, is_async=is_async, decides=decides)
-            if source is None:
-                await read.wait_for_monitors()
-            elif await read.wait(source, self._queue_for):
-                return True
-            if decides and read.problems:
-                read.conclude()
-        return False
-
     async def _observe(self, session: Session, rule: RuleSettings, source: Source | None) -> None:
         """Looks once for the markers that the context names. No node can delay the read."""
-        earlier = session.earlier.sessions if session.earlier else ()
-        requests = [one for one in (session, *earlier) if not one.is_blank]
+        requests, answers = _requests_of(session), session.reads.node_answers
         if source is None:
-            place = observations.place_for_later()
-            _observe_at_node(self._clusters[False], requests, rule, place)
+            if cluster := self._clusters[False]:
+                _observe_at_node(cluster, requests, rule)
             return
-        all_required = [
-            RequiredWrites(one, rule, None, session.reads.node_answers) for one in requests
-        ]
+        all_required = [RequiredWrites(one, rule, None, answers) for one in requests]
         wanted = {k: v for one in all_required for k, v in one.wanted(in_snapshot=False).items()}
         checks = MarkerChecks(session, rule, source)
         absent = await checks.absent(wanted)
         uncertainty = next(filter(None, (one.uncertainty() for one in all_required)), None)
         if uncertainty is None and _fresh_since_s(session, rule) is not None:
             uncertainty = missing_evidence.no_checkpoint(source.server, "an observer writes none")
-        if lagging := [
-            one for one in absent if absent[one] in {AbsenceReason.LAGGING, AbsenceReason.UNCLEAR}
-        ]:
-            cause = f"{source.server} lacks the write {lagging[0]}"
-            finding = Finding.STALE
+        may_lag = AbsenceReason.LAGGING, AbsenceReason.UNCLEAR
+        if lagging := [one for one in absent if absent[one] in may_lag]:
+            cause, finding = f"{source.server} lacks the write {lagging[0]}", Finding.STALE
         elif await checks.misses_own_transaction():
             cause, finding = _UNCOMMITTED, Finding.STALE
         elif absent or uncertainty:
-            cause = str(
-                uncertainty or f"{source.server} cannot show the write {next(iter(absent))}"
-            )
-            cause = cause.removeprefix("nothing was read: ")
-            finding = Finding.UNKNOWN
+            error = uncertainty or f"{source.server} cannot show the write {next(iter(absent))}"
+            cause, finding = str(error).removeprefix("nothing was read: "), Finding.UNKNOWN
         else:
             if wanted:
                 observations.note(Finding.FRESH, rule.service)
@@ -285,25 +259,22 @@ class Reader:
         observations.note(finding, rule.service, place_in_application(), cause)
 
 
-def _observe_at_node(
-    cluster: ClusterAccess | None, requests: Iterable[Session], rule: RuleSettings, place: str
-) -> None:
+def _observe_at_node(cluster: ClusterAccess, requests: list[Session], rule: RuleSettings) -> None:
     """Asks in the background whether the monitors have closed the branches that a read needs."""
     from rendezvous_raft.client import background  # noqa: PLC0415 - loads gRPC
 
     def ask() -> None:
         for request in requests:
-            if error := run_now(
-                RequiredWrites(request, rule, cluster, NodeAnswers()).wait_for_monitors(0.0)
-            ):
+            required = RequiredWrites(request, rule, cluster, NodeAnswers())
+            if error := run_now(required.wait_for_monitors(0.0)):
                 is_lagging = evidence.reason_of(error) is Reason.TIMEOUT
                 finding = Finding.STALE if is_lagging else Finding.UNKNOWN
                 observations.note(finding, rule.service, place, str(error))
                 return
         observations.note(Finding.FRESH, rule.service)
 
-    if cluster is not None:
-        background.run_in_thread(cluster.client, ask)
+    place = observations.place_for_later()
+    background.run_in_thread(cluster.client, ask)
 
 
 class _Problem(NamedTuple):
@@ -316,6 +287,9 @@ class _Problem(NamedTuple):
 
 class _Read:
     """One read of the data of one rule."""
+
+    _source: Source
+    _checks: MarkerChecks
 
     def __init__(
         self,
@@ -334,13 +308,12 @@ class _Read:
         self._began_s = clock.monotonic()
         self._has_paused = self._has_tried_fallback = self._is_last_chance = False
         self._earlier = earlier = session.earlier
-        requests = (session, *earlier.sessions) if earlier else (session,)
+        self._cookie_limit_s = earlier.patience_s if earlier else None
+        """How long the request waits for the writes in its cookie. None: it has no cookie."""
+        answers = self._shared.node_answers
         self._required = [
-            RequiredWrites(
-                one, rule, None if self._is_passed_on(one) else cluster, self._shared.node_answers
-            )
-            for one in requests
-            if not one.is_blank
+            RequiredWrites(one, rule, None if self._is_passed_on(one) else cluster, answers)
+            for one in _requests_of(session)
         ]
         self._repairs: list[RequiredWrites] = []
         """The requests whose unnamed writes a checkpoint covers."""
@@ -349,13 +322,14 @@ class _Read:
     async def wait(self, source: Source, queue_for: Callable[..., CheckpointQueue]) -> bool:
         """Steps 1 to 4. Returns whether the read has moved."""
         checks = MarkerChecks(self._session, self._rule, source)
+        self._source, self._checks = source, checks
         pending: Collection[RequiredWrites] = self._required
         changes, has_asked = self._session.changes, False
         added = None
         misses_own = await checks.misses_own_transaction()
         try:
             if (requirement := self._required_checkpoint()) is not None:
-                added = await self._add_checkpoint(source, checks, queue_for, requirement)
+                added = await self._add_checkpoint(queue_for, requirement)
             for required in pending:
                 if required.has_node:
                     is_on_primary = checks.is_on_primary(required.session.markers)
@@ -364,11 +338,9 @@ class _Read:
                         await required.ask(self._left_s(required), is_blocked=False)
             if added is not None and (failure := added.checkpoint.failure):
                 if not failure.is_silent:
-                    await self._act(
-                        source, checks, added, self._evidence(added, EvidenceGap.NO_CHECKPOINT)
-                    )
+                    await self._act(added, EvidenceGap.NO_CHECKPOINT)
                 self._note_no_checkpoint(source.server, added)
-            while blocked := await self._round(source, checks, pending):
+            while blocked := await self._round(pending):
                 await self._pause(blocked)
                 pending = blocked
             if source.snapshot is not None:
@@ -379,7 +351,7 @@ class _Read:
                 if uncertainty := required.uncertainty():
                     gap = required.gap_of(uncertainty)
                     if not (uncertainty is required.error and required.is_complete):
-                        await self._act(source, checks, required, self._evidence(required, gap))
+                        await self._act(required, gap)
                     self.problems.append(_Problem(required, gap, uncertainty))
         except _FellBack:
             _count_fallback(self._rule.service)
@@ -400,23 +372,20 @@ class _Read:
 
     async def wait_for_monitors(self) -> None:
         """Waits at the node until the branches are closed."""
+        session, earlier = self._session, self._earlier
         for required in (one for one in self._required if not self._is_passed_on(one.session)):
             key = required.session, self._rule.service, ""
-            given_up = (
-                self._earlier.awaited if self._earlier and self._is_cookie(required) else set()
-            )
-            if key not in given_up and (
-                error := await required.wait_for_monitors(self._left_s(required))
-            ):
+            given_up = earlier.awaited if earlier and self._is_cookie(required) else set()
+            left_s = self._left_s(required)
+            if key not in given_up and (error := await required.wait_for_monitors(left_s)):
                 self.problems.append(_Problem(required, required.gap_of(error), error))
                 given_up.add(key)
-        is_cookie, earlier = self._session.fresh_block is None, self._earlier
-        key = self._session, self._rule.service, ""
-        if not is_cookie or (earlier and earlier.is_cut and key not in earlier.awaited):
+        key = session, self._rule.service, ""
+        if session.fresh_block or (earlier and earlier.is_cut and key not in earlier.awaited):
             if earlier:
-                earlier.awaited.add(key)  # As for its named writes, a cookie counts once.
-            cause = CheckpointCause.COOKIE if is_cookie else CheckpointCause.FRESH
-            required = CheckpointWrites(self._session, self._rule, None, _IMPOSSIBLE, cause)
+                earlier.awaited.add(key)  # A request counts an incomplete cookie only once.
+            cause = CheckpointCause.FRESH if session.fresh_block else CheckpointCause.COOKIE
+            required = CheckpointWrites(session, self._rule, cause)
             self._note_no_checkpoint(self._rule.service, required)
         self._has_paused = clock.monotonic() - self._began_s > FREE_S
         self._charge()
@@ -424,23 +393,20 @@ class _Read:
     def conclude(self) -> None:
         """Raises the first problem that the policy does not accept, or else counts the read."""
         for required, gap, error in self.problems:
-            if decide(self._evidence(required, gap), self._policy(), _NO_TIME) is Action.FAIL:
+            known = Evidence(gap=gap, is_cookie=self._is_cookie(required))
+            if decide(known, self._policy(), _NO_TIME) is Action.FAIL:
                 if gap in missing_evidence.REMEDIES:
                     error.add_note(missing_evidence.REMEDIES[gap])
                 raise error
-        required, gap, error = next(
-            (one for one in self.problems if not _is_optional(one.required)), self.problems[0]
-        )
-        warning = str(error).removeprefix("nothing was read: ")
-        remedy = f". {missing_evidence.REMEDIES[gap]}" if gap in missing_evidence.REMEDIES else ""
+        required, gap, error = min(self.problems, key=lambda one: _is_optional(one.required))
         if self._startup is not None:
             self._startup.is_counted = True
-        if remedy:
-            remedy += ". Further such reads are only counted"
+        warning = str(error).removeprefix("nothing was read: ")
+        is_news = not self._shared.has_warned
+        if remedy := missing_evidence.REMEDIES.get(gap):
+            warning += f". {remedy}. Further such reads are only counted"
             is_news = missing_evidence.reported.add((gap, self._rule.service))
-        else:
-            is_news = not self._shared.has_warned
-        warning = f"at {place_in_application()}, {warning}{remedy}" if is_news else ""
+        warning = f"at {place_in_application()}, {warning}" if is_news else ""
         reason = Reason.COOKIE if self._is_cookie(required) else evidence.reason_of(error)
         reason = Reason.NO_REQUEST if _is_optional(required) else reason
         evidence.count(reason or Reason.UNAVAILABLE, warning)
@@ -449,9 +415,7 @@ class _Read:
     def _required_checkpoint(self) -> RequiredCheckpoint | None:
         """Returns what the read needs of a checkpoint, and notes the requests that it repairs."""
         requirements = []
-        if self._startup is not None and (
-            requirement := self._startup.required_checkpoint(self._rule)
-        ):
+        if self._startup and (requirement := self._startup.required_checkpoint(self._rule)):
             requirements.append(requirement)
         if (since_s := _fresh_since_s(self._session, self._rule)) is not None:
             requirements.append(RequiredCheckpoint(CheckpointCause.FRESH, since_s))
@@ -459,31 +423,26 @@ class _Read:
             requirements.append(RequiredCheckpoint(CheckpointCause.COOKIE, self._session.began_s))
         for required in self._required:
             if (since_s := required.repair_since_s()) is not None:
-                cause = (
-                    CheckpointCause.COOKIE if self._is_cookie(required) else CheckpointCause.CONTEXT
-                )
+                is_cookie = self._is_cookie(required)
+                cause = CheckpointCause.COOKIE if is_cookie else CheckpointCause.CONTEXT
                 requirements.append(RequiredCheckpoint(cause, since_s))
                 self._repairs.append(required)
         return strictest_of(requirements) if requirements else None
 
     async def _add_checkpoint(
-        self,
-        source: Source,
-        checks: MarkerChecks,
-        queue_for: Callable[..., CheckpointQueue],
-        requirement: RequiredCheckpoint,
+        self, queue_for: Callable[..., CheckpointQueue], requirement: RequiredCheckpoint
     ) -> CheckpointWrites | None:
         """Adds a checkpoint to the needs of the read, unless its server is the primary.
 
         Raises:
             _FellBack: The replica is known to be late, and the primary needs no checkpoint.
         """
-        rule, queue, checkpoint = self._rule, None, _IMPOSSIBLE
-        if source.upstream is not None and rule.trust_connection:
-            writer = source.upstream()
+        rule, added = self._rule, CheckpointWrites(self._session, self._rule, requirement.cause)
+        if self._source.upstream is not None and rule.trust_connection:
+            writer = self._source.upstream()
             # A forked process must not wait for a checkpoint that its parent has in flight.
             queue = queue_for(os.getpid(), writer.key, id(rule))
-            state = self._server_state(source, checks, queue)
+            state = self._server_state(queue)
             if (choice := choose(requirement, state)) is CheckpointChoice.ASK_ROLE:
                 with suppress():
                     is_primary = await writer.is_primary(rule)
@@ -492,8 +451,10 @@ class _Read:
                 for required in self._repairs:
                     required.note_repair()
                 return None
-            if choice is CheckpointChoice.FALL_BACK:
-                await self._fall_back_early(source, checks, has_fallen_back=state.has_fallen_back)
+            if choice is CheckpointChoice.FALL_BACK and await self._fall_back([added]):
+                if not state.has_fallen_back:
+                    self._checks.seen.lagging_until_s = clock.monotonic() + LAGGING_S
+                raise _FellBack
             if choice is CheckpointChoice.KNOWN and state.known:
                 checkpoint = state.known
             else:
@@ -503,40 +464,26 @@ class _Read:
                 )
                 if checkpoint.failure is None:  # A distant primary leaves the replica its time.
                     self._began_s = max(self._began_s, checkpoint.ended_s - FREE_S)
-        if checkpoint.failure is None:
-            checks.checkpoints.add(checkpoint.branch_id)
+            added.use(checkpoint, queue)
+        if added.checkpoint.failure is None:
+            self._checks.checkpoints.add(added.checkpoint.branch_id)
             for required in self._repairs:
                 required.note_repair()
         elif self._repairs and requirement.cause is not CheckpointCause.FRESH:
             return None  # The doubt about the context names the cause better.
-        added = CheckpointWrites(self._session, rule, queue, checkpoint, requirement.cause)
         self._required.append(added)
         return added
 
-    def _server_state(
-        self, source: Source, checks: MarkerChecks, queue: CheckpointQueue
-    ) -> ServerState:
+    def _server_state(self, queue: CheckpointQueue) -> ServerState:
         now_s = clock.monotonic()
         return ServerState(
             now_s,
-            snapshot_s=source.snapshot.taken_s if source.snapshot else None,
+            snapshot_s=self._source.snapshot.taken_s if self._source.snapshot else None,
             known=self._shared.checkpoints.get(queue),
-            has_fallen_back=now_s < checks.seen.lagging_until_s and self._can_fall_back(source),
+            has_fallen_back=now_s < self._checks.seen.lagging_until_s and self._can_fall_back(),
             is_lagging=queue.is_lagging(),
             falls_back_at_once=self._rule.when_late == "primary" and not self._rule.primary_after,
         )
-
-    async def _fall_back_early(
-        self, source: Source, checks: MarkerChecks, *, has_fallen_back: bool
-    ) -> None:
-        """Raises `_FellBack`, unless the read has to stay and needs its checkpoint after all."""
-        required = CheckpointWrites(
-            self._session, self._rule, None, _IMPOSSIBLE, CheckpointCause.FRESH
-        )
-        if await self._fall_back(source, [required]):
-            if not has_fallen_back:
-                checks.seen.lagging_until_s = clock.monotonic() + LAGGING_S
-            raise _FellBack
 
     def _note_use(self, added: CheckpointWrites | None, *, has_fallen_back: bool) -> None:
         """Tells a line what became of the request's first read with one of its checkpoints."""
@@ -548,80 +495,68 @@ class _Read:
         error = missing_evidence.no_checkpoint(server, required.checkpoint.failure)
         self.problems.append(_Problem(required, EvidenceGap.NO_CHECKPOINT, error))
 
-    async def _round(
-        self, source: Source, checks: MarkerChecks, pending: Collection[RequiredWrites]
-    ) -> dict[RequiredWrites, dict[str, AbsenceReason]]:
+    async def _round(self, pending: Collection[RequiredWrites]) -> dict[RequiredWrites, _Lacking]:
         """Looks once. Returns the requests that still block the read, each with its blockers."""
-        by_request = {one: one.wanted(in_snapshot=checks.in_snapshot) for one in pending}
+        by_request = {one: one.wanted(in_snapshot=self._checks.in_snapshot) for one in pending}
         wanted = {branch: origin for one in by_request.values() for branch, origin in one.items()}
-        until_s = checks.seen.lagging_until_s
+        until_s = self._checks.seen.lagging_until_s
         was_lagging = until_s and clock.monotonic() < until_s and self._rule.when_late == "primary"
-        if was_lagging and checks.unknown(wanted) and await self._fall_back(source, pending):
+        if was_lagging and self._checks.unknown(wanted) and await self._fall_back(pending):
             raise _FellBack
-        absent = await checks.absent(wanted)
-        if not absent and source.hold is not None:
-            absent = await checks.hold(wanted)
+        absent = await self._checks.absent(wanted)
+        if not absent and self._source.hold is not None:
+            absent = await self._checks.hold(wanted)
         if not (absent or any(one.needs_wait for one in pending)):
             return {}
         blocked = {}
         for required, own in by_request.items():
             lacking = {one: absent[one] for one in own if one in absent}
-            if checks.in_snapshot and (stale := list(filter(required.has_marker, lacking))):
-                error = missing_evidence.stale(source.server, stale[0])
+            if self._checks.in_snapshot and (stale := list(filter(required.has_marker, lacking))):
+                error = missing_evidence.stale(self._source.server, stale[0])
                 self.problems.append(_Problem(required, EvidenceGap.OLD_SNAPSHOT, error))
             elif (blockers := required.blockers(lacking)) or required.needs_wait:
                 blocked[required] = {one: lacking[one] for one in blockers}
             else:
-                self._note_unwatched(source, checks, required, lacking)
+                self._note_unwatched(required, lacking)
         for required, lacking in list(blocked.items()):
-            if _grace_s(required) > 0 and checks.failure is None:
+            if _grace_s(required) > 0 and self._checks.failure is None:
                 continue
-            gap = await self._gap(source, checks, required, lacking)
-            has_monitors = required.has_node and AbsenceReason.LAGGING not in lacking.values()
-            known = self._evidence(required, gap, has_monitors=has_monitors)
-            if await self._act(source, checks, required, known, lacking) is not Action.WAIT:
-                self._give_up(source, checks, required, gap, blocked.pop(required))
+            gap = await self._gap(required, lacking)
+            if await self._act(required, gap, lacking) is not Action.WAIT:
+                self._give_up(required, gap, blocked.pop(required))
         return blocked
 
-    async def _gap(
-        self,
-        source: Source,
-        checks: MarkerChecks,
-        required: RequiredWrites,
-        lacking: Mapping[str, AbsenceReason],
-    ) -> EvidenceGap:
+    async def _gap(self, required: RequiredWrites, lacking: _Lacking) -> EvidenceGap:
         """Returns why these branches block the read."""
         if required.is_refused:
             return EvidenceGap.REFUSED
         awaited = [one for one in lacking if not self._waits_for_us(required, one)]
         if awaited == [UNCONFIRMED]:
             return EvidenceGap.OVERFLOW
-        if lacking and isinstance(checks.failure, MissingTable) and required.names(lacking):
+        if lacking and isinstance(self._checks.failure, MissingTable) and required.names(lacking):
             return EvidenceGap.NO_TABLE
         if lacking and not awaited:
             return EvidenceGap.UNCOMMITTED
         if all(lacking[one] is AbsenceReason.UNCHECKED for one in awaited):
-            return checks.gap_without_check()
-        return await self._why_missing(source, checks, required, awaited)
+            return self._checks.gap_without_check()
+        return await self._why_missing(required, awaited)
 
-    async def _why_missing(
-        self, source: Source, checks: MarkerChecks, required: RequiredWrites, awaited: list[str]
-    ) -> EvidenceGap:
+    async def _why_missing(self, required: RequiredWrites, awaited: list[str]) -> EvidenceGap:
         """Returns the likely reason why a look has not found these markers."""
         if isinstance(required, CheckpointWrites):
             if required.queue and (overdue := required.queue.overdue(required.checkpoint)):
-                checks.checkpoints.update(overdue)
-                if set(await checks.absent(dict.fromkeys(overdue, ""))) == set(overdue):
+                self._checks.checkpoints.update(overdue)
+                if set(await self._checks.absent(dict.fromkeys(overdue, ""))) == set(overdue):
                     return EvidenceGap.OVERDUE
                 required.queue.note_progress()
             return EvidenceGap.LAGGING
-        if checks.seen.detached.issuperset(awaited):
+        if self._checks.seen.detached.issuperset(awaited):
             return EvidenceGap.DETACHED
         is_committed = required.names(awaited) and not required.session.others_open
         # Ordinary lag is not worth a question to the server.
-        if is_committed and _age_s(awaited) > FREE_S and await checks.has_lost(awaited):
+        if is_committed and _age_s(awaited) > FREE_S and await self._checks.has_lost(awaited):
             return EvidenceGap.LOST
-        is_overdue = self._is_cookie(required) and hash((source.server, *awaited)) in _overdue
+        is_overdue = self._is_cookie(required) and hash((self._source.server, *awaited)) in _overdue
         return EvidenceGap.OVERDUE if is_overdue else EvidenceGap.LAGGING
 
     def _waits_for_us(self, required: RequiredWrites, branch_id: str) -> bool:
@@ -631,46 +566,39 @@ class _Read:
         return branch_id in required.session.callers_open
 
     async def _act(
-        self,
-        source: Source,
-        checks: MarkerChecks,
-        required: RequiredWrites,
-        known: Evidence,
-        lacking: Iterable[str] = (),
+        self, required: RequiredWrites, gap: EvidenceGap, lacking: _Lacking | None = None
     ) -> Action:
         """Returns the decision for a read that stays on its server, or raises `_FellBack`."""
-        policy, timing = self._policy(), self._timing(required, lacking)
+        has_monitors = lacking is not None and required.monitors_can_confirm(lacking)
+        known = Evidence(gap=gap, is_cookie=self._is_cookie(required), has_monitors=has_monitors)
+        policy, timing = self._policy(), self._timing(required, lacking or ())
         staying = decide(known, policy, timing)
-        self._is_last_chance = staying is not decide(
-            known, policy, replace(timing, has_paused=True)
-        )
-        action = decide(replace(known, can_fall_back=self._can_fall_back(source)), policy, timing)
-        if action is Action.FALL_BACK and await self._fall_back(source, [required]):
-            checks.seen.lagging_until_s = clock.monotonic() + LAGGING_S
+        after_pause = decide(known, policy, replace(timing, has_paused=True))
+        self._is_last_chance = staying is not after_pause
+        action = decide(replace(known, can_fall_back=self._can_fall_back()), policy, timing)
+        if action is Action.FALL_BACK and await self._fall_back([required]):
+            self._checks.seen.lagging_until_s = clock.monotonic() + LAGGING_S
             raise _FellBack
         return staying
 
-    def _can_fall_back(self, source: Source) -> bool:
-        return source.move is not None and not source.snapshot and self._rule.trust_connection
+    def _can_fall_back(self) -> bool:
+        return bool(self._source.move) and not self._source.snapshot and self._rule.trust_connection
 
-    async def _fall_back(self, source: Source, blockers: Collection[RequiredWrites]) -> bool:
-        if (
-            source.move is None
-            or not self._can_fall_back(source)
-            or all(map(_is_optional, blockers))
-        ):
+    async def _fall_back(self, blockers: Collection[RequiredWrites]) -> bool:
+        choose_primary = self._source.move
+        if not (choose_primary and self._can_fall_back()) or all(map(_is_optional, blockers)):
             return False
         self._has_tried_fallback = True
-        return await source.move(self._rule, max(map(self._left_s, blockers)))
+        return await choose_primary(self._rule, max(map(self._left_s, blockers)))
 
-    async def _pause(self, blocked: Mapping[RequiredWrites, Mapping[str, AbsenceReason]]) -> None:
+    async def _pause(self, blocked: Mapping[RequiredWrites, _Lacking]) -> None:
         """Lets time pass: in a wait at the node if the monitors can end it, or else asleep."""
         self._has_paused = True
         left_s = 0.0 if self._is_last_chance else max(min(map(self._left_s, blocked)), 0.0)
         left_s, waited_s = max(left_s, *map(_grace_s, blocked)), clock.monotonic() - self._began_s
         pause_s = min(max(PAUSE_SHARE * waited_s, PAUSE_S_MIN), PAUSE_S_MAX)
         for required, lacking in blocked.items():
-            if required.has_node and AbsenceReason.LAGGING not in lacking.values():
+            if required.monitors_can_confirm(lacking):
                 await required.ask(left_s, is_blocked=True)
                 if required.error is None and (required.blockers(lacking) or required.needs_wait):
                     pause_s = max(pause_s, NODE_PAUSE_S_MIN)
@@ -683,73 +611,46 @@ class _Read:
             if required.may_have_more(is_on_primary=False):
                 await required.ask(left_s, is_blocked=True)
 
-    def _give_up(
-        self,
-        source: Source,
-        checks: MarkerChecks,
-        required: RequiredWrites,
-        gap: EvidenceGap,
-        lacking: Mapping[str, AbsenceReason],
-    ) -> None:
+    def _give_up(self, required: RequiredWrites, gap: EvidenceGap, lacking: _Lacking) -> None:
         """Notes the problem of a request for whose writes the read does not wait any longer."""
         first = next(iter(lacking), "of a request that the cluster no longer holds")
         is_blind = set(lacking.values()) == {AbsenceReason.UNCHECKED}
         limit_s, has_time = self._limit_s(required), self._left_s(required) > 0
         if gap is EvidenceGap.REFUSED and required.error:
             error = required.error
-        elif is_blind and (not required.has_node or (checks.failure and has_time)):
+        elif is_blind and (not required.has_node or (self._checks.failure and has_time)):
             reason = Reason.UNAVAILABLE if required.error else Reason.CANNOT_KNOW
-            error = missing_evidence.unseen(
-                source.server, first, required.error or checks.failure, reason
-            )
+            cause = required.error or self._checks.failure
+            error = missing_evidence.unseen(self._source.server, first, cause, reason)
         else:
-            detail = (
-                ""
-                if has_time
-                else (
-                    f", and the request has used up its {limit_s:g} s for the writes of"
-                    f" {self._rule.service}"
-                )
-            )
+            limit = f"its {limit_s:g} s for the writes of {self._rule.service}"
+            detail = "" if has_time else f", and the request has used up {limit}"
             if gap is not EvidenceGap.LOST and required.is_closed(first):
                 detail += f". {missing_evidence.UNWATCHED}"
-            error = missing_evidence.missing(source.server, first, detail)
+            error = missing_evidence.missing(self._source.server, first, detail)
+        is_lagging = gap is EvidenceGap.LAGGING
         if isinstance(required, CheckpointWrites):
-            has_waited = gap is EvidenceGap.LAGGING and clock.monotonic() - self._began_s >= limit_s
+            has_waited = is_lagging and clock.monotonic() - self._began_s >= limit_s
             if required.queue and (has_waited or gap is EvidenceGap.OVERDUE):
                 required.queue.note_overdue(required.checkpoint, limit_s)
         # The age keeps a context from spoiling the wait for a write that is yet to be made.
-        elif (
-            gap is EvidenceGap.LAGGING and self._is_cookie(required) and _age_s(lacking) >= limit_s
-        ):
-            _overdue.add(hash((source.server, *lacking)))
+        elif is_lagging and self._is_cookie(required) and _age_s(lacking) >= limit_s:
+            _overdue.add(hash((self._source.server, *lacking)))
             gap = EvidenceGap.OVERDUE
         self.problems.append(_Problem(required, gap, error))
 
-    def _note_unwatched(
-        self,
-        source: Source,
-        checks: MarkerChecks,
-        required: RequiredWrites,
-        lacking: Mapping[str, AbsenceReason],
-    ) -> None:
+    def _note_unwatched(self, required: RequiredWrites, lacking: _Lacking) -> None:
         """Reports a server that lacks a write, but may hold other data."""
+        server = self._source.server
         if nameless := [one for one in lacking if lacking[one] is AbsenceReason.PROBABLY_FOREIGN]:
             cause = "it holds other data, or it lags and its primary was flushed"
-            error = missing_evidence.unseen(source.server, nameless[0], cause, Reason.CANNOT_KNOW)
+            error = missing_evidence.unseen(server, nameless[0], cause, Reason.CANNOT_KNOW)
             self.problems.append(_Problem(required, EvidenceGap.NAMELESS, error))
-            if self._decides:
-                checks.seen.foreign.update(nameless)
         if unclear := [one for one in lacking if lacking[one] is AbsenceReason.UNCLEAR]:
-            if self._decides:  # or the wait that follows would not count the read
-                checks.seen.foreign.update(unclear)
-            error = missing_evidence.unwatched(source.server, unclear[0])
+            error = missing_evidence.unwatched(server, unclear[0])
             self.problems.append(_Problem(required, EvidenceGap.UNWATCHED, error))
-
-    def _evidence(
-        self, required: RequiredWrites, gap: EvidenceGap, *, has_monitors: bool = False
-    ) -> Evidence:
-        return Evidence(gap=gap, is_cookie=self._is_cookie(required), has_monitors=has_monitors)
+        if self._decides:  # Otherwise the wait that follows would not count the read.
+            self._checks.seen.foreign.update(nameless, unclear)
 
     def _policy(self) -> Policy:
         return policy_of(self._rule, request_proceeds=self._session.proceeds)
@@ -769,23 +670,19 @@ class _Read:
 
         A node knows branches only by their request, so it cannot vouch for them.
         """
-        earlier, own = self._earlier, self._session
-        is_cookie = request is not own and earlier is not None and earlier.patience_s is not None
-        return is_cookie and request.request_id == own.request_id
+        is_cookie = request is not self._session and self._cookie_limit_s is not None
+        return is_cookie and request.request_id == self._session.request_id
 
     def _is_cookie(self, required: RequiredWrites) -> bool:
         if isinstance(required, CheckpointWrites):
             return required.cause is CheckpointCause.COOKIE
-        is_earlier = required.session is not self._session and self._earlier is not None
-        return is_earlier and self._earlier is not None and self._earlier.patience_s is not None
+        return required.session is not self._session and self._cookie_limit_s is not None
 
     def _limit_s(self, required: RequiredWrites) -> float:
         if _is_optional(required):
             return min(self._rule.timeout, startup_reads.PATIENCE_S)
-        patience_s = (
-            self._earlier.patience_s if self._earlier and self._is_cookie(required) else None
-        )
-        return self._rule.timeout if patience_s is None else patience_s
+        limit_s = self._cookie_limit_s if self._is_cookie(required) else None
+        return self._rule.timeout if limit_s is None else limit_s
 
     def _budget(self, required: RequiredWrites) -> WaitBudget:
         is_apart = self._is_cookie(required) and not self._proceeds
@@ -811,6 +708,12 @@ class _Read:
 
 class _FellBack(Exception):
     """The read goes to the primary."""
+
+
+def _requests_of(session: Session) -> list[Session]:
+    """Returns a request and the earlier requests that it follows, if they may have written."""
+    earlier = session.earlier.sessions if session.earlier else ()
+    return [one for one in (session, *earlier) if not one.is_blank]
 
 
 def _fresh_since_s(session: Session, rule: RuleSettings) -> float | None:

@@ -34,7 +34,7 @@ from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
 from rendezvous_raft.tracking.cluster_outages import ANSWER_S, NO_ANSWER, ClusterOutages
 from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.required_checkpoints import CheckpointCause
-from rendezvous_raft.tracking.sources import AbsenceReason, RuleSettings, policy_of
+from rendezvous_raft.tracking.sources import AbsenceReason, NoCheckpoint, RuleSettings, policy_of
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.writes import recent_writes
 from rendezvous_raft.types import Verdict
@@ -175,6 +175,10 @@ class RequiredWrites:
             if absence is not AbsenceReason.PROBABLY_FOREIGN
             and (absence is AbsenceReason.LAGGING or not self.is_closed(one))
         ]
+
+    def monitors_can_confirm(self, absent: Mapping[str, AbsenceReason]) -> bool:
+        """Returns False without a node, or if the read's own server is known to lag."""
+        return self.has_node and AbsenceReason.LAGGING not in absent.values()
 
     def is_closed(self, branch_id: str) -> bool:
         """Returns whether the monitors of this region have found a write."""
@@ -386,28 +390,20 @@ class RequiredWrites:
 
 
 class CheckpointWrites(RequiredWrites):
-    """All that was committed before a checkpoint. No node knows of it.
+    """All that was committed before a checkpoint. No node knows of it."""
 
-    Args:
-        session: The current request.
-        rule: The rule of the read.
-        queue: Where the checkpoint comes from. None: the datastore has none.
-        checkpoint: It may have failed.
-        cause: Why the read needs it.
-    """
+    queue: CheckpointQueue | None = None
+    checkpoint = Checkpoint(0.0, 0.0, failure=NoCheckpoint("this read cannot look for markers"))
 
-    def __init__(
-        self,
-        session: Session,
-        rule: RuleSettings,
-        queue: CheckpointQueue | None,
-        checkpoint: Checkpoint,
-        cause: CheckpointCause,
-    ) -> None:
+    def __init__(self, session: Session, rule: RuleSettings, cause: CheckpointCause) -> None:
         super().__init__(session, rule, None, NodeAnswers())
-        self.queue, self.checkpoint, self.cause = queue, checkpoint, cause
-        self._named = {checkpoint.branch_id: ""} if checkpoint.branch_id else {}
+        self.cause, self._named = cause, {}
         self._has_unnamed, self._required, self.is_complete = False, _NONE, True
+
+    def use(self, checkpoint: Checkpoint, queue: CheckpointQueue) -> None:
+        """Sets the checkpoint, which may have failed, and the queue that it came from."""
+        self.checkpoint, self.queue = checkpoint, queue
+        self._named = {checkpoint.branch_id: ""} if checkpoint.branch_id else {}
 
 
 _ANY = frozenset({ANY_SERVICE, CUT_OFF, UNREPORTED})
