@@ -107,13 +107,8 @@ class RequiredWrites:
         cluster: ClusterAccess | None,
         node_answers: NodeAnswers,
     ) -> None:
-        cluster = None if session.is_lasting else cluster
-        self.session, self._rule, self._cluster, self._node_answers = (
-            session,
-            rule,
-            cluster,
-            node_answers,
-        )
+        self.session, self._rule, self._node_answers = session, rule, node_answers
+        self._cluster = cluster = None if session.is_lasting else cluster
         self._prefix = prefix = branch_prefix(rule.service)
         named = session.markers
         self._named = {one: named[one] for one in named if one[: one.rfind("-") + 1] == prefix}
@@ -287,76 +282,59 @@ class RequiredWrites:
         if known and 0 < session.min_revision <= known.revision and required <= known.required:
             return None  # visible data stays visible (V4)
         self.is_complete = False
-        began_s, timeout_s = clock.monotonic(), max(left_s, min(self._rule.timeout, POLL_TIMEOUT_S))
-        if self._has_outage():
-            return self.error
-        try:
-            revision = await self._granted(timeout_s, continues=False)
-        except RendezvousError as error:
-            await self._note_failure(error, began_s)
-            return error
-        self._node_answers.answers[key] = NodeAnswer(revision, required)
-        return None
+        timeout_s = max(left_s, min(self._rule.timeout, POLL_TIMEOUT_S))
+        if (revision := await self._call(self._granted, timeout_s, continues=False)) is not None:
+            self._node_answers.answers[key] = NodeAnswer(revision, required)
+        return self.error
 
     async def _call(self, function: Any, timeout_s: float, **options: Any) -> Any:
         """Returns the result of a call to the node, or notes its error and returns None."""
-        began_s = clock.monotonic()
+        cluster, shared, began_s = self._cluster, self._node_answers, clock.monotonic()
+        assert cluster is not None  # noqa: S101 - for the type checker
+        if shared.backoff.is_active:
+            self.error = copy(shared.outage)
+        elif self._can_do_without() and cluster.outage.is_known(self.session):
+            self.error = Unavailable(NO_ANSWER)
         try:
-            if not self._has_outage():
-                return await function(timeout_s, **options)
+            if self.error is None:
+                return await function(cluster, timeout_s, **options)
         except RendezvousError as error:
-            await self._note_failure(error, began_s)
+            self.error = error
+            if await cluster.outage.note_failure(cluster.client, self.session, error, began_s):
+                shared.outage = copy(error)
+                shared.backoff.note_timeout()
         self._answer = None
         return None
-
-    def _has_outage(self) -> bool:
-        assert self._cluster is not None  # noqa: S101 - for the type checker
-        if self._node_answers.backoff.is_active:
-            self.error = copy(self._node_answers.outage)
-        elif self._can_do_without() and self._cluster.outage.is_known(self.session):
-            self.error = Unavailable(NO_ANSWER)
-        return self.error is not None
 
     def _can_do_without(self) -> bool:
         has_other_evidence = self.is_complete and self._rule.trust_connection
         return has_other_evidence or policy_of(self._rule).never_fails
 
-    async def _note_failure(self, error: RendezvousError, began_s: float) -> None:
-        assert self._cluster is not None  # noqa: S101 - for the type checker
-        self.error, cluster, node_answers = error, self._cluster, self._node_answers
-        if await cluster.outage.note_failure(cluster.client, self.session, error, began_s):
-            node_answers.outage = copy(error)
-            node_answers.backoff.note_timeout()
-
-    async def _wait(self, timeout_s: float, *, continues: bool) -> bool:
-        assert self._cluster is not None  # noqa: S101 - for the type checker
+    async def _wait(self, cluster: ClusterAccess, timeout_s: float, *, continues: bool) -> bool:
         try:
-            await self._granted(timeout_s, continues=continues)
+            await self._granted(cluster, timeout_s, continues=continues)
             is_granted = True
         except DeadlineExceeded as error:
-            if not _is_late(error):
+            if error.details.get("evidence") != Reason.TIMEOUT.value:  # No node has answered.
                 raise
             is_granted = False
-        self._cluster.known_services.add(self._rule.service)
+        cluster.known_services.add(self._rule.service)
         return is_granted
 
-    async def _granted(self, timeout_s: float, *, continues: bool) -> int:
+    async def _granted(self, cluster: ClusterAccess, timeout_s: float, *, continues: bool) -> int:
         """Returns the revision at which a wait was granted. Raises if it was not."""
-        assert self._cluster is not None  # noqa: S101 - for the type checker
-        client = self._cluster.client
-        gate = self._rule.gate(client.region)
+        gate = self._rule.gate(cluster.client.region)
         with use_session(self.session):
-            ask = gate.ask_async if self._cluster.is_async else gate.ask
-            result = await resolved(ask(client, timeout_s, continues=continues))
+            ask = gate.ask_async if cluster.is_async else gate.ask
+            result = await resolved(ask(cluster.client, timeout_s, continues=continues))
         return 0 if result is None else result.revision
 
-    async def _describe(self, timeout_s: float) -> NodeAnswer:
+    async def _describe(self, cluster: ClusterAccess, timeout_s: float) -> NodeAnswer:
         """Returns all branches of the service. The result of a wait lists only ten open ones."""
         from rendezvous_raft.client.results import ScopeDescription  # noqa: PLC0415 - loads slowly
 
-        assert self._cluster is not None  # noqa: S101 - for the type checker
-        self._cluster.outage.note_attempt(self.session)
-        client, service = self._cluster.client, self._rule.service
+        cluster.outage.note_attempt(self.session)
+        client, service = cluster.client, self._rule.service
         region = self._rule.gate(client.region).region or ""
         required = sorted(self._required) if self._has_unnamed else []
         answer = NodeAnswer(self.session.min_revision, self._required)
@@ -408,11 +386,6 @@ class CheckpointWrites(RequiredWrites):
 
 _ANY = frozenset({ANY_SERVICE, CUT_OFF, UNREPORTED})
 _NONE: frozenset[str] = frozenset()
-
-
-def _is_late(error: RendezvousError) -> bool:
-    """Returns whether a node has answered that data is late, rather than not at all."""
-    return error.details.get("evidence") == Reason.TIMEOUT.value
 
 
 def _sort(branches: Sequence[BranchDescription], region: str, answer: NodeAnswer) -> None:
