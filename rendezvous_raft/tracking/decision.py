@@ -114,17 +114,15 @@ class Timing:
     """Whether this read has waited at all."""
 
 
-_MISSING = frozenset(
-    {
-        EvidenceGap.LAGGING,
-        EvidenceGap.LOST,
-        EvidenceGap.DETACHED,
-        EvidenceGap.OVERDUE,
-        EvidenceGap.UNCOMMITTED,
-        EvidenceGap.NO_CHECKPOINT,
-    }
-)
-_HARMLESS = frozenset({EvidenceGap.NO_NODE, EvidenceGap.UNWATCHED, EvidenceGap.NAMELESS})
+_MISSING = {
+    EvidenceGap.LAGGING,
+    EvidenceGap.LOST,
+    EvidenceGap.DETACHED,
+    EvidenceGap.OVERDUE,
+    EvidenceGap.UNCOMMITTED,
+    EvidenceGap.NO_CHECKPOINT,
+}
+_HARMLESS = {EvidenceGap.NO_NODE, EvidenceGap.UNWATCHED, EvidenceGap.NAMELESS}
 """These neither fail a read nor move it. An outage of ours must not overload the primary."""
 _FINAL = _HARMLESS | {
     EvidenceGap.UNKNOWN,
@@ -157,10 +155,8 @@ def _is_accepted(evidence: Evidence, policy: Policy) -> bool:
 
 
 def _is_worth_waiting(evidence: Evidence, policy: Policy, timing: Timing) -> bool:
-    gap = evidence.gap
-    if gap in _FINAL or (
-        gap in {EvidenceGap.CANNOT_CHECK, EvidenceGap.OVERFLOW} and not evidence.has_monitors
-    ):
+    needs_monitors = evidence.gap in {EvidenceGap.CANNOT_CHECK, EvidenceGap.OVERFLOW}
+    if evidence.gap in _FINAL or (needs_monitors and not evidence.has_monitors):
         return False
     if evidence.has_monitors and not timing.has_paused:
         return True  # The monitors get one chance, however little time is left.

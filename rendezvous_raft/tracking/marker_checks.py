@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping
 from contextlib import suppress as ignore
 
@@ -55,18 +54,13 @@ class MarkerChecks:
 
     def is_on_primary(self, branch_ids: Iterable[str]) -> bool:
         """Returns whether this server has taken one of the writes from this process."""
-        is_trusted = self._rule.trust_connection
-        return is_trusted and any(
-            recent_writes.server_of(one) == self._server for one in branch_ids
-        )
+        identity = self.seen.identity if self._rule.trust_connection else ""
+        return bool(identity) and identity in map(recent_writes.server_of, branch_ids)
 
     def unknown(self, wanted: Mapping[str, str | None]) -> list[str]:
         """Returns the branches for which the connection has no evidence yet."""
-        seen = self.seen
-        rest = [one for one in wanted if one not in self.found]
-        if rest and seen.foreign:
-            rest = [one for one in rest if one not in seen.foreign]
-        return self._not_committed_here(rest) if seen.is_direct else rest
+        rest = [one for one in wanted if one not in self.found and one not in self.seen.foreign]
+        return self._not_committed_here(rest) if self.seen.is_direct else rest
 
     async def absent(self, wanted: Mapping[str, str | None]) -> dict[str, AbsenceReason]:
         """Returns the branches that the connection lacks, each with the reason."""
@@ -131,24 +125,17 @@ class MarkerChecks:
         """Returns why the connection has said nothing about a write."""
         if isinstance(self.failure, RuntimeError) or not self._rule.trust_connection:
             return EvidenceGap.CANNOT_CHECK
-        return (
-            EvidenceGap.CHECK_FAILED
-            if self.failure and not self.may_recover
-            else EvidenceGap.UNCONFIRMED
-        )
-
-    @property
-    def _server(self) -> str | None:
-        return self.seen.identity or None
+        keeps_failing = self.failure and not self.may_recover
+        return EvidenceGap.CHECK_FAILED if keeps_failing else EvidenceGap.UNCONFIRMED
 
     def _not_committed_here(self, branch_ids: list[str]) -> list[str]:
-        if not (self._server and self._rule.trust_connection):
+        if not ((identity := self.seen.identity) and self._rule.trust_connection):
             return branch_ids
-        return [one for one in branch_ids if not recent_writes.is_committed(one, self._server)]
+        return [one for one in branch_ids if not recent_writes.is_committed(one, identity)]
 
     def _is_lagging(self, branch_id: str) -> bool:
         """Returns whether a missing marker needs no explanation, because the read has to wait."""
-        until_s = self._lagging_until_s.get(branch_id, -math.inf)
+        until_s = self._lagging_until_s.get(branch_id, 0.0)
         return branch_id in self.checkpoints or clock.monotonic() < until_s
 
     async def _explain(self, missing: Mapping[str, str | None]) -> dict[str, AbsenceReason]:
@@ -157,11 +144,10 @@ class MarkerChecks:
         if len(absent) < len(origins):
             here = await resolved(source.origin()) if source.origin else ""
             absent = {one: _compare(text, here) for one, text in origins.items()} | absent
-        expired = _id_time(MARKER_TTL_S_MIN)
+        expired = horizon.as_digits(int((clock.time() - MARKER_TTL_S_MIN) * 1_000))
         for branch_id, absence in list(absent.items()):
-            if absence is AbsenceReason.DELETED or recent_writes.lacks_marker(
-                branch_id, self._server
-            ):
+            has_data = recent_writes.lacks_marker(branch_id, self.seen.identity)
+            if has_data or absence is AbsenceReason.DELETED:
                 self.found.add(branch_id)
                 del absent[branch_id]
             elif absence is AbsenceReason.DELETED_OR_FOREIGN:
@@ -188,11 +174,6 @@ def _compare(origin: str, here: str) -> AbsenceReason:
         return AbsenceReason.LAGGING
     is_neighbour = origin and here and origin.partition("/")[0] == here.partition("/")[0]
     return AbsenceReason.FOREIGN if is_neighbour else AbsenceReason.UNCLEAR
-
-
-def _id_time(age_s: float) -> str:
-    """Returns the time in an id of this age. It selects a policy, and is never evidence."""
-    return horizon.as_digits(int((clock.time() - age_s) * 1_000))
 
 
 def _warn_once(server: str, error: Exception) -> None:

@@ -93,9 +93,8 @@ def last_answer_of(peers: Collection[object]) -> float:
         with ignore(OSError):
             for name in os.listdir("/proc/self/fd"):  # noqa: PTH208 - only the numbers matter
                 with ignore(OSError):  # It is closed, or is no connected socket.
-                    borrowed = _BorrowedSocket(
-                        socket.AF_UNIX, kind, 0, int(name)
-                    )  # fits any address
+                    # The buffer for an AF_UNIX address is large enough for any other family.
+                    borrowed = _BorrowedSocket(socket.AF_UNIX, kind, 0, int(name))
                     if borrowed.getpeername() in peers:
                         latest_s = max(latest_s, last_answer_s(borrowed))
     return latest_s

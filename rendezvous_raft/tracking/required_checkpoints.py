@@ -83,8 +83,6 @@ def choose(requirement: RequiredCheckpoint, state: ServerState) -> CheckpointCho
     if known and known.serves(since_s) and (known.is_recent(state.now_s) or in_snapshot):
         return CheckpointChoice.KNOWN
     would_fall_back = state.falls_back_at_once and (state.has_fallen_back or state.is_lagging)
-    return (
-        CheckpointChoice.FALL_BACK
-        if would_fall_back and requirement.cause is CheckpointCause.FRESH
-        else CheckpointChoice.NEW
-    )
+    if would_fall_back and requirement.cause is CheckpointCause.FRESH:
+        return CheckpointChoice.FALL_BACK
+    return CheckpointChoice.NEW

@@ -50,15 +50,6 @@ class ScriptSession(Session):
         has_served: Returns whether its process is known to have taken a call or a message.
     """
 
-    __slots__ = (
-        "_expiries_s",
-        "_has_served",
-        "_lost_response",
-        "_new_id",
-        "_serves_others",
-        "_sweep_s",
-        "budgets",
-    )
     is_lasting = True
     unprotected = Reason.NO_REQUEST
 

@@ -69,11 +69,9 @@ class StartupRead:
         is_always_fresh = rule.fresh and rule.fresh_paths is None and rule.fresh_tasks is None
         if is_always_fresh and not self._is_covered:
             return RequiredCheckpoint(CheckpointCause.FRESH, self.since_s or self._session.began_s)
-        return (
-            None
-            if self.since_s is None
-            else RequiredCheckpoint(CheckpointCause.STARTUP, self.since_s)
-        )
+        if self.since_s is None:
+            return None
+        return RequiredCheckpoint(CheckpointCause.STARTUP, self.since_s)
 
     def end(self, rules: Sequence[RuleSettings], *, is_final: bool, has_fallen_back: bool) -> None:
         """Charges the budget, and counts a read that goes ahead without a checkpoint."""

@@ -19,10 +19,7 @@ RENEWAL_S = 60.0
 class WaitBudget:
     """The time that a request has spent waiting. Waits that overlap count once."""
 
-    __slots__ = ("_counted_until_s", "_renewal_s", "_spent_s")
-
-    def __init__(self) -> None:
-        self._spent_s = self._counted_until_s = self._renewal_s = 0.0
+    _spent_s = _counted_until_s = _renewal_s = 0.0
 
     def spent_s(self, now_s: float) -> float:
         """Returns what a read that begins now finds used up."""
