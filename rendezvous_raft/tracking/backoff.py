@@ -7,8 +7,8 @@ A remembered failure must not outlive its cause, because reads may be stale in t
 - A success ends the pause.
 - Only a server's explicit refusal lasts longer.
 
-For example, a primary is silent for one second. Requests then skip it for three seconds, and the
-next request tries again. If a late login succeeds in between, the pause ends at once.
+For example, a primary gives no answer for one second. Requests then skip it for three seconds, and
+the next request tries again. If a slow login succeeds in between, the pause ends at once.
 """
 
 from __future__ import annotations
@@ -18,11 +18,12 @@ import math
 from rendezvous_raft.system import clock
 
 FIRST_PAUSE_S = 0.05
-"""The pause after a quick failure. It doubles with each further failure."""
+"""The pause after a quick failure. It doubles with each further one, to spare a failing server."""
 PAUSE_S_MAX = 3.0
 """Protection must return within 5 s of a fault's end. That includes the last failed attempt."""
 COST_FACTOR = 5
-"""A pause lasts this many times as long as the failed attempt, up to `PAUSE_S_MAX`."""
+"""A pause lasts this many times as long as the failed attempt, up to `PAUSE_S_MAX`. Slow failures
+therefore stall an application for only a small share of its time."""
 REFUSAL_S = 60.0
 """The pause after an explicit refusal, whose cause only an operator can remove."""
 

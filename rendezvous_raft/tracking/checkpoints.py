@@ -1,11 +1,15 @@
-"""Gives a read evidence for writes that no context names. It is Raft's ReadIndex for a datastore.
+"""Writes checkpoints, and lets concurrent reads share them, like Raft's ReadIndex.
 
-A checkpoint is a marker without data. A server that shows it has everything that its primary had
-committed when the checkpoint began. So it serves every read that needs the commits up to an earlier
-moment: the start of a fresh request, or the arrival of a full or unreadable context.
+A checkpoint is a marker without data. A replica that shows it has everything that the primary had
+committed when the checkpoint began. A read uses one for writes that no context names: all commits
+before the start of a fresh request, or before the arrival of a full or unreadable context.
 
-A process has one checkpoint in flight for each server that it reads. Reads that need a younger one
-wait for its end, and then share the next. All times are those of this process's monotonic clock.
+The invariant: a read only gets a checkpoint that began after the moment that the read names. For
+example, request A begins a checkpoint, and requests B and C arrive while it is in flight. That
+checkpoint may miss a commit that B and C need. So both wait for its end, and then share the next
+one. The primary therefore gets one checkpoint at a time from each queue, however many reads wait.
+
+All times are those of this process's monotonic clock.
 """
 
 from __future__ import annotations
@@ -23,24 +27,29 @@ from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.sources import CheckpointWriter, NoCheckpoint, RuleSettings
 
 ANSWER_S = 1.0
-"""How long a primary may be silent during a checkpoint, if the read can proceed without it."""
+"""How long a read that fails open waits for each answer of the primary during a checkpoint. The
+limit keeps a dead primary from stalling reads that a replica can serve."""
 GRACE_S = 0.025
-"""A new checkpoint is always a little late. For this time, a read neither moves nor gives up."""
+"""How long a read waits for a new checkpoint before it may fall back or give up. Even a healthy
+replica needs a moment, so without this wait most fresh reads would go to the primary."""
 USABLE_S = 60.0
-"""A request that lasts longer takes another checkpoint, because markers get deleted or lost."""
+"""How long a process relies on a checkpoint. Old markers get deleted, and a read that waits for a
+deleted checkpoint would time out."""
 SKIP_S_MAX = 0.5
-"""How long reads move without a checkpoint, while each one arrives too late to be of use."""
+"""The longest time for which fresh reads fall back without trying a checkpoint. While a replica
+lags, this saves each request a write on the primary and `GRACE_S`."""
 _STEPS_MAX = 3
-"""How many unanswered steps of another read's checkpoint a read waits for."""
+"""A read waits this many timeouts for another read's checkpoint, which may try several servers."""
 
 _committing: ContextVar[CheckpointQueue | None] = ContextVar("rendezvous_checkpoint", default=None)
+"""The queue whose checkpoint the current thread or task is writing."""
 
 
 def note_answer() -> None:
-    """Notes that a server has answered the checkpoint that this context has begun, if any.
+    """Notes that a server has answered a step of the caller's checkpoint, if there is one.
 
-    Reads that wait for that checkpoint keep waiting. If the checkpoint has already failed, as with
-    a login that ends late, the next read tries again without a back-off.
+    Reads that wait for that checkpoint keep waiting. If the checkpoint has already timed out, as
+    with a slow login, the next read tries again without a back-off.
     """
     if (queue := _committing.get()) is not None:
         queue.answered_s = clock.monotonic()
@@ -65,23 +74,28 @@ class Checkpoint:
     """The identity of the primary that has committed the checkpoint."""
 
     def serves(self, since_s: float) -> bool:
-        """Returns whether it is about all that was committed before a moment."""
+        """Returns whether the checkpoint covers all that was committed before a moment."""
         return self.began_s > since_s
 
     def is_recent(self, now_s: float) -> bool:
-        """See `USABLE_S`."""
+        """Returns whether the checkpoint is so young that no writer has deleted its marker."""
         return now_s < self.ended_s + USABLE_S
 
 
 @dataclass(eq=False, slots=True)
 class CheckpointQueue:
-    """The checkpoints for the reads of one rule on one server. Threads and loops can share it."""
+    """The checkpoints for the reads of one rule on one server. Threads and loops can share it.
+
+    The queue also remembers how its checkpoints have fared, so that not every request pays to learn
+    that the primary is down (`backoff`), that the replica lags (`is_lagging`), or that the replica
+    is stuck (`overdue`). None of these counts as evidence for a read.
+    """
 
     _latest: Checkpoint = Checkpoint(-math.inf, -math.inf)
     _in_flight: dict[bool, list[Future[None]]] = field(default_factory=dict)
     """The waiting reads, by kind of driver: a read that blocks its loop cannot wait for a task."""
     backoff: Backoff = field(default_factory=lambda: Backoff(first_s=0.0))
-    """For the primary. It does not grow, because each read during a pause may be stale."""
+    """The pause after a failed commit. It does not grow, because reads may be stale meanwhile."""
     primary: str = ""
     """The identity that a checkpoint writer has last passed to `note_primary`."""
     _overdue: dict[int, Checkpoint] = field(default_factory=dict)
@@ -89,7 +103,7 @@ class CheckpointQueue:
     _lagging_since_s: float = math.inf
     _lagging_until_s: float = -math.inf
     answered_s: float = -math.inf
-    """See `note_answer`."""
+    """When a server last answered a step of a checkpoint."""
 
     async def take(
         self,
@@ -103,10 +117,10 @@ class CheckpointQueue:
         """Returns a checkpoint that began after a moment, or a failure.
 
         Args:
-            writer: Commits a new one.
+            writer: Commits a new checkpoint.
             rule: The rule of the read.
-            since_s: The moment.
-            proceeds: Whether the read goes ahead after a failure. It then has less patience.
+            since_s: The read needs all commits before this moment.
+            proceeds: Whether the read goes ahead after a failure. Its timeout is then shorter.
             is_async: Whether the driver is one for asyncio.
         """
         timeout_s = ANSWER_S + rule.primary_after if proceeds else max(ANSWER_S, rule.timeout)
@@ -146,14 +160,15 @@ class CheckpointQueue:
                 return Checkpoint(now_s, clock.monotonic(), failure=failure)
 
     def is_lagging(self) -> bool:
-        """Returns whether a read would probably move in spite of a new checkpoint."""
+        """Returns whether a read would probably fall back in spite of a new checkpoint."""
         return clock.monotonic() < self._lagging_until_s
 
     def note_use(self, *, has_fallen_back: bool) -> None:
-        """Notes what became of a read with a new checkpoint.
+        """Notes whether a read has fallen back in spite of its new checkpoint.
 
-        The server counts as late for as long again as all such reads have moved. So one slow
-        checkpoint sends no other request to the primary.
+        If all such reads have fallen back for 0.2 s, the replica counts as lagging for another 0.2
+        s, and so on up to `SKIP_S_MAX`. One slow checkpoint therefore sends no other request to the
+        primary.
         """
         now_s = clock.monotonic()
         self._lagging_since_s = min(self._lagging_since_s, now_s) if has_fallen_back else math.inf
@@ -198,7 +213,7 @@ class CheckpointQueue:
         return Checkpoint(began_s, clock.monotonic(), branch_id, primary=self.primary)
 
     def _backs_off(self, failed: Checkpoint) -> bool:
-        """Returns False for the one read that tries a silent primary again."""
+        """Returns whether to skip the checkpoint. Only one read retries an unresponsive primary."""
         is_silent = failed.failure and failed.failure.is_silent
         is_tried = is_silent and self._in_flight and self.answered_s <= failed.ended_s
         return bool(is_tried) or self.backoff.is_active

@@ -1,7 +1,11 @@
-"""Remembers that no node answers, so that not every request pays for finding that out.
+"""Remembers that no node answers, so that not every request waits to find that out.
 
-Anybody can send a context, and a node waits in vain for a false revision. So a call that depends on
-its context proves no outage. A second call without that context has to fail too.
+After a call has timed out, the requests that can do without the cluster skip it for 3 s. Then one
+request tries again, with the usual timeout. An answer ends the outage.
+
+The invariant: no context can feign an outage. For example, a stranger sends a context with a
+revision that the cluster has not reached. The node waits for that revision, and the call times out.
+So the process asks again without the context, and notes an outage only if that call fails too.
 """
 
 from __future__ import annotations
@@ -19,7 +23,8 @@ from rendezvous_raft.tracking import backoff
 from rendezvous_raft.tracking.sync_async import resolved
 
 ANSWER_S = 1.0
-"""How long a request waits for a node if it can do without."""
+"""How long a request waits for a node that it can do without. A retry gets the same time, because a
+shorter one would never reach a distant node."""
 _USED_SHARE = 0.25
 """A call that fails after this share of its timeout has used it up.
 
@@ -27,22 +32,22 @@ A client gives up when its next pause would end too late. The pauses double, and
 each, so that can happen after a third of the time.
 """
 SHARDS_MAX = 256
-"""Shards that an `ClusterOutages` tells apart, by a hash of their name."""
+"""Shards that `ClusterOutages` tells apart, by a hash of their name. This bounds the memory."""
 NO_ANSWER = "no node answers: a recent call has used up its time"
 
 
 class ClusterOutages:
     """The outages of the shards of one cluster.
 
-    The times are in memory that forked processes share, because a worker may fork for each job.
-    So this class keeps the pause of `Backoff.note_timeout` itself.
+    A worker may fork for each job. So the end of each pause is in memory that forked processes
+    share, and not in a `Backoff`.
     """
 
     def __init__(self) -> None:
         self._until_s = memoryview(mmap.mmap(-1, 8 * SHARDS_MAX)).cast("d")
 
     def is_known(self, session: Session) -> bool:
-        """Returns whether a request need not ask its shard."""
+        """Returns whether the request's shard has just failed, so that the request may skip it."""
         return clock.monotonic() < self._until_s[_slot(session)]
 
     def note_attempt(self, session: Session) -> None:
@@ -73,7 +78,7 @@ class ClusterOutages:
         return True
 
     async def check(self, client: Any, session: Session) -> None:
-        """Asks the shard of a request without its context, and notes an outage if that fails."""
+        """Asks the request's shard without the context, and begins or ends the outage."""
         self.note_attempt(session)
         try:
             with use_session(None):
@@ -90,5 +95,5 @@ def _slot(session: Session) -> int:
 
 
 def _is_unanswered(error: RendezvousError) -> bool:
-    """Returns False for an answer about one request, such as that its data is late."""
+    """Returns False for an error that a node has sent, such as a timeout because of lag."""
     return reason_of(error) is Reason.UNAVAILABLE and not isinstance(error, LimitExceeded)

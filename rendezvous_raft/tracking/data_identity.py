@@ -1,7 +1,12 @@
-"""Tells whether a server that lacks a marker is late, or holds other data and will never get it.
+"""Tells whether a server that lacks a marker lags, or holds other data and will never get it.
 
-To take a late replica for another shard means a stale read. The reverse only costs a wait. So any
-sign that the two belong together counts, and an address is never such a sign.
+A context carries each marker with its *origin*, the `DataIdentity.text` of the writer's server. The
+reader compares that origin with the identity of its own server.
+
+Mistaking a lagging replica for another shard causes a stale read. The reverse only costs a wait. So
+any sign that two servers belong together counts, and an address is never such a sign. For example,
+a logical replica in PostgreSQL has its own system identifier. But it has replicated the random id
+that the first writer stored, so it counts as lagging.
 """
 
 from __future__ import annotations
@@ -30,13 +35,14 @@ class DataIdentity:
     """Random ids that writers have stored, the oldest first. They replicate as markers do, so they
     also reach logical replicas, and outlast a failover."""
     is_copy: bool = False
-    """Whether it may replicate a server with which it shares no name."""
+    """Whether the server may replicate a server with another name, as a logical replica does."""
     may_lose_ids: bool = False
-    """Whether ordinary use deletes the ids, so that a late replica can have another one."""
+    """Whether ordinary use, such as a flush, deletes the ids. A lagging replica then has old ids.
+    """
 
     @property
     def text(self) -> str:
-        """What a context says of a write to this server."""
+        """The origin that a context carries for a write to this server."""
         server, stored = next(iter(self.servers), ""), next(iter(self.ids), "")
         return f"{self.kind}.{_short(server)}.{_short(self.database)}.{stored[-ID_LENGTH:]}"
 

@@ -1,14 +1,18 @@
-"""Decides what a read does next: from its evidence, the policy and the time. It does no I/O.
+"""Decides what a read does next, from its evidence, the policy and the time. It does no I/O.
 
 `decide` answers three questions in order:
 
 1. Can waiting still bring the evidence? Then the read waits.
-2. If not, does the policy accept a read without evidence? Then it proceeds, or else it fails.
-3. Is the primary a better place for the read? Then it moves first, and is decided again there.
+2. If not, does the policy accept a read without evidence? Then the read proceeds, or else it fails.
+3. Is the primary a better place for the read? Then the read falls back, and is decided again there.
 
-Two invariants hold for every input. Only a read without a gap in its evidence gets `READ`, so the
-time and the guesses about a cause select nothing but patience. And a policy that lets a read fail
-never shortens a wait that could succeed.
+Two invariants hold for every input. Only a read with complete evidence gets `READ`, so times and
+guesses about a cause never make a read count as fresh. And a read that would fail never cuts short
+a wait that could succeed.
+
+For example, a replica lacks a marker. With the default rule, the read gets `WAIT` until its
+timeout, and then `FAIL`. With the rule of `rendezvous init`, the read gets `FALL_BACK` at once. If
+fallback is impossible, that read gets `WAIT`, and then `PROCEED`.
 """
 
 from __future__ import annotations
@@ -17,7 +21,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 RECENT_S = 60.0
-"""A read that would rather move does not wait for an older write in a cookie."""
+"""A read that prefers the primary does not wait for a cookie's write of this age. Otherwise a stuck
+replica would stall a user's pages until the cookie expires."""
 
 
 class Action(Enum):
@@ -27,7 +32,7 @@ class Action(Enum):
     WAIT = auto()
     FALL_BACK = auto()
     PROCEED = auto()
-    """It reads without evidence, and is counted."""
+    """The read may return stale data, and increments `rendezvous_reads_without_evidence_total`."""
     FAIL = auto()
 
 
@@ -37,23 +42,23 @@ class EvidenceGap(Enum):
     LAGGING = auto()
     """The server lacks a marker."""
     LOST = auto()
-    """It lacks a committed marker and expects none, as after a restore or an eviction."""
+    """The server will probably never get a committed marker, as after a restore or an eviction."""
     DETACHED = auto()
-    """It lacks the marker of a server that it was copied from, and seems not to follow."""
+    """The server is a copy of the writer's database, and does not seem to replicate it."""
     OVERDUE = auto()
-    """It lacks a cookie's marker, for which an earlier page has waited in vain."""
+    """The server still lacks a cookie's marker or a checkpoint for which a read has timed out."""
     UNCOMMITTED = auto()
-    """It lacks the marker of a transaction whose owner waits for this read."""
+    """The marker's transaction is open, and its owner waits for this read."""
     UNCONFIRMED = auto()
-    """The monitors or another look have yet to confirm a write."""
+    """The monitors or another marker check have yet to confirm a write."""
     CHECK_FAILED = auto()
-    """A look has failed, and the next one probably will."""
+    """A marker check has failed, and the next one probably will."""
     NO_TABLE = auto()
-    """The server has no table of markers."""
+    """The server has no marker table."""
     CANNOT_CHECK = auto()
-    """No look on this connection can succeed."""
+    """No marker check on this connection can succeed."""
     OVERFLOW = auto()
-    """The context had no room for the ids of some writes."""
+    """The context was full, and lacks the ids of some writes."""
     NO_CHECKPOINT = auto()
     """The read needs a checkpoint, and no primary has accepted one."""
     UNKNOWN = auto()
@@ -75,9 +80,9 @@ class Evidence:
     """What a read knows about the writes of one request."""
 
     gap: EvidenceGap | None
-    """None: the server has them all."""
+    """None: the server has all the writes."""
     is_cookie: bool = False
-    """Whether that is an earlier request of the same user."""
+    """Whether the writes are those of the user's earlier request, which a cookie names."""
     has_monitors: bool = False
     """Whether a node answers, and the report of a monitor would close the gap."""
     can_fall_back: bool = False
@@ -85,31 +90,32 @@ class Evidence:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
-    """What the rules say."""
+    """What the rules file says about a read that lacks evidence."""
 
     rule_proceeds: bool = False
-    """`on_timeout` of the datastore."""
+    """Whether the datastore's rule has `on_timeout = "proceed"`."""
     request_proceeds: bool = False
-    """`on_timeout` of `[[receive]]`, for a call."""
+    """Whether the request fails open, as with `on_timeout = "proceed"` in `[[receive]]`."""
     prefers_primary: bool = False
+    """Whether the rule allows fallback, with `when_late = "primary"`."""
     primary_after_s: float = 0.0
 
     @property
     def never_fails(self) -> bool:
-        """Whether the rule has chosen an answer over both a wait and an error, as `init` does."""
+        """Whether the rule both falls back and fails open, like those of `rendezvous init`."""
         return self.rule_proceeds and self.prefers_primary
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timing:
-    """The time of a request, in seconds."""
+    """A request's time limit, and how much of it is used, in seconds."""
 
     limit_s: float
     left_s: float
     waited_s: float = 0.0
-    """What all its reads have waited, for whichever writes."""
+    """How long all reads of the request have waited."""
     age_s: float = 0.0
-    """Since the youngest missing write began. 0: not known."""
+    """The time since the youngest missing write began. 0: not known."""
     has_paused: bool = False
     """Whether this read has waited at all."""
 
@@ -122,18 +128,20 @@ _MISSING = {
     EvidenceGap.UNCOMMITTED,
     EvidenceGap.NO_CHECKPOINT,
 }
+"""The gaps for which a read falls back after `primary_after`, even if it could keep waiting."""
 _HARMLESS = {EvidenceGap.NO_NODE, EvidenceGap.UNWATCHED, EvidenceGap.NAMELESS}
-"""These neither fail a read nor move it. An outage of ours must not overload the primary."""
+"""The gaps that cause no error and no fallback. A cluster outage must not overload the primary."""
 _FINAL = _HARMLESS | {
     EvidenceGap.UNKNOWN,
     EvidenceGap.OLD_SNAPSHOT,
     EvidenceGap.REFUSED,
     EvidenceGap.NO_CHECKPOINT,
 }
+"""The gaps that no wait can close."""
 
 
 def decide(evidence: Evidence, policy: Policy, timing: Timing) -> Action:
-    """Returns the next step of a read. If a move fails, ask again without `can_fall_back`."""
+    """Returns a read's next step. If a fallback fails, ask again without `can_fall_back`."""
     if evidence.gap is None:
         return Action.READ
     if _is_worth_waiting(evidence, policy, timing):
@@ -168,8 +176,8 @@ def _is_worth_waiting(evidence: Evidence, policy: Policy, timing: Timing) -> boo
 def _is_futile(evidence: Evidence, policy: Policy, timing: Timing) -> bool:
     """Returns whether a wait would probably only delay a counted read."""
     gap = evidence.gap
-    is_blind = gap in {EvidenceGap.CHECK_FAILED, EvidenceGap.NO_TABLE} and not evidence.has_monitors
-    if gap is EvidenceGap.UNCOMMITTED or is_blind:
+    no_check = gap in {EvidenceGap.CHECK_FAILED, EvidenceGap.NO_TABLE} and not evidence.has_monitors
+    if gap is EvidenceGap.UNCOMMITTED or no_check:
         return True
     return policy.prefers_primary and (
         gap in {EvidenceGap.NO_TABLE, EvidenceGap.OVERFLOW}

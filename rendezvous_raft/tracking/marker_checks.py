@@ -1,4 +1,13 @@
-"""Looks for markers on the connection of a read: steps 2 and 3 of `reads.py`."""
+"""Checks which markers a read's connection lacks, and finds out why each one is missing.
+
+A missing marker does not always mean lag. For example, a request writes to shard 1, and then reads
+a replica of shard 2. That replica will never get the marker, and the read need not wait. Writers
+also delete old markers, and record that in the horizon.
+
+The invariant: a marker stops blocking a read only if the server has shown it, has committed its
+write for this process, has a horizon that covers it, or holds other data. A failed check proves
+nothing, and raises no error in the application.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +33,14 @@ from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.writes import recent_writes
 
 EXPLAINED_S = 0.1
-"""How long a read trusts the finding that a marker is only late. A new one costs more queries."""
+"""How long a waiting read assumes that lag still explains a missing marker. Asking why after every
+check would at least double the read's queries."""
 
 _log = Logger("rendezvous_raft.tracking.reads")  # as applications have configured it
 
 
 class MarkerChecks:
-    """Finds out which markers one connection lacks."""
+    """The marker checks of one read. The connection's `SeenMarkers` keeps their results."""
 
     def __init__(self, session: Session, rule: RuleSettings, source: Source) -> None:
         self._session, self._rule, self._source = session, rule, source
@@ -44,11 +54,12 @@ class MarkerChecks:
         if snapshot is not None and self.in_snapshot:
             self.found = snapshot.covered
         self.failure: Exception | None = None
-        """Why the last look has failed."""
+        """Why the last check has failed."""
         self.may_recover = False
-        """Whether that look was the first in a row to fail, and has only lost its connection."""
+        """Whether that check was the first in a row to fail, and has only lost its connection."""
         self.checkpoints: set[str] = set()
-        """Markers whose absence nothing excuses, because the primary may be the wrong one."""
+        """Ids that count as lagging whenever they are missing. "Another shard" is no excuse for a
+        checkpoint, because the process may have written it to the wrong primary."""
         self._has_lost: bool | None = None
         self._lagging_until_s: dict[str, float] = {}
 
@@ -101,7 +112,7 @@ class MarkerChecks:
         return any(write.is_missed_on[source.server] for _, write in pending)
 
     async def hold(self, wanted: Iterable[str]) -> dict[str, AbsenceReason]:
-        """Keeps the server that has shown the markers for the read, or returns them as absent."""
+        """Pins a pooler's server for the read. Returns the markers as absent if that fails."""
         hold, shown = self._source.hold, [one for one in wanted if one in self.found]
         try:
             if hold is None or not shown or await hold(self._rule, shown):
@@ -113,7 +124,7 @@ class MarkerChecks:
         return dict.fromkeys(shown, AbsenceReason.LAGGING)
 
     async def has_lost(self, branch_ids: Iterable[str]) -> bool:
-        """See `Source.has_lost`. A read asks once."""
+        """Returns whether replication is unlikely to bring these markers. A read asks once."""
         if self._has_lost is None:
             self._has_lost, ask = self.seen.is_primary, self._source.has_lost
             if ask is not None and not self._has_lost:
@@ -139,6 +150,7 @@ class MarkerChecks:
         return branch_id in self.checkpoints or clock.monotonic() < until_s
 
     async def _explain(self, missing: Mapping[str, str | None]) -> dict[str, AbsenceReason]:
+        """Returns why markers are missing. Leaves out those that the read need not wait for."""
         source, origins = self._source, {one: text or "" for one, text in missing.items()}
         absent = dict(await source.explain(self._rule, origins)) if source.explain else {}
         if len(absent) < len(origins):
@@ -178,4 +190,4 @@ def _compare(origin: str, here: str) -> AbsenceReason:
 
 def _warn_once(server: str, error: Exception) -> None:
     if missing_evidence.reported.add((EvidenceGap.CHECK_FAILED, server)):
-        _log.warning("Cannot look for markers on %s: %s", server, error)
+        _log.warning("Cannot check for markers on %s: %s", server, error)

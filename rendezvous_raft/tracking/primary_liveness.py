@@ -1,8 +1,8 @@
 """Tells a distant primary from a dead one, so that one time limit suits every distance.
 
 A login with TLS and a password takes about seven round trips, which is two seconds between
-continents. But a distant server answers after each round trip, and a dead server never does. So our
-limits apply to the server's silence, and not to the duration of a login or a step.
+continents. But a distant server answers after each round trip, and a dead server never does. So a
+time limit counts from the server's last answer, and not from the start of a login or a statement.
 
 Drivers report no progress during a login, so this module asks Linux when the process last received
 data from the server. It sends nothing: MySQL blocks a host that opens connections without logging
@@ -27,7 +27,8 @@ from typing import Any
 from rendezvous_raft.system import clock
 
 EXTENSION_S_MAX = 5.0
-"""How far answers can extend a limit. It allows for 16 more round trips of 300 ms."""
+"""How far answers can extend a time limit, so that a login cannot stall a request forever. It
+allows for 16 more round trips of 300 ms."""
 _TCP_INFO = struct.Struct("52xI72xQ")
 """The fields `tcpi_last_data_recv`, in milliseconds, and `tcpi_bytes_received`."""
 
@@ -35,9 +36,9 @@ _TCP_INFO = struct.Struct("52xI72xQ")
 async def wait_for_login(
     login: futures.Future[Any] | asyncio.Future[Any], host: str, port: int, timeout_s: float
 ) -> bool:
-    """Returns whether a login has ended before its server was silent for `timeout_s`.
+    """Waits for a login. Returns False once its server has sent nothing for `timeout_s`.
 
-    It never cancels the login, so the caller can keep a late connection for the next request. For
+    It never cancels the login, so the caller can keep a slow connection for the next request. For
     the future of a thread, the coroutine blocks and never suspends.
     """
     began_s = clock.monotonic()

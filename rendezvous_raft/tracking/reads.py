@@ -1,15 +1,23 @@
-"""Gathers the evidence for a read. The server that is read is the witness.
+"""Delays a read until its server has the writes that the read's request needs.
 
-1. The request has no write for the data of this server: read, without any call.
-2. This connection leads to the primary that has committed the writes: read.
-3. Look for their markers on the connection, in the snapshot of the read. One look serves the rest
-   of the request.
-4. They are missing: name the gap, and do what `decision.py` says: wait, move, proceed or fail.
+The instrumentation of each datastore calls `Reader.wait` before a query. The wait has four steps:
 
-A fresh read, and one whose context is full or unreadable, also needs a marker that no context
-names. Before step 3, it gets the checkpoint that `required_checkpoints.py` chooses.
+1. If the request has no write for this data, the read goes ahead without any call.
+2. The same holds if the connection leads to the primary that has committed the writes.
+3. Otherwise the reader checks for the writes' markers on the read's own connection. A marker that
+   the check finds is evidence for the rest of the request.
+4. If a marker is missing, `decision.py` says whether the read waits and checks again, falls back to
+   the primary, proceeds or fails.
 
-The time for waiting and moving is one budget for the whole request.
+A fresh read also needs writes that no context names, and so does a read whose context is full or
+unreadable. Before step 3, such a read gets a checkpoint: an empty write on the primary, whose
+marker stands for all earlier commits.
+
+The invariant: a read has evidence, raises an error, or is *counted*, which means that it increments
+`rendezvous_reads_without_evidence_total`.
+
+All reads of a request share one time limit. For example, with `timeout = 5` and a stuck replica, a
+request's first read waits for 5 s, and its second read checks only once.
 """
 
 from __future__ import annotations
@@ -67,19 +75,24 @@ if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client
 
 PAUSE_SHARE = 0.2
-"""The pause between two looks, as a share of the time that the read has waited."""
+"""The pause between two marker checks, as a share of the time that the read has waited."""
 PAUSE_S_MIN = 0.001
+"""The first pause. Without it, a waiting read would spin."""
 PAUSE_S_MAX = 0.25
+"""The longest pause, so that even a long wait ends soon after its write has arrived."""
 STEADY_PAUSE_S = 0.007
-"""Where the pauses stop growing. On average, a read notices a write half of this time late."""
+"""The pauses stop growing here, so that a read notices its write within a few milliseconds."""
 STEADY_CHECKS = 300
-"""After so many of these pauses, they grow again, so that a long wait needs few more looks."""
+"""After this many steady pauses, the pauses grow again. That limits the load on a stuck replica."""
 NODE_PAUSE_S_MIN = 0.05
-"""The shortest pause that a read spends in a wait at its node, which the monitors can end."""
+"""The shortest wait at a node. A monitor's report ends that wait early, so shorter waits would only
+add calls."""
 LAGGING_S = 0.5
-"""How long the reads of a request stay on the primary before they try their replica again."""
+"""How long a request's reads keep falling back before they check their replica again. Otherwise
+each of those reads would cost a marker check on the lagging replica."""
 FREE_S = 0.1
-"""A shorter wait is ordinary replication. It does not bring a long request closer to an error."""
+"""Lag up to this time is ordinary. A read that can fail does not charge such a wait to its request,
+because the many short waits of a long request would add up to an error."""
 QUEUES_MAX = 1_000
 """Checkpoint queues that a `Reader` keeps. This bounds the memory if addresses keep changing."""
 
@@ -89,16 +102,17 @@ _NO_TIME = Timing(limit_s=0.0, left_s=0.0, has_paused=True)
 _UNCOMMITTED = "no replica has an uncommitted write. Send such reads to the primary"
 _fallbacks: Counter[str] = Counter()
 _overdue = missing_evidence.ExpiringSet()
-"""A hash of each server and markers of a cookie for which a page has waited in vain."""
+"""Hashes of a server and a cookie's markers for which a page has timed out. The user's next pages
+need not stall for the same markers."""
 
 
 def moved_reads() -> dict[str, int]:
-    """Returns for each service how many reads this process has moved to a primary."""
+    """Returns for each service how many reads of this process have fallen back to a primary."""
     return dict(_fallbacks)
 
 
 class Reader:
-    """Lets the reads of one instrumentor wait. Without clients, it is standalone."""
+    """Makes the reads of one instrumentor wait. Without clients, the reader is standalone."""
 
     def __init__(
         self,
@@ -116,7 +130,7 @@ class Reader:
         ]
         self.is_standalone = client is None
         self.observes = observations.is_on()
-        """Whether reads only report what they find, and neither wait, move nor fail."""
+        """Whether `--observe` is on: reads report what they find, and never wait or fail."""
 
     def is_idle(self, session: Session) -> bool:
         """Returns whether no read of the request has anything to wait for."""
@@ -141,13 +155,13 @@ class Reader:
 
         Args:
             rules: The rules for the data of the read.
-            source: None: the datastore has no markers to look for, so the monitors decide.
+            source: None: the datastore has no markers to check for, so the monitors decide.
             is_async: Whether the driver is one for asyncio.
             decides: False: the caller only chooses a server. A read without evidence neither fails
                 nor is counted, because it waits again when it is sent.
 
         Returns:
-            Whether `source.move` has chosen another server, which needs its own wait.
+            Whether the read falls back. The caller must then wait again, on the primary.
 
         Raises:
             RendezvousError: Do not read.
@@ -183,17 +197,17 @@ class Reader:
         return has_fallen_back
 
     def charge(self, began_s: float) -> None:
-        """Charges the current request for the time since then, in which a primary was silent."""
+        """Charges the request's wait budgets for a failed fallback that began at `began_s`."""
         if (session := current_session()) is not None:
             shared, now_s = read_state_of(session), clock.monotonic()
             shared.budget.charge(began_s, now_s)
             shared.cookie_budget.charge(began_s, now_s)
 
     def sufficient_markers(self, session: Session, rule: RuleSettings) -> list[str] | None:
-        """Returns markers that are evidence for a read, if a look on its connection finds them all.
+        """Returns the markers that are all the evidence for a read, if its server has them.
 
-        A driver may send that look together with a read that it can repeat. If the look finds less,
-        it discards the result, and calls `wait`. None: call `wait` at once.
+        A driver may send the marker check together with a read that it can repeat. If a marker is
+        missing, the driver discards the result and calls `wait`. None: call `wait` at once.
         """
         if session.reads is not None or self.observes or not rule.trust_connection:
             return None  # after one wait, the request probably has to wait again
@@ -222,16 +236,17 @@ class Reader:
     async def check_ahead(
         self, session: Session, rule: RuleSettings, source: Source, markers: Mapping[str, str]
     ) -> None:
-        """Looks once, so that the witness of the source knows these markers for later reads."""
+        """Checks for markers without waiting. The connection remembers them for later reads."""
         await MarkerChecks(session, rule, source).absent(markers)
 
     def _startup_session(self, session: Session) -> ScriptSession | None:
+        """Returns the session if it is that of a script, or of a server that is still starting."""
         if isinstance(session, ScriptSession) and session.is_starting and not self.observes:
             return session
         return None
 
     async def _observe(self, session: Session, rule: RuleSettings, source: Source | None) -> None:
-        """Looks once for the markers that the context names. No node can delay the read."""
+        """Checks once for the context's markers, and records whether the read is stale."""
         requests, answers = _requests_of(session), session.reads.node_answers
         if source is None:
             if cluster := self._clusters[False]:
@@ -286,10 +301,16 @@ class _Problem(NamedTuple):
 
 
 class _Read:
-    """One read of the data of one rule."""
+    """The wait of one read for the data of one rule.
+
+    The read has one `RequiredWrites` for its request, one for each earlier request that it follows,
+    and one for its checkpoint. `wait` and `wait_for_monitors` collect those that stay without
+    evidence in `problems`. `conclude` then raises an error or counts the read.
+    """
 
     _source: Source
     _checks: MarkerChecks
+    """Only `wait` sets these two, because `wait_for_monitors` uses no connection."""
 
     def __init__(
         self,
@@ -320,7 +341,7 @@ class _Read:
         self.problems: list[_Problem] = []
 
     async def wait(self, source: Source, queue_for: Callable[..., CheckpointQueue]) -> bool:
-        """Steps 1 to 4. Returns whether the read has moved."""
+        """Runs the module's steps 1 to 4. Returns whether the read falls back to the primary."""
         checks = MarkerChecks(self._session, self._rule, source)
         self._source, self._checks = source, checks
         pending: Collection[RequiredWrites] = self._required
@@ -338,9 +359,9 @@ class _Read:
                         await required.ask(self._left_s(required), is_blocked=False)
             if added is not None and (failure := added.checkpoint.failure):
                 if not failure.is_silent:
-                    await self._act(added, EvidenceGap.NO_CHECKPOINT)
+                    await self._decide(added, EvidenceGap.NO_CHECKPOINT)
                 self._note_no_checkpoint(source.server, added)
-            while blocked := await self._round(pending):
+            while blocked := await self._check_once(pending):
                 await self._pause(blocked)
                 pending = blocked
             if source.snapshot is not None:
@@ -351,12 +372,12 @@ class _Read:
                 if uncertainty := required.uncertainty():
                     gap = required.gap_of(uncertainty)
                     if not (uncertainty is required.error and required.is_complete):
-                        await self._act(required, gap)
+                        await self._decide(required, gap)
                     self.problems.append(_Problem(required, gap, uncertainty))
         except _FellBack:
             _count_fallback(self._rule.service)
             self._note_use(added, has_fallen_back=True)
-            if misses_own:  # Our connection to the primary is outside of that transaction too.
+            if misses_own:  # A fallback connection is outside of that transaction too.
                 unprotected.count(Reason.OWN_TRANSACTION, self._rule.service, _UNCOMMITTED)
             return True
         finally:
@@ -402,11 +423,11 @@ class _Read:
         if self._startup is not None:
             self._startup.is_counted = True
         warning = str(error).removeprefix("nothing was read: ")
-        is_news = not self._shared.has_warned
+        is_first = not self._shared.has_warned
         if remedy := missing_evidence.REMEDIES.get(gap):
             warning += f". {remedy}. Further such reads are only counted"
-            is_news = missing_evidence.reported.add((gap, self._rule.service))
-        warning = f"at {place_in_application()}, {warning}" if is_news else ""
+            is_first = missing_evidence.reported.add((gap, self._rule.service))
+        warning = f"at {place_in_application()}, {warning}" if is_first else ""
         reason = Reason.COOKIE if self._is_cookie(required) else evidence.reason_of(error)
         reason = Reason.NO_REQUEST if _is_optional(required) else reason
         evidence.count(reason or Reason.UNAVAILABLE, warning)
@@ -432,10 +453,10 @@ class _Read:
     async def _add_checkpoint(
         self, queue_for: Callable[..., CheckpointQueue], requirement: RequiredCheckpoint
     ) -> CheckpointWrites | None:
-        """Adds a checkpoint to the needs of the read, unless its server is the primary.
+        """Adds a checkpoint to the required writes, unless the read's server is the primary.
 
         Raises:
-            _FellBack: The replica is known to be late, and the primary needs no checkpoint.
+            _FellBack: The replica is known to lag, and the primary needs no checkpoint.
         """
         rule, added = self._rule, CheckpointWrites(self._session, self._rule, requirement.cause)
         if self._source.upstream is not None and rule.trust_connection:
@@ -462,7 +483,7 @@ class _Read:
                 checkpoint = self._shared.checkpoints[queue] = await queue.take(
                     writer, rule, requirement.since_s, proceeds=proceeds, is_async=self._is_async
                 )
-                if checkpoint.failure is None:  # A distant primary leaves the replica its time.
+                if checkpoint.failure is None:  # A slow commit must not use up the wait budget.
                     self._began_s = max(self._began_s, checkpoint.ended_s - FREE_S)
             added.use(checkpoint, queue)
         if added.checkpoint.failure is None:
@@ -470,7 +491,7 @@ class _Read:
             for required in self._repairs:
                 required.note_repair()
         elif self._repairs and requirement.cause is not CheckpointCause.FRESH:
-            return None  # The doubt about the context names the cause better.
+            return None  # `RequiredWrites.uncertainty` names the cause better.
         self._required.append(added)
         return added
 
@@ -486,7 +507,7 @@ class _Read:
         )
 
     def _note_use(self, added: CheckpointWrites | None, *, has_fallen_back: bool) -> None:
-        """Tells a line what became of the request's first read with one of its checkpoints."""
+        """Tells the queue whether the request's first read with a checkpoint has fallen back."""
         if added and added.queue and added.checkpoint is not self._shared.last_used:
             self._shared.last_used = added.checkpoint
             added.queue.note_use(has_fallen_back=has_fallen_back)
@@ -495,8 +516,10 @@ class _Read:
         error = missing_evidence.no_checkpoint(server, required.checkpoint.failure)
         self.problems.append(_Problem(required, EvidenceGap.NO_CHECKPOINT, error))
 
-    async def _round(self, pending: Collection[RequiredWrites]) -> dict[RequiredWrites, _Lacking]:
-        """Looks once. Returns the requests that still block the read, each with its blockers."""
+    async def _check_once(
+        self, pending: Collection[RequiredWrites]
+    ) -> dict[RequiredWrites, _Lacking]:
+        """Checks for the markers. Returns the writes that the read keeps waiting for."""
         by_request = {one: one.wanted(in_snapshot=self._checks.in_snapshot) for one in pending}
         wanted = {branch: origin for one in by_request.values() for branch, origin in one.items()}
         until_s = self._checks.seen.lagging_until_s
@@ -517,12 +540,12 @@ class _Read:
             elif (blockers := required.blockers(lacking)) or required.needs_wait:
                 blocked[required] = {one: lacking[one] for one in blockers}
             else:
-                self._note_unwatched(required, lacking)
+                self._note_unclear_server(required, lacking)
         for required, lacking in list(blocked.items()):
             if _grace_s(required) > 0 and self._checks.failure is None:
                 continue
             gap = await self._gap(required, lacking)
-            if await self._act(required, gap, lacking) is not Action.WAIT:
+            if await self._decide(required, gap, lacking) is not Action.WAIT:
                 self._give_up(required, gap, blocked.pop(required))
         return blocked
 
@@ -530,7 +553,7 @@ class _Read:
         """Returns why these branches block the read."""
         if required.is_refused:
             return EvidenceGap.REFUSED
-        awaited = [one for one in lacking if not self._waits_for_us(required, one)]
+        awaited = [one for one in lacking if not self._stays_uncommitted(required, one)]
         if awaited == [UNCONFIRMED]:
             return EvidenceGap.OVERFLOW
         if lacking and isinstance(self._checks.failure, MissingTable) and required.names(lacking):
@@ -542,7 +565,7 @@ class _Read:
         return await self._why_missing(required, awaited)
 
     async def _why_missing(self, required: RequiredWrites, awaited: list[str]) -> EvidenceGap:
-        """Returns the likely reason why a look has not found these markers."""
+        """Returns the likely reason why a check has not found these markers."""
         if isinstance(required, CheckpointWrites):
             if required.queue and (overdue := required.queue.overdue(required.checkpoint)):
                 self._checks.checkpoints.update(overdue)
@@ -559,20 +582,24 @@ class _Read:
         is_overdue = self._is_cookie(required) and hash((self._source.server, *awaited)) in _overdue
         return EvidenceGap.OVERDUE if is_overdue else EvidenceGap.LAGGING
 
-    def _waits_for_us(self, required: RequiredWrites, branch_id: str) -> bool:
+    def _stays_uncommitted(self, required: RequiredWrites, branch_id: str) -> bool:
         """Returns whether the transaction of a marker stays open while this read waits."""
         if self._is_cookie(required):
             return recent_writes.is_left_open(branch_id, is_async=self._is_async)
         return branch_id in required.session.callers_open
 
-    async def _act(
+    async def _decide(
         self, required: RequiredWrites, gap: EvidenceGap, lacking: _Lacking | None = None
     ) -> Action:
-        """Returns the decision for a read that stays on its server, or raises `_FellBack`."""
+        """Raises `_FellBack`, or returns what the read does on its own server.
+
+        Without `lacking`, the gap concerns no particular branch, so no monitor can close it.
+        """
         has_monitors = lacking is not None and required.monitors_can_confirm(lacking)
         known = Evidence(gap=gap, is_cookie=self._is_cookie(required), has_monitors=has_monitors)
         policy, timing = self._policy(), self._timing(required, lacking or ())
         staying = decide(known, policy, timing)
+        # A read that waits only to ask the monitors once keeps its pause short.
         after_pause = decide(known, policy, replace(timing, has_paused=True))
         self._is_last_chance = staying is not after_pause
         action = decide(replace(known, can_fall_back=self._can_fall_back()), policy, timing)
@@ -585,6 +612,7 @@ class _Read:
         return bool(self._source.move) and not self._source.snapshot and self._rule.trust_connection
 
     async def _fall_back(self, blockers: Collection[RequiredWrites]) -> bool:
+        """Tries to send the read to the primary, and returns whether that has worked."""
         choose_primary = self._source.move
         if not (choose_primary and self._can_fall_back()) or all(map(_is_optional, blockers)):
             return False
@@ -592,7 +620,7 @@ class _Read:
         return await choose_primary(self._rule, max(map(self._left_s, blockers)))
 
     async def _pause(self, blocked: Mapping[RequiredWrites, _Lacking]) -> None:
-        """Lets time pass: in a wait at the node if the monitors can end it, or else asleep."""
+        """Waits at the node if a monitor's report can unblock the read, and sleeps otherwise."""
         self._has_paused = True
         left_s = 0.0 if self._is_last_chance else max(min(map(self._left_s, blocked)), 0.0)
         left_s, waited_s = max(left_s, *map(_grace_s, blocked)), clock.monotonic() - self._began_s
@@ -614,11 +642,11 @@ class _Read:
     def _give_up(self, required: RequiredWrites, gap: EvidenceGap, lacking: _Lacking) -> None:
         """Notes the problem of a request for whose writes the read does not wait any longer."""
         first = next(iter(lacking), "of a request that the cluster no longer holds")
-        is_blind = set(lacking.values()) == {AbsenceReason.UNCHECKED}
+        is_unchecked = set(lacking.values()) == {AbsenceReason.UNCHECKED}
         limit_s, has_time = self._limit_s(required), self._left_s(required) > 0
         if gap is EvidenceGap.REFUSED and required.error:
             error = required.error
-        elif is_blind and (not required.has_node or (self._checks.failure and has_time)):
+        elif is_unchecked and (not required.has_node or (self._checks.failure and has_time)):
             reason = Reason.UNAVAILABLE if required.error else Reason.CANNOT_KNOW
             cause = required.error or self._checks.failure
             error = missing_evidence.unseen(self._source.server, first, cause, reason)
@@ -633,13 +661,13 @@ class _Read:
             has_waited = is_lagging and clock.monotonic() - self._began_s >= limit_s
             if required.queue and (has_waited or gap is EvidenceGap.OVERDUE):
                 required.queue.note_overdue(required.checkpoint, limit_s)
-        # The age keeps a context from spoiling the wait for a write that is yet to be made.
+        # The age check keeps a forged context from marking a future write as overdue.
         elif is_lagging and self._is_cookie(required) and _age_s(lacking) >= limit_s:
             _overdue.add(hash((self._source.server, *lacking)))
             gap = EvidenceGap.OVERDUE
         self.problems.append(_Problem(required, gap, error))
 
-    def _note_unwatched(self, required: RequiredWrites, lacking: _Lacking) -> None:
+    def _note_unclear_server(self, required: RequiredWrites, lacking: _Lacking) -> None:
         """Reports a server that lacks a write, but may hold other data."""
         server = self._source.server
         if nameless := [one for one in lacking if lacking[one] is AbsenceReason.PROBABLY_FOREIGN]:
@@ -666,9 +694,9 @@ class _Read:
         )
 
     def _is_passed_on(self, request: Session) -> bool:
-        """Returns whether these are a cookie's markers from a context, without their requests.
+        """Returns whether a session holds the markers of a cookie that a caller has passed on.
 
-        A node knows branches only by their request, so it cannot vouch for them.
+        Those markers arrive without their request ids, so no node can find their branches.
         """
         is_cookie = request is not self._session and self._cookie_limit_s is not None
         return is_cookie and request.request_id == self._session.request_id
@@ -695,6 +723,7 @@ class _Read:
         return self._limit_s(required) - spent_s
 
     def _charge(self) -> None:
+        """Charges the time of this read to the request's wait budgets."""
         if not (self._has_paused or self._has_tried_fallback):
             return
         now_s = clock.monotonic()
@@ -707,7 +736,7 @@ class _Read:
 
 
 class _FellBack(Exception):
-    """The read goes to the primary."""
+    """Ends a wait because the read falls back to the primary."""
 
 
 def _requests_of(session: Session) -> list[Session]:
@@ -724,7 +753,7 @@ def _fresh_since_s(session: Session, rule: RuleSettings) -> float | None:
 
 
 def _is_optional(required: RequiredWrites) -> bool:
-    """Returns whether this is a checkpoint that only saves a read from being counted."""
+    """Returns whether this is a script's checkpoint, which the application has not asked for."""
     return isinstance(required, CheckpointWrites) and required.cause is CheckpointCause.STARTUP
 
 

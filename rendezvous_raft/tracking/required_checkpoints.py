@@ -1,8 +1,13 @@
-"""Chooses the checkpoint of a read. Like `decision.py`, it does no I/O and reads no clock.
+"""Chooses whether a read needs a new checkpoint. It does no I/O and reads no clock.
 
-`strictest_of` says after which moment the checkpoint must begin, and `choose` says where the read gets
-such a checkpoint. One invariant holds for every input: a read never relies on a checkpoint, or on a
-snapshot of the primary, that began before the latest of its causes.
+A checkpoint is an empty write on the primary. A replica that has it also has every earlier commit.
+`strictest_of` says after which moment a read's checkpoint must begin, and `choose` says where the
+read gets such a checkpoint.
+
+The invariant: a read never relies on a checkpoint, or on a snapshot of the primary, that began
+before that moment. For example, a fresh request's first read writes a checkpoint, and its second
+read reuses it. Then a response arrives with an unreadable context. The called service may have
+written, so the third read needs a new checkpoint.
 """
 
 from __future__ import annotations
@@ -24,7 +29,7 @@ class CheckpointCause(Enum):
     COOKIE = auto()
     """An incomplete cookie has arrived. No read fails because of a cookie."""
     STARTUP = auto()
-    """The read belongs to no request, and would otherwise be counted. See `startup_reads.py`."""
+    """A script or a starting server reads outside of any request (`startup_reads.py`)."""
 
 
 class RequiredCheckpoint(NamedTuple):
@@ -45,9 +50,9 @@ class ServerState(NamedTuple):
     known: Checkpoint | None = None
     """The request's last checkpoint for this server. It may have failed."""
     has_fallen_back: bool = False
-    """Whether a read of this request has just left the server."""
+    """Whether a read of this request has just fallen back from the server."""
     is_lagging: bool = False
-    """Whether the reads of other requests have just left it in spite of their checkpoints."""
+    """Whether reads of other requests have just fallen back in spite of their checkpoints."""
     falls_back_at_once: bool = False
     """Whether the rule prefers the primary to any wait."""
 
@@ -60,19 +65,21 @@ class CheckpointChoice(Enum):
     NONE = auto()
     """The server is the primary, and has every commit."""
     KNOWN = auto()
+    """Reuse the request's last checkpoint."""
     FALL_BACK = auto()
-    """Move to the primary without a checkpoint. If the read cannot move, take a new one."""
+    """Fall back to the primary without a checkpoint. If that fails, continue as for `NEW`."""
     NEW = auto()
+    """Take a checkpoint from the server's `CheckpointQueue`."""
 
 
 def strictest_of(requirements: Sequence[RequiredCheckpoint]) -> RequiredCheckpoint:
-    """Returns the one demand that meets all: the strictest cause, with the latest moment."""
+    """Returns one requirement that covers all: the strictest cause, with the latest moment."""
     cause = min((one.cause for one in requirements), key=lambda one: one.value)
     return RequiredCheckpoint(cause, max(one.since_s for one in requirements))
 
 
 def choose(requirement: RequiredCheckpoint, state: ServerState) -> CheckpointChoice:
-    """Returns how a read meets its demand."""
+    """Returns where a read gets the checkpoint that it requires."""
     since_s, snapshot_s, known = requirement.since_s, state.snapshot_s, state.known
     if not state.has_fallen_back and (snapshot_s is None or snapshot_s > since_s):
         if state.is_primary is None:

@@ -1,7 +1,14 @@
-"""Says which writes of one request a read needs: those that the context names, and those of others.
+"""Says which writes of one request a read must see.
 
-Without a cluster, the context is all there is. With one, a node supplies the ids of the writes that
-the context may lack, and the monitors vouch for writes that the reader cannot check itself.
+The request's context names the markers of the writes that its sender knew of. A standalone process
+has only that list. With a cluster, a node adds the writes that the context lacks, and the monitors
+confirm the writes that the reader cannot check for itself.
+
+For example, a service calls A and B in parallel. A writes, and then B reads. B's context cannot
+name that write, so B asks its node for the request's branches, and checks for A's marker too.
+
+The invariant: if the context admits to *unnamed* writes, and neither a node nor a checkpoint covers
+them, `RequiredWrites.uncertainty` returns an error. The read then has no evidence.
 """
 
 from __future__ import annotations
@@ -46,7 +53,8 @@ if TYPE_CHECKING:
 POLL_TIMEOUT_S = 0.001
 """The timeout of a wait that only asks for the state."""
 ASK_AGAIN_S = 0.25
-"""How often a blocked read asks the node again. A branch may be withdrawn."""
+"""How often a blocked read asks the node again. The write may have been rolled back, and the read
+would otherwise wait for it until its timeout."""
 
 
 @dataclass(slots=True)
@@ -59,11 +67,12 @@ class NodeAnswer:
     markers: dict[str, str] = field(default_factory=dict)
     """The origin of each write with a marker beside it."""
     others: dict[str, bool] = field(default_factory=dict)
-    """The other branches, such as those of shims, and whether a monitor looks for their marker."""
+    """The other branches, such as those of shims, each with whether a monitor closes it."""
     closed: set[str] = field(default_factory=set)
     withdrawn: set[str] = field(default_factory=set)
+    """The branches whose writes were rolled back."""
     needs_wait: bool = False
-    """Whether only a wait can tell what is missing."""
+    """Whether the cluster has dropped the request, so that only a wait can tell what is missing."""
 
 
 @dataclass(slots=True)
@@ -80,14 +89,14 @@ class NodeAnswers:
 
 
 class ClusterAccess:
-    """A client, and what all its reads remember."""
+    """A client of the cluster, and what all reads that use the client remember."""
 
     def __init__(self, client: Client | AsyncClient, *, is_async: bool) -> None:
         self.client: Any = client
         self.is_async = is_async
         self.outage = ClusterOutages()
         self.known_services: set[str] = set()
-        """Those whose name a wait has accepted. Only a wait reports a mistyped one."""
+        """The service names that a node has accepted. Only a wait reports a mistyped name."""
 
 
 class RequiredWrites:
@@ -97,7 +106,7 @@ class RequiredWrites:
         session: The request. It is the current one, or one that the current one follows.
         rule: The rule of the read.
         cluster: None: standalone.
-        node_answers: That of the current request.
+        node_answers: What nodes have told the current request.
     """
 
     def __init__(
@@ -119,6 +128,7 @@ class RequiredWrites:
         unnamed = session.unnamed
         self._has_unnamed = bool(unnamed) and not {prefix, *_ANY}.isdisjoint(unnamed)
         self._required = frozenset(session.unacknowledged).difference(named) if unnamed else _NONE
+        """The context's unacknowledged branches, other than its markers."""
         # Until a registration is acknowledged, the context lists the id of every write.
         is_listed = (
             session.min_revision <= FIRST_REVISION
@@ -131,7 +141,10 @@ class RequiredWrites:
             self.is_complete = {prefix, ANY_SERVICE, CUT_OFF}.isdisjoint(unnamed)
 
     def repair_since_s(self) -> float | None:
-        """See `Session.repair_since_s`. None also if a node can name the writes."""
+        """Returns after which moment a checkpoint covers the writes that the context has lost.
+
+        None: the context has lost none, a node can name them, or they may be uncommitted.
+        """
         has_node = self._cluster is not None and self._required.isdisjoint((LOST, UNCONFIRMED))
         return None if has_node else self.session.repair_since_s(self._prefix)
 
@@ -140,7 +153,7 @@ class RequiredWrites:
         self._cluster, self._required, self.is_complete = None, self._required - {LOST}, True
 
     def wanted(self, *, in_snapshot: bool) -> dict[str, str | None]:
-        """Returns the origin of each branch to look for. None: it may have no marker there.
+        """Returns the branches to check for, each with its origin, or None if it may lack a marker.
 
         Args:
             in_snapshot: Whether a closed branch may still be missing, because a snapshot is older.
@@ -190,13 +203,14 @@ class RequiredWrites:
 
     @property
     def needs_wait(self) -> bool:
-        """See `NodeAnswer.needs_wait`."""
+        """Whether the read must wait at the node, even if its server has all known markers."""
         return self.has_node and self._answer is not None and self._answer.needs_wait
 
     def may_have_more(self, *, is_on_primary: bool) -> bool:
         """Returns whether the request may have writes that its context does not name.
 
-        Whoever has seen the context may have written without saying so. A primary has that too.
+        Any service that has received the context may have written. That does not matter if the
+        request began here, and reads the primary that has taken its writes.
         """
         if self._has_unnamed:
             return True
@@ -216,7 +230,7 @@ class RequiredWrites:
             return VisibilityUnknown(
                 f"the request may have written to {self._rule.service!r}, but its context does not"
                 " name the write, and a standalone process cannot ask a cluster. An earlier"
-                " service uses shims or an older SDK, or the context had no room for all markers"
+                " service uses shims or an older SDK, or the context had no space for all markers"
             )
         return self.error
 
@@ -274,7 +288,7 @@ class RequiredWrites:
             answer.needs_wait = False
 
     async def wait_for_monitors(self, left_s: float) -> RendezvousError | None:
-        """Serves a read that cannot look for markers. Returns why it has no evidence."""
+        """Waits at the node, for a read that cannot check markers. Returns the error, if any."""
         session, key = self.session, (self.session.identity, f"closed {self._rule.service}")
         if not (self._named or self.may_have_more(is_on_primary=False)):
             return None
@@ -307,10 +321,12 @@ class RequiredWrites:
         return None
 
     def _can_do_without(self) -> bool:
+        """Returns whether the read goes ahead even if no node answers."""
         has_other_evidence = self.is_complete and self._rule.trust_connection
         return has_other_evidence or policy_of(self._rule).never_fails
 
     async def _wait(self, cluster: ClusterAccess, timeout_s: float, *, continues: bool) -> bool:
+        """Returns whether the monitors have closed the service's branches in time."""
         try:
             await self._granted(cluster, timeout_s, continues=continues)
             is_granted = True
@@ -363,15 +379,18 @@ class RequiredWrites:
             answer.needs_wait, unregistered = self._has_unnamed and not is_settled, required
             answer.revision = self.session.others_revision
         answer.others = {one: one.startswith(self._prefix) for one in unregistered}
-        _sort(branches, region, answer)
+        _add_branches(branches, region, answer)
         return answer
 
 
 class CheckpointWrites(RequiredWrites):
-    """All that was committed before a checkpoint. No node knows of it."""
+    """All writes before a checkpoint. The checkpoint's marker stands for them, without any node.
+
+    Until `use` is called, the checkpoint counts as failed.
+    """
 
     queue: CheckpointQueue | None = None
-    checkpoint = Checkpoint(0.0, 0.0, failure=NoCheckpoint("this read cannot look for markers"))
+    checkpoint = Checkpoint(0.0, 0.0, failure=NoCheckpoint("this read cannot check for markers"))
 
     def __init__(self, session: Session, rule: RuleSettings, cause: CheckpointCause) -> None:
         super().__init__(session, rule, None, NodeAnswers())
@@ -388,7 +407,7 @@ _ANY = frozenset({ANY_SERVICE, CUT_OFF, UNREPORTED})
 _NONE: frozenset[str] = frozenset()
 
 
-def _sort(branches: Sequence[BranchDescription], region: str, answer: NodeAnswer) -> None:
+def _add_branches(branches: Sequence[BranchDescription], region: str, answer: NodeAnswer) -> None:
     """Adds the branches that a node has described to its answer."""
     writers = {one.branch_id: one.writer for one in branches}
     for branch in branches:

@@ -4,7 +4,8 @@ A script has no request, so nobody knows which writes it needs: a loop that poll
 like a report. A checkpoint that begins after the read itself is right for both, but takes time.
 Four rules bound that time for each replica:
 
-1. A read gets its own checkpoint while the budget lasts. Every other read is counted.
+1. A read gets its own checkpoint while the budget lasts. Every other read is *counted*: it may be
+   stale, and increments `rendezvous_reads_without_evidence_total`.
 2. A script's budget is 10 s of waiting or 1,000 checkpoints, and refills by that much per minute.
 3. A starting web server's budget is 2 s or 1,000 checkpoints. It never refills, and expires after
    a minute.

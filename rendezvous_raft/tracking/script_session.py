@@ -8,6 +8,9 @@ Such code can run for weeks. So its session keeps nothing that grows or stays wr
 - It never talks to a cluster, like a standalone process.
 - Each context that leaves it begins a new request, so the receivers do not wait for each other.
 - Its reads may need the writes of anybody, so each takes a checkpoint or is counted. None fails.
+
+For example, a nightly job saves an invoice and sends a task. The task gets a new request id and the
+invoice's marker, so its worker waits for the invoice. Ten minutes later, the marker expires.
 """
 
 from __future__ import annotations
@@ -28,9 +31,10 @@ from rendezvous_raft.tracking.script_budget import ScriptBudget
 from rendezvous_raft.tracking.sources import MARKERS_PER_CHECK_MAX
 
 LIFETIME_S = 600.0
-"""How long a marker stays at least, as in the cookie of `init`. A failover may lose its write."""
+"""How long a session keeps a marker at least, like the cookie of `init`. Markers must expire,
+because a write that a failover has lost would otherwise delay the script's reads forever."""
 SWEEP_S = 10.0
-"""How often a session looks for expired markers. Otherwise each call would visit all markers."""
+"""How often a session drops expired markers. Otherwise each call would visit all markers."""
 
 
 @dataclass(slots=True)
@@ -51,6 +55,7 @@ class ScriptSession(Session):
     """
 
     is_lasting = True
+    """The released name for "this is a script session"."""
     unprotected = Reason.NO_REQUEST
 
     def __init__(
@@ -73,12 +78,12 @@ class ScriptSession(Session):
 
     @property
     def is_script(self) -> bool:
-        """Whether nothing suggests that the code works for requests that it does not know."""
+        """Whether this is a script, and not a server that may handle unrecognized requests."""
         return not self._serves_others()
 
     @property
     def is_starting(self) -> bool:
-        """Whether `startup_reads.py` takes care of its reads."""
+        """Whether reads are startup reads: outside `fresh()`, and before the first request."""
         return self.fresh_block is None and not self._has_served()
 
     @property
@@ -98,7 +103,7 @@ class ScriptSession(Session):
 
     @property
     def lacks_markers(self) -> bool:
-        """Whether a marker has found no room, and would not have expired yet."""
+        """Whether the size limit has dropped a marker that would not have expired yet."""
         lost_s = self._progress.lost_s
         return lost_s is not None and clock.monotonic() < lost_s + LIFETIME_S
 
@@ -108,7 +113,7 @@ class ScriptSession(Session):
         return clock.monotonic() < self._lost_response.at_s + LIFETIME_S
 
     def note_overflow(self) -> None:
-        """Notes that a marker has found no room, here or on its way here."""
+        """Notes that a size limit has dropped a marker, here or in the parent process."""
         self._progress.lost_s = clock.monotonic()
 
     def repair_since_s(self, prefix: str) -> None:
@@ -129,14 +134,14 @@ class ScriptSession(Session):
         return self
 
     def inherit(self, markers: Mapping[str, str]) -> None:
-        """Adds the writes of others."""
+        """Adds the markers of a parent process, a request or a response."""
         for branch_id, origin in markers.items():
             self.name_marker(branch_id, origin, is_registered=False)
 
     def name_marker(
         self, branch_id: str, origin: str, *, is_registered: bool, is_open: bool = False
     ) -> None:
-        """See `Session.name_marker`. If one look cannot take them all, the oldest gives way."""
+        """Adds a marker. Drops the oldest one if a single check could not cover them all."""
         with self._progress.lock:
             super().name_marker(branch_id, origin, is_registered=is_registered, is_open=is_open)
             if len(self._progress.markers) > MARKERS_PER_CHECK_MAX:

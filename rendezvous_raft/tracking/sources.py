@@ -1,4 +1,9 @@
-"""What this package needs to know about a rule, and about the connection of a read."""
+"""The interface between `tracking`, which knows no driver, and the code for each datastore.
+
+For each read, the datastore's instrumentation builds a `Source`: the functions that check for
+markers on the read's connection, fall back to the primary, and write a checkpoint. The connection
+keeps the results in its `SeenMarkers`. `RuleSettings` is the datastore's entry in the rules file.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,7 @@ from rendezvous_raft.tracking.decision import Policy
 from rendezvous_raft.tracking.waits import WaitBeforeRead
 
 MARKERS_PER_CHECK_MAX = 500
-"""Branch ids in one query."""
+"""Branch ids in one query. This bounds the size of a statement, and what a connection remembers."""
 
 WhenLate: TypeAlias = Literal["wait", "primary"]
 """What a read does while its replica lacks a write."""
@@ -65,11 +70,14 @@ class StaleSnapshot(DeadlineExceeded):
 
 
 class MissingTable(LookupError):
-    """A server has no table of markers."""
+    """A server has no marker table."""
 
 
 class NoCheckpoint(Exception):
-    """No checkpoint was committed. With `is_silent`, the primary may not answer a read either."""
+    """No checkpoint was committed.
+
+    `is_silent` means that the primary has not answered, so a fallback would probably stall too.
+    """
 
     def __init__(self, cause: str, *, is_silent: bool = False) -> None:
         super().__init__(cause)
@@ -84,43 +92,49 @@ class NoCheckpoint(Exception):
 
 
 class CheckpointWriter(Protocol):
-    """The way from the server of a read to its primary. See `checkpoints.py`."""
+    """Finds the primary of a read's server, and commits checkpoints there for `checkpoints.py`."""
 
     @property
     def key(self) -> Hashable:
         """Equal for reads that one checkpoint can serve."""
 
     async def is_primary(self, rule: Any, /) -> bool:
-        """Returns whether the read itself goes to a server that follows no other. Never raises."""
+        """Returns whether the read's own server replicates no other server. Never raises."""
 
     async def commit(self, rule: Any, timeout_s: float, /) -> str:
-        """Returns a committed marker that follows all earlier commits, or raises `NoCheckpoint`.
+        """Commits a marker after all earlier commits, and returns its id. Raises `NoCheckpoint`.
 
-        It joins no transaction of the application. The time limit is for each silence of a server.
+        The write joins no transaction of the application. The timeout applies to each answer of a
+        server. The writer reports its progress with `note_answer` and `note_primary`.
         """
 
 
 class AbsenceReason(Enum):
-    """Why a look has not found a marker."""
+    """Why a check has not found a marker."""
 
     DELETED = auto()
-    """The horizon covers it, so the server has the write."""
+    """The horizon covers the marker, so the server has the write."""
     DELETED_OR_FOREIGN = auto()
-    """The horizon covers it, but the server may hold other data."""
+    """The horizon covers the marker, but the server may hold other data."""
     FOREIGN = auto()
     """The server holds other data, such as another shard. The write will never arrive."""
     PROBABLY_FOREIGN = auto()
-    """Only a stored id says so, which a flush of the primary may have changed."""
+    """Only a stored id suggests other data, and a flush of the primary may have changed that id."""
     LAGGING = auto()
-    """The server holds the data of the write, and lacks the write."""
+    """The server replicates the writer's database, and does not have the write yet."""
     UNCLEAR = auto()
-    """It is foreign or late."""
+    """The server either lags or holds other data."""
     UNCHECKED = auto()
     """The connection cannot say whether the marker is there."""
 
 
 class SeenMarkers:
-    """One connection, and what its server has shown to the request that uses it.
+    """The markers that one connection has seen, so that later reads need not check for them.
+
+    Evidence belongs to a connection and never to an address, which can lead to another server after
+    a failover. A service is *settled* once a read has had all its evidence. For example, a page's
+    first query finds the cookie's marker. Its other queries then skip the wait, until the request
+    writes again or learns of another write.
 
     Args:
         identity: What the connection itself has said about its server. It differs after a failover,
@@ -140,18 +154,18 @@ class SeenMarkers:
         self.found: set[str] = set()
         """The markers that the server has. Visible data stays visible (V4)."""
         self.foreign: set[str] = set()
-        """The markers that it will never have, or that only its horizon covers."""
+        """The markers that the server will never have, or that only its horizon covers."""
         self.detached: frozenset[str] = frozenset()
-        """The markers that its last look has missed, of a server that it seems not to follow."""
+        """Missing markers from a database that this server is a copy of, but does not replicate."""
         self.lagging_until_s = 0.0
-        """Until then, reads go to the primary without another look."""
+        """Until then, the request's reads fall back without another marker check."""
         self.settled: dict[str, int] = {}
         """For each service, the `Session.changes` at which a read has had all its evidence."""
         self.settled_for: tuple[Callable[[], Session | None], int] | None = None
         """A weak reference to the session for which all services are settled, and its `changes`."""
         self._lasts = lasts
         self._settled_in: dict[str, object] = {}
-        """The `Session.fresh_block` of that read."""
+        """For each service, the `Session.fresh_block` of the read that has settled it."""
         self._request: object = None
 
     def is_settled(self, session: Session, service: str) -> bool:
@@ -167,7 +181,7 @@ class SeenMarkers:
         self.settled[service], self._settled_in[service] = changes, session.fresh_block
 
     def serve(self, session: Session) -> None:
-        """Forgets what the server has shown to another request."""
+        """Hands the connection to a request, and forgets what holds only for the previous one."""
         if self._request is not session.identity:
             self._request, self.lagging_until_s = session.identity, 0.0
             if not self._lasts or len(self.found) > MARKERS_PER_CHECK_MAX or self.foreign:
@@ -183,7 +197,7 @@ class Snapshot:
     def __init__(self) -> None:
         self.taken_s: float | None = None
         self.covered: set[str] = set()
-        """The branches for which it has evidence."""
+        """The branches for which the transaction has evidence."""
         self.is_current = False
         """Outside of a request: whether its first read had evidence, which serves all others."""
 
@@ -199,13 +213,17 @@ FindMarkers: TypeAlias = Callable[[Any, Sequence[str]], Iterable[str] | Awaitabl
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """Where a read goes. Its functions may return awaitables, and their errors prove nothing."""
+    """The connection of a read. Its functions may return awaitables; their errors prove nothing.
+
+    Four fields keep their released names: `look` is the marker check, `witness` holds the seen
+    markers, `move` is the fallback, and `upstream` returns the checkpoint writer.
+    """
 
     server: str
     """`host:port/database`, for messages."""
     look: FindMarkers
-    """Looks on the connection of the read. Raises `RuntimeError` if no attempt can succeed,
-    `ConnectionError` if the next one gets a new connection, and `MissingTable`."""
+    """Checks for markers on the read's connection. Raises `RuntimeError` if no attempt can succeed,
+    `ConnectionError` if the next attempt gets a new connection, and `MissingTable`."""
     origin: Callable[[], str | Awaitable[str]] | None = None
     """Returns `servers/database`, a text that a primary shares with its replicas."""
     snapshot: Snapshot | None = None
@@ -214,14 +232,16 @@ class Source:
     explain: Callable[[Any, Mapping[str, str]], Awaitable[Mapping[str, AbsenceReason]]] | None = (
         None
     )
-    """Gets a rule and the origin of each missing marker. It may leave markers to `origin`."""
+    """Gets a rule and the origin of each missing marker, and returns why each is missing. For a
+    marker that it leaves out, the reader compares the marker's origin with `origin`."""
     hold: Callable[[Any, Sequence[str]], Awaitable[bool]] | None = None
     """Behind a pooler: keeps a server with these markers for the read. False: it lacks one."""
     move: Callable[[Any, float], Awaitable[bool]] | None = None
     """Chooses the primary for the read, if it can prove that this server replicates that primary.
 
     It gets a rule and the seconds that the request has left, which may be none. A repeated False is
-    cheap. After True, the read passes `Reader.wait` on the primary, where it cannot move again."""
+    cheap. After True, the read passes `Reader.wait` on the primary, without a further fallback.
+    """
     has_lost: Callable[[Any, Sequence[str]], Awaitable[bool]] | None = None
     """Gets a rule and missing markers. Returns True if replication is unlikely to bring them."""
     upstream: Callable[[], CheckpointWriter] | None = None

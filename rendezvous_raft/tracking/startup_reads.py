@@ -1,8 +1,13 @@
-"""Applies `script_budget.py` to the reads of a script, and of a server that has not begun to serve.
+"""Protects *startup reads*: those of a script, and of a server before its first request.
 
-One invariant holds: a replica read has its own checkpoint, or shows in the metric and in the log.
+No context says which writes such a read needs. So the read takes a checkpoint, which covers all
+earlier commits, while the budget of `script_budget.py` lasts.
 
-Unless its rule is fresh, the application has not asked for these checkpoints. So the read waits
+The invariant: a replica read has its own checkpoint, or shows in the metric and in the log. For
+example, a worker takes a job from a queue, and reads the job's row. The checkpoint of its previous
+read is older than that row, so the worker takes a new one.
+
+Unless the rule is fresh, the application has not asked for these checkpoints. So the read waits
 only briefly, and stays on its replica: a nightly report must not end up on the primary.
 """
 
@@ -38,11 +43,11 @@ _BUSY = (
 
 _log = Logger(__name__)
 _chosen = ContextVar("rendezvous_start", default=("", 0.0, 0.0))
-"""The server and the moment of a read whose final wait is yet to come, and when that is overdue."""
+"""For a read between its two waits: its server, its start, and the end of `SAME_READ_S`."""
 
 
 class StartupRead:
-    """One wait of a read, in a session that `is_starting`."""
+    """Decides whether one startup read gets a checkpoint, and charges the budget afterwards."""
 
     def __init__(self, session: ScriptSession, source: Source, *, is_replica: bool) -> None:
         self._session, self._source, self._began_s = session, source, clock.monotonic()
@@ -52,7 +57,7 @@ class StartupRead:
         self.is_counted = False
         """Whether the wait has failed, and the caller has counted the read."""
         self.since_s: float | None = None
-        """The read would be counted without a checkpoint that began after this moment."""
+        """The moment after which the read's checkpoint must begin. None: the read gets none."""
         if self._is_covered or not is_replica:
             return
         server, since_s, overdue_s = _chosen.get()
@@ -96,14 +101,14 @@ class StartupRead:
         return budgets.setdefault(server, ScriptBudget(self._began_s, self._began_s))
 
     def _count(self, service: str) -> None:
-        is_news = missing_evidence.reported.add((self._refusal, server := self._source.server))
+        is_first = missing_evidence.reported.add((self._refusal, server := self._source.server))
         if self._budget().has_failed:  # That read has logged the cause.
             evidence.count(Reason.NO_REQUEST)
         elif self._refusal is Reason.NO_REQUEST:
             unprotected.count(Reason.NO_REQUEST, service)
         elif self._session.is_script:
-            evidence.count(Reason.BUSY_SCRIPT, _BUSY % server if is_news else "")
+            evidence.count(Reason.BUSY_SCRIPT, _BUSY % server if is_first else "")
         else:  # A healthy server must start without a warning, however much it reads.
             evidence._increment(Reason.BUSY_SCRIPT)  # noqa: SLF001 - the module is public
-            if is_news:
+            if is_first:
                 _log.info(_BUSY, server)

@@ -1,4 +1,8 @@
-"""What the reads and holds of one request share: above all, the time that they may wait."""
+"""The time that one request may wait, and the other state that its reads and holds share.
+
+A rule's `timeout` applies to the whole request. Otherwise a page with 20 queries would wait 20
+times for a stuck replica.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +15,11 @@ from rendezvous_raft.tracking.required_writes import NodeAnswers
 from rendezvous_raft.tracking.sources import SeenMarkers
 
 ATTEMPT_S_MIN = 1.0
-"""The time for a move when the request has less left. A request runs out of it only once."""
+"""The least time for a fallback, so that a request with a spent budget can still read fresh data.
+"""
 RENEWAL_S = 60.0
-"""After this time, a request that lasts, such as a websocket, gets a new budget."""
+"""A long request, such as a websocket, gets a new budget after this time. Otherwise one incident
+would end its waits for good."""
 
 
 class WaitBudget:
@@ -39,16 +45,17 @@ class SharedReadState:
 
     budget: WaitBudget = field(default_factory=WaitBudget)
     cookie_budget: WaitBudget = field(default_factory=WaitBudget)
-    """Used where a read can fail, so that a cookie cannot be the cause."""
+    """Pays for a cookie's writes if reads can fail, so that a cookie never causes an error."""
     node_answers: NodeAnswers = field(default_factory=NodeAnswers)
     seen_by_server: dict[str, SeenMarkers] = field(default_factory=dict)
-    """For sources without one, by server."""
+    """For each server whose `Source` brings no `SeenMarkers`."""
     other_budgets: dict[str, WaitBudget] = field(default_factory=dict)
     """For each kind of work by its name, and for holds under the empty name."""
     checkpoints: dict[CheckpointQueue, Checkpoint] = field(default_factory=dict)
-    """Also those that have failed, for which a request pays only once."""
+    """The last checkpoint from each queue. A failed one stays too, so the request pays only once.
+    """
     last_used: Checkpoint | None = None
-    """See `CheckpointQueue.note_use`."""
+    """The last checkpoint whose outcome the request has reported to `CheckpointQueue.note_use`."""
     has_warned: bool = False
 
 
