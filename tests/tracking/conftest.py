@@ -10,7 +10,7 @@ from tracking_bench import Node, Server, World
 
 @pytest.fixture
 def is_async():
-    """The flavor of a test without `sync_and_async`."""
+    """A test without `sync_and_async` uses a synchronous driver."""
     return False
 
 

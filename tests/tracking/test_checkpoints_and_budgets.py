@@ -9,7 +9,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from tracking_bench import LENIENT, MOVING, STRICT, Server, answering, request
+from tracking_bench import FALLBACK, LENIENT, STRICT, Server, answering, request
 
 from rendezvous_raft.tracking import checkpoints, missing_evidence
 from rendezvous_raft.tracking.blocks import is_suppressed
@@ -41,7 +41,7 @@ def test_a_read_that_may_proceed_has_less_patience(server, timeout, proceeds, ex
         CheckpointQueue(),
         server,
         0,
-        replace(MOVING, timeout=timeout, primary_after=0.25),
+        replace(FALLBACK, timeout=timeout, primary_after=0.25),
         proceeds=proceeds,
     )
     assert server.checkpoints == [expected]
@@ -76,7 +76,7 @@ async def test_one_checkpoint_is_in_flight_and_later_reads_share_the_next(world,
     queue, primary, numbers = CheckpointQueue(), SimpleNamespace(commit=commit), iter(range(9))
     take(queue, primary, 0)
     world.sleep(1)
-    rule = replace(MOVING, timeout=60, primary_after=30)
+    rule = replace(FALLBACK, timeout=60, primary_after=30)
     reads = [queue.take(primary, rule, s, proceeds=True, is_async=True) for s in (1, 1, 2, 2)]
     assert [one.branch_id for one in await asyncio.gather(*reads)] == ids
 
@@ -148,10 +148,12 @@ def test_the_statements_of_a_checkpoint_are_not_instrumented(world):
 
 
 @pytest.mark.parametrize(
-    ("uses", "late_s"),
+    ("uses", "lagging_s"),
     [([], 0), ([1], 0), ([1, 1], 0.25), ([1, 1, 1, 1], 0.5), ([1, 1, 0], 0), ([1, 0, 1], 0)],
 )
-def test_a_server_counts_as_late_for_as_long_again_as_reads_have_moved(world, uses, late_s):
+def test_a_server_counts_as_lagging_for_as_long_again_as_reads_have_fallen_back(
+    world, uses, lagging_s
+):
     queue, eighths = CheckpointQueue(), []
     for has_fallen_back in uses:
         world.sleep(0.25)
@@ -159,7 +161,7 @@ def test_a_server_counts_as_late_for_as_long_again_as_reads_have_moved(world, us
     for _ in range(8):
         eighths.append(queue.is_lagging())
         world.sleep(0.125)
-    assert sum(eighths) / 8 == late_s
+    assert sum(eighths) / 8 == lagging_s
 
 
 def test_a_child_process_and_another_server_get_their_own_checkpoint(server, monkeypatch):
@@ -184,7 +186,7 @@ def test_a_stuck_server_is_asked_for_one_checkpoint_of_each_recent_second(world)
 def test_the_number_of_queues_is_bounded(world, monkeypatch):
     monkeypatch.setattr("rendezvous_raft.tracking.reads.QUEUES_MAX", 2)
     server, sessions, counts = Server(world), [request().fresh_from_now() for _ in range(5)], []
-    for rule in STRICT, LENIENT, STRICT, MOVING, LENIENT:
+    for rule in STRICT, LENIENT, STRICT, FALLBACK, LENIENT:
         server.read(sessions.pop(), rule)
         counts.append(len(server.checkpoints))
     assert counts == [1, 2, 2, 3, 4]

@@ -1,4 +1,4 @@
-"""Whether a server that lacks a marker is late, or holds other data."""
+"""Whether a server that lacks a marker lags, or holds other data."""
 
 from __future__ import annotations
 

@@ -61,11 +61,11 @@ class Replica:
         self.committed_s[branch_id := f"shop-{len(self.committed_s)}"] = self.now_s
         return branch_id
 
-    def read(self, rule, move=None):
+    def read(self, rule, fall_back=None):
         """Returns how long a read has waited."""
         began_s, self.checks = self.now_s, 0
         more = {"upstream": lambda: self, "is_replica": lambda: True}
-        source = Source("replica", self.find_markers, move=move, explain=self.explain, **more)
+        source = Source("replica", self.find_markers, move=fall_back, explain=self.explain, **more)
         run_now(self.reader.wait([rule], source, is_async=False))
         return self.now_s - began_s
 
@@ -86,13 +86,13 @@ def replica(monkeypatch):
 
 @pytest.mark.parametrize(("lag_s", "most_ms"), [(0.005, 4), (0.1, 4), (2, 4), (4.5, 10)])
 def test_a_read_notices_a_write_soon_on_average(replica, lag_s, most_ms):
-    """The rest of 10 ms is for the last look and the read, which take no time here."""
+    """The rest of 10 ms is for the last check and the read, which take no time here."""
     lags = [lag_s + step / 1_000 for step in range(0, 30, 2)]
     assert 0 <= mean(replica.read_own_write(one) - one for one in lags) <= most_ms / 1_000
 
 
 @pytest.mark.parametrize(("lag_s", "most"), [(0.1, 30), (1, 160), (5, 580), (60, 1_330)])
-def test_the_number_of_looks_is_bounded(replica, lag_s, most):
+def test_the_number_of_checks_is_bounded(replica, lag_s, most):
     replica.read_own_write(lag_s)
     assert 1 < replica.checks <= most
     assert 1 <= replica.explanations <= 1 + 10 * lag_s
@@ -103,37 +103,39 @@ def test_a_waiting_read_notices_that_its_marker_was_deleted(replica):
     assert 0.25 <= replica.read_own_write(math.inf) <= 0.36
 
 
-@pytest.mark.parametrize(("lag_s", "moves"), [(0.02, 0), (0.03, 1)])
-def test_a_fresh_read_gives_a_healthy_replica_a_moment(replica, lag_s, moves):
-    async def move(*_):
-        moved.append(True)
+@pytest.mark.parametrize(("lag_s", "fallbacks"), [(0.02, 0), (0.03, 1)])
+def test_a_fresh_read_gives_a_healthy_replica_a_moment(replica, lag_s, fallbacks):
+    async def fall_back(*_):
+        attempts.append(True)
         return True
 
-    moved, replica.lag_s = [], lag_s
+    attempts, replica.lag_s = [], lag_s
     with fresh():
-        replica.read(Rule(service="shop", **generated()), move)
-    assert len(moved) == moves
+        replica.read(Rule(service="shop", **generated()), fall_back)
+    assert len(attempts) == fallbacks
 
 
-def test_requests_that_would_move_anyway_take_few_checkpoints(replica):
-    async def move(*_):
-        moved.append(True)
+def test_requests_that_would_fall_back_anyway_take_few_checkpoints(replica):
+    async def fall_back(*_):
+        attempts.append(True)
         return True
 
-    def moves(lag_s, requests):
-        moved.clear()
+    def fallbacks(lag_s, requests):
+        attempts.clear()
         replica.lag_s = lag_s
         for _ in range(requests):
             replica.sleep(0.01)
             with fresh():
-                replica.read(rule, move)
-        return len(moved)
+                replica.read(rule, fall_back)
+        return len(attempts)
 
-    moved, rule = [], Rule(service="shop", **generated())
-    assert moves(0.05, 300) == 300
+    attempts, rule = [], Rule(service="shop", **generated())
+    assert fallbacks(0.05, 300) == 300
     assert len(replica.committed_s) <= 12
-    assert moves(0, 100) <= 50, "reads return within half a second"
-    assert (moves(0.05, 1), moves(0, 10)) == (1, 0), "one slow checkpoint moves one request"
+    assert fallbacks(0, 100) <= 50, "reads return within half a second"
+    assert (fallbacks(0.05, 1), fallbacks(0, 10)) == (1, 0), (
+        "one slow checkpoint affects one request"
+    )
 
 
 def test_only_one_request_waits_for_a_stuck_replica(replica, monkeypatch, caplog):
@@ -251,7 +253,7 @@ def starting(*, is_server=False):
 
 
 @pytest.mark.parametrize("kind", ["script", "fresh script", "migration", "server"])
-def test_a_start_takes_a_bounded_number_of_checkpoints(replica, costs, monkeypatch, kind):
+def test_startup_reads_take_a_bounded_number_of_checkpoints(replica, costs, monkeypatch, kind):
     monkeypatch.setattr(script_budget, "CHECKPOINTS_MAX", 100)
     rule = Rule(service="shop", **generated(), fresh=kind == "fresh script")
     with starting(is_server=kind == "server") as session:
@@ -372,13 +374,15 @@ def test_a_command_without_checkpoints_names_the_cause_once(replica, costs, monk
     ],
 )
 @pytest.mark.parametrize("fields", [{}, {"fresh": True, "fresh_paths": ["/keys"]}])
-def test_a_command_that_is_not_fresh_waits_a_bounded_time_and_never_moves(
+def test_a_command_that_is_not_fresh_waits_a_bounded_time_and_never_falls_back(
     replica, costs, fields, lag_s, is_down, waited_s, counted
 ):
     replica.lag_s, replica.is_down = lag_s, is_down
     rule = Rule(service="shop", **generated(), **fields)
     with starting():
-        waits = [replica.read(rule, lambda *_: pytest.fail("it has moved")) for _ in range(50)]
+        waits = [
+            replica.read(rule, lambda *_: pytest.fail("it has fallen back")) for _ in range(50)
+        ]
     assert sum(waits) == pytest.approx(waited_s, abs=0.1)
     assert costs.counted == counted
     assert len(costs.warnings) == 1 + (lag_s == math.inf), "a stuck replica also gets a remedy"

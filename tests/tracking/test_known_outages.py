@@ -154,18 +154,18 @@ def test_no_jitter_of_the_retries_hides_an_outage(monkeypatch):
         assert outage.is_known(session), chances
 
 
-def test_the_time_of_a_move_is_charged_to_the_request(monkeypatch):
+def test_the_time_of_a_fallback_is_charged_to_the_request(monkeypatch):
     now, budgets = SimpleNamespace(s=1.0), []
     monkeypatch.setattr(
         "rendezvous_raft.tracking.reads.clock", SimpleNamespace(monotonic=lambda: now.s)
     )
 
-    async def move(rule, left_s):  # a stand-in for a silent primary
+    async def fall_back(rule, left_s):  # a stand-in for a silent primary
         budgets.append(left_s)
         now.s += 3
         return False
 
-    source = Source(EMPTY.server, EMPTY.look, move=move)
+    source = Source(EMPTY.server, EMPTY.look, move=fall_back)
     with use_context(RendezvousContext.decode("1;r=r;m=;u=+")):
         for _ in range(3):
             run_now(Reader(None, None).wait([GENERATED], source, is_async=False))

@@ -9,9 +9,9 @@ from math import inf
 import pytest
 from prometheus_client import REGISTRY
 from tracking_bench import (
+    FALLBACK,
     HERE,
     LENIENT,
-    MOVING,
     STRICT,
     answering,
     begin_write,
@@ -51,12 +51,12 @@ MAIL = replace(STRICT, service="mail")
         (STRICT, inf, {}, TOO_LATE),
         (LENIENT, inf, {}, ("timeout", 1)),
         (STRICT, inf, {"decides": False}, ("read", 1)),
-        (MOVING, 0, {"move": YES}, AT_ONCE),
-        (MOVING, 0.5, {"move": YES}, ("moved", 0)),
-        (MOVING, 0.5, {"move": NO}, ("read", 0.5)),
-        (replace(MOVING, primary_after=0.3), 0.5, {"move": YES}, ("moved", 0.3)),
+        (FALLBACK, 0, {"move": YES}, AT_ONCE),
+        (FALLBACK, 0.5, {"move": YES}, ("fallback", 0)),
+        (FALLBACK, 0.5, {"move": NO}, ("read", 0.5)),
+        (replace(FALLBACK, primary_after=0.3), 0.5, {"move": YES}, ("fallback", 0.3)),
         (BLIND, 0, {}, ("VisibilityUnknown", 0)),
-        (replace(MOVING, trust_connection=False), 0, {"move": YES}, ("cannot_know", 0)),
+        (replace(FALLBACK, trust_connection=False), 0, {"move": YES}, ("cannot_know", 0)),
         (STRICT, inf, {"origin": lambda: "cluster/other"}, AT_ONCE),
         (STRICT, inf, {"origin": lambda: "other/shop"}, TOO_LATE),
         (STRICT, inf, {"origin": None}, TOO_LATE),
@@ -104,7 +104,7 @@ def test_one_doubtful_marker_does_not_hide_the_explanation_of_the_next(server):
 @pytest.mark.parametrize(
     ("age_s", "is_trusted"), [(MARKER_TTL_S_MIN - 2, True), (MARKER_TTL_S_MIN, False)]
 )
-def test_only_a_marker_that_cannot_have_expired_is_known_to_be_late(server, age_s, is_trusted):
+def test_only_a_marker_that_cannot_have_expired_is_known_to_lag(server, age_s, is_trusted):
     marker, calls = server.write(0.05, age_s), []
     server.read(request(marker), explain=answering({marker: AbsenceReason.LAGGING}, calls))
     assert (len(calls) == 1) == is_trusted
@@ -122,13 +122,13 @@ def test_only_a_marker_that_cannot_have_expired_is_known_to_be_late(server, age_
         (LENIENT, [MissingTable()], "cannot_know", 0),
     ],
 )
-def test_a_look_fails(server, caplog, rule, errors, outcome, warnings):
+def test_a_check_fails(server, caplog, rule, errors, outcome, warnings):
     server.errors = list(errors)
     assert server.read(request(server.write()), rule) == (outcome, 0)
-    assert caplog.text.count("Cannot look for markers on db:2") == warnings
+    assert caplog.text.count("Cannot check for markers on db:2") == warnings
 
 
-def test_a_lasting_cause_is_logged_once_and_an_error_names_its_remedy(server, caplog):
+def test_a_persistent_cause_is_logged_once_and_an_error_names_its_remedy(server, caplog):
     server.errors, remedy = (
         [MissingTable("no table")] * 1000,
         missing_evidence.REMEDIES[EvidenceGap.NO_TABLE],
@@ -170,24 +170,27 @@ def test_the_time_of_a_silent_primary_counts_for_both_budgets(server, world):
         assert server.read(session)[1] == left_s
 
 
-def test_the_waits_of_a_request_add_up_before_it_moves(server):
-    rule, calls = replace(MOVING, primary_after=0.3), []
+def test_the_waits_of_a_request_add_up_before_it_falls_back(server):
+    rule, calls = replace(FALLBACK, primary_after=0.3), []
     server.read(session := request(server.write(0.2)), rule)
     session.learn(context(new_id()))
-    assert server.read(session, rule, move=answering(True, calls)) == ("moved", 0.1)
+    assert server.read(session, rule, move=answering(True, calls)) == ("fallback", 0.1)
     assert calls == [(rule, pytest.approx(0.7, abs=0.01))]
 
 
-def test_a_request_that_has_moved_leaves_its_replica_alone_for_a_moment(server, world):
-    def moves():
+def test_a_request_that_has_fallen_back_leaves_its_replica_alone_for_a_moment(server, world):
+    def fallbacks():
         metric = REGISTRY.get_sample_value("rendezvous_moved_reads_total", {"service": "shop"})
         return Counter(own=reads.moved_reads().get("shop", 0), metric=metric or 0)
 
-    session, before = request(server.write(0.1)), moves()
-    for pause_s, outcome, checks in (0, "moved", 1), (0.4, "moved", 1), (0.2, "read", 2):
+    session, before = request(server.write(0.1)), fallbacks()
+    for pause_s, outcome, checks in (0, "fallback", 1), (0.4, "fallback", 1), (0.2, "read", 2):
         world.sleep(pause_s)
-        assert (server.read(session, MOVING, move=YES)[0], len(server.checks)) == (outcome, checks)
-    assert moves() - before == {"own": 2, "metric": 2}
+        assert (server.read(session, FALLBACK, move=YES)[0], len(server.checks)) == (
+            outcome,
+            checks,
+        )
+    assert fallbacks() - before == {"own": 2, "metric": 2}
 
 
 @pytest.mark.parametrize(
@@ -203,7 +206,10 @@ def test_a_request_that_has_moved_leaves_its_replica_alone_for_a_moment(server, 
 )
 def test_nobody_waits_long_for_a_lost_write(server, age_s, fields, answer, waited_s, questions):
     session, calls = request(new_id(age_s), **fields), []
-    assert server.read(session, MOVING, has_lost=answering(answer, calls)) == ("timeout", waited_s)
+    assert server.read(session, FALLBACK, has_lost=answering(answer, calls)) == (
+        "timeout",
+        waited_s,
+    )
     assert len(calls) == questions
 
 
@@ -213,7 +219,7 @@ def test_nobody_waits_for_a_write_that_cannot_arrive(server):
     assert server.read(called, LENIENT) == ("timeout", 0)
     for field, value in ("detached", frozenset([marker])), ("is_primary", True):
         setattr(seen := SeenMarkers(), field, value)
-        assert server.read(request(marker), MOVING, witness=seen, has_lost=NO) == ("timeout", 0)
+        assert server.read(request(marker), FALLBACK, witness=seen, has_lost=NO) == ("timeout", 0)
     write, left_open = begin_write(Session.private("test"))
     assert server.read(page_after(left_open)) == ("cookie", 0)
     write.committed()
@@ -225,10 +231,10 @@ def test_nobody_waits_for_a_write_that_cannot_arrive(server):
 )
 def test_only_one_page_waits_in_vain_for_its_cookie(server, age_s, waits_s):
     marker = new_id(age_s)
-    assert [server.read(page_after(marker), MOVING) for _ in "12"] == [
+    assert [server.read(page_after(marker), FALLBACK) for _ in "12"] == [
         ("cookie", s) for s in waits_s
     ]
-    assert server.read(request(marker), MOVING) == ("timeout", 1)
+    assert server.read(request(marker), FALLBACK) == ("timeout", 1)
 
 
 @pytest.mark.parametrize(("rule", "left_s"), [(STRICT, 1), (LENIENT, 0.5)])
@@ -243,7 +249,7 @@ def test_an_earlier_request_without_a_patience_counts_like_the_own_one(server):
     assert server.read(page_after(new_id(), patience_s=None)) == TOO_LATE
 
 
-def test_each_marker_is_looked_for_once_in_queries_of_bounded_size(server):
+def test_each_marker_is_checked_once_in_queries_of_bounded_size(server):
     session = request(*(server.write() for _ in range(MARKERS_PER_CHECK_MAX + 1)))
     assert server.read(session) == server.read(session) == AT_ONCE
     assert list(map(len, server.checks)) == [MARKERS_PER_CHECK_MAX, 1]
@@ -284,18 +290,21 @@ def test_a_read_after_a_write_of_this_process(server, end, identity, is_direct, 
         (0, {"decides": False}, "read"),
         (0, {"origin": lambda: "cluster/other"}, "read"),
         (inf, {}, "timeout"),
-        (inf, {"move": YES}, "moved own_transaction"),
+        (inf, {"move": YES}, "fallback own_transaction"),
     ],
 )
 def test_each_read_beside_the_own_transaction_is_counted_once(server, lag_s, source, outcome):
     write, _ = begin_write(session := request(server.write(lag_s)))
     write.stays_open()
-    assert [server.read(session, MOVING, **source)[0] for _ in "12"] == [outcome] * 2
+    assert [server.read(session, FALLBACK, **source)[0] for _ in "12"] == [outcome] * 2
 
 
 def test_a_transaction_waits_before_its_snapshot_and_fails_after_it(server, world):
     session, snapshot = request(marker := server.write(0.2)), Snapshot()
-    assert server.read(session, MOVING, snapshot=snapshot, move=YES, decides=False) == ("read", 0.2)
+    assert server.read(session, FALLBACK, snapshot=snapshot, move=YES, decides=False) == (
+        "read",
+        0.2,
+    )
     assert not snapshot.is_taken
     assert server.read(session, snapshot=snapshot) == AT_ONCE
     taken_s = world.now_s
@@ -323,8 +332,8 @@ def test_a_context_does_not_name_all_writes(server, caplog, fields, repaired, un
     assert server.read(request(**fields), LENIENT)[0] == repaired
     assert server.read(request(**fields), LENIENT, upstream=None)[0] == unrepaired
     assert ("repairs a full context" in caplog.text) == ("+" in fields.get("unnamed", ()))
-    last_resort = "read" if unrepaired == "read" else "moved"
-    assert server.read(request(**fields), MOVING, upstream=None, move=YES)[0] == last_resort
+    last_resort = "read" if unrepaired == "read" else "fallback"
+    assert server.read(request(**fields), FALLBACK, upstream=None, move=YES)[0] == last_resort
     server.is_primary, server.commit = YES, None
     assert server.read(request(**fields), LENIENT)[0] == repaired
 
@@ -333,9 +342,9 @@ def test_a_context_does_not_name_all_writes(server, caplog, fields, repaired, un
     ("rule", "error", "outcome"),
     [
         (STRICT, NoCheckpoint("no"), "VisibilityUnknown"),
-        (MOVING, NoCheckpoint("no"), "moved"),
-        (MOVING, OSError(), "moved"),
-        (MOVING, NoCheckpoint("no", is_silent=True), "no_checkpoint"),
+        (FALLBACK, NoCheckpoint("no"), "fallback"),
+        (FALLBACK, OSError(), "fallback"),
+        (FALLBACK, NoCheckpoint("no", is_silent=True), "no_checkpoint"),
     ],
 )
 def test_a_fresh_read_gets_no_checkpoint(server, rule, error, outcome):
@@ -343,15 +352,15 @@ def test_a_fresh_read_gets_no_checkpoint(server, rule, error, outcome):
     assert server.read(request().fresh_from_now(), rule, move=YES) == (outcome, 0)
 
 
-def test_a_fresh_request_that_moves_early_returns_to_its_replica(server, world):
+def test_a_fresh_request_that_falls_back_early_returns_to_its_replica(server, world):
     server.lag_s, session = inf, request()
     for pause_s, checkpoints in (0, 1), (0.3, 1), (0.3, 2):
         world.sleep(pause_s)
-        assert server.read(session.fresh_from_now(), MOVING, move=YES)[0] == "moved"
+        assert server.read(session.fresh_from_now(), FALLBACK, move=YES)[0] == "fallback"
         assert len(server.checkpoints) == checkpoints
 
 
-def test_a_driver_may_send_the_look_with_its_read_only_if_the_markers_are_all(server, node):
+def test_a_driver_may_send_the_check_with_its_read_only_if_the_markers_are_all(server, node):
     own, sufficient = server.write(), server.reader.sufficient_markers
     assert sufficient(request(own, new_id(service="mail")), STRICT) == [own]
     assert sufficient(page_after(own), STRICT) == [own]
@@ -371,7 +380,7 @@ def test_a_driver_may_send_the_look_with_its_read_only_if_the_markers_are_all(se
     ("options", "is_pooled", "is_shown"),
     [({"lasts": True}, False, True), ({}, False, False), ({"lasts": True}, True, False)],
 )
-def test_a_lasting_connection_remembers_markers_for_the_next_page(
+def test_a_long_lived_connection_remembers_markers_for_the_next_page(
     server, options, is_pooled, is_shown
 ):
     server.seen = seen = SeenMarkers("replica", **options)
@@ -415,20 +424,20 @@ def test_a_read_of_two_services_needs_the_writes_of_both(server):
 )
 def test_the_pauses_grow_with_the_wait_and_end_with_the_limit(server, world, waited_s, pause_s):
     def find_markers(rule, markers):
-        world.sleep(0 if looks_s else waited_s)
-        looks_s.append(world.now_s)
-        return markers if len(looks_s) > 1 else []
+        world.sleep(0 if checks_s else waited_s)
+        checks_s.append(world.now_s)
+        return markers if len(checks_s) > 1 else []
 
-    looks_s = []
+    checks_s = []
     assert (
         server.read(request(new_id()), replace(STRICT, timeout=100), look=find_markers)[0] == "read"
     )
-    assert looks_s[1] - looks_s[0] == pytest.approx(pause_s, abs=1e-6)
+    assert checks_s[1] - checks_s[0] == pytest.approx(pause_s, abs=1e-6)
 
 
 def test_the_queries_of_a_wait_do_not_wait_themselves(server):
     def find_markers(*_):
-        seen.add(("look", is_suppressed()))
+        seen.add(("check", is_suppressed()))
         return []
 
     async def has_lost(*_):
@@ -436,8 +445,8 @@ def test_the_queries_of_a_wait_do_not_wait_themselves(server):
         return True
 
     seen = set()
-    server.read(request(new_id(5)), MOVING, look=find_markers, has_lost=has_lost)
-    assert seen == {("look", True), ("has_lost", True)}
+    server.read(request(new_id(5)), FALLBACK, look=find_markers, has_lost=has_lost)
+    assert seen == {("check", True), ("has_lost", True)}
     assert not is_suppressed()
 
 
@@ -449,7 +458,7 @@ def test_the_queries_of_a_wait_do_not_wait_themselves(server):
             {},
             "lacks the write {}, and the request has used up its 1 s for the writes of shop",
         ),
-        (MOVING, {"has_lost": YES}, "lacks the write {}. If a restore"),
+        (FALLBACK, {"has_lost": YES}, "lacks the write {}. If a restore"),
         (LENIENT, {"hold": answering(OSError("gone"))}, "cannot show the write {}: gone"),
     ],
 )
@@ -471,33 +480,33 @@ def test_an_old_snapshot_and_a_doubtful_server_name_the_first_write(server, capl
 
 def test_a_write_whose_id_has_no_time_never_counts_as_lost(server):
     calls = []
-    outcome = server.read(request("shop-1", new_id(5)), MOVING, has_lost=answering(True, calls))
+    outcome = server.read(request("shop-1", new_id(5)), FALLBACK, has_lost=answering(True, calls))
     assert (outcome, calls) == (("timeout", 1), [])
 
 
 def test_the_youngest_missing_write_decides_how_long_a_page_waits(server):
-    assert server.read(page_after(new_id(90), new_id(1)), MOVING) == ("cookie", 0.5)
+    assert server.read(page_after(new_id(90), new_id(1)), FALLBACK) == ("cookie", 0.5)
     assert not server.checkpoints
 
 
-def test_a_page_remembers_only_a_late_write_as_overdue(server):
+def test_a_page_remembers_only_a_lagging_write_as_overdue(server):
     marker = new_id(5)
     server.errors = [OSError()]
-    assert server.read(page_after(marker), MOVING) == ("cookie", 0)
-    assert server.read(request(marker), MOVING) == ("timeout", 1)
-    assert server.read(page_after(marker), MOVING) == ("cookie", 0.5)
+    assert server.read(page_after(marker), FALLBACK) == ("cookie", 0)
+    assert server.read(request(marker), FALLBACK) == ("timeout", 1)
+    assert server.read(page_after(marker), FALLBACK) == ("cookie", 0.5)
 
 
 def test_a_request_stays_on_the_primary_only_for_rules_that_prefer_it(server):
     session = request(server.write(0.3))
-    assert server.read(session, MOVING, move=YES) == ("moved", 0)
+    assert server.read(session, FALLBACK, move=YES) == ("fallback", 0)
     assert server.read(session, LENIENT, move=YES) == ("read", 0.3)
 
 
-def test_a_request_that_has_moved_reads_other_services_from_its_replica(server):
+def test_a_request_that_has_fallen_back_reads_other_services_from_its_replica(server):
     session = request(new_id())
-    assert server.read(session, MOVING, move=YES) == ("moved", 0)
-    assert server.read(session, replace(MOVING, service="mail"), move=YES) == AT_ONCE
+    assert server.read(session, FALLBACK, move=YES) == ("fallback", 0)
+    assert server.read(session, replace(FALLBACK, service="mail"), move=YES) == AT_ONCE
 
 
 def test_a_call_may_proceed_although_its_rule_would_raise(server):
@@ -507,7 +516,7 @@ def test_a_call_may_proceed_although_its_rule_would_raise(server):
     assert server.read(session) == ("timeout", 0.9)
 
 
-def test_looks_without_a_pause_cost_none_of_the_time_limit(server, world):
+def test_checks_without_a_pause_cost_none_of_the_time_limit(server, world):
     def find_markers(rule, markers):
         world.sleep(0.5)
         return markers
@@ -532,7 +541,7 @@ def test_the_primary_is_no_evidence_for_a_rule_that_trusts_no_connection(server)
         (lambda write: write.committed(), [OSError()]),
     ],
 )
-def test_the_primary_behind_a_proxy_vouches_where_no_look_can(server, caplog, end, errors):
+def test_the_primary_behind_a_proxy_vouches_where_no_check_can(server, caplog, end, errors):
     end(begin_write(session := Session.private("r"))[0])
     server.errors = list(errors)
     assert server.read(session, witness=SeenMarkers("primary", is_direct=False)) == AT_ONCE
@@ -545,13 +554,13 @@ def test_a_read_without_writes_for_its_data_holds_no_server(server):
     assert not calls
 
 
-def test_sources_without_a_witness_share_what_their_server_has_shown(server):
+def test_sources_without_seen_markers_share_what_their_server_has_shown(server):
     session = request(server.write())
     assert server.read(session, witness=None) == server.read(session, witness=None) == AT_ONCE
     assert len(server.checks) == 1
 
 
-def test_a_new_transaction_relies_on_earlier_looks_of_its_connection(server):
+def test_a_new_transaction_relies_on_earlier_checks_of_its_connection(server):
     server.read(session := request(marker := server.write()))
     snapshot = Snapshot()
     assert [server.read(session, snapshot=snapshot) for _ in "12"] == [AT_ONCE] * 2
@@ -575,7 +584,7 @@ def test_a_context_without_a_revision_lists_the_writes_of_shims(server, more, ou
     assert server.read(session) == (outcome, 0.2)
 
 
-def test_an_open_transaction_costs_each_replica_one_look(server):
+def test_an_open_transaction_costs_each_replica_one_check(server):
     write, marker = begin_write(session := Session.private("r"))
     write.stays_open()
     server.errors = [RuntimeError()]

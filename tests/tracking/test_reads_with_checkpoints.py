@@ -7,9 +7,9 @@ from math import inf
 
 import pytest
 from tracking_bench import (
+    FALLBACK,
     HERE,
     LENIENT,
-    MOVING,
     STRICT,
     Server,
     answering,
@@ -115,28 +115,30 @@ def test_no_other_shard_explains_a_missing_checkpoint(server):
     assert server.read(fresh(new_id()), explain=explain) == ("read", 0.3)
 
 
-def test_a_new_checkpoint_gets_no_grace_on_a_server_that_cannot_look(server, world):
+def test_a_new_checkpoint_gets_no_grace_on_a_server_that_cannot_check(server, world):
     server.errors, began_s = [RuntimeError()] * 9, world.now_s
-    assert server.read(fresh(), MOVING, move=YES)[0] == "moved"
+    assert server.read(fresh(), FALLBACK, move=YES)[0] == "fallback"
     assert world.now_s - began_s < 0.001
 
 
 @pytest.mark.parametrize(
-    ("rule", "move", "checkpoints"),
-    [(MOVING, YES, 1), (MOVING, NO, 2), (replace(MOVING, primary_after=0.1), YES, 2)],
+    ("rule", "fall_back", "checkpoints"),
+    [(FALLBACK, YES, 1), (FALLBACK, NO, 2), (replace(FALLBACK, primary_after=0.1), YES, 2)],
 )
-def test_only_a_read_that_leaves_at_once_skips_its_checkpoint(server, rule, move, checkpoints):
+def test_only_a_read_that_falls_back_at_once_skips_its_checkpoint(
+    server, rule, fall_back, checkpoints
+):
     server.lag_s, session = inf, request()
-    assert server.read(session.fresh_from_now(), rule, move=YES)[0] == "moved"
-    server.read(session.fresh_from_now(), rule, move=move)
+    assert server.read(session.fresh_from_now(), rule, move=YES)[0] == "fallback"
+    server.read(session.fresh_from_now(), rule, move=fall_back)
     assert len(server.checkpoints) == checkpoints
 
 
-def test_a_request_that_has_moved_needs_no_checkpoint_on_the_primary(server):
+def test_a_request_that_has_fallen_back_needs_no_checkpoint_on_the_primary(server):
     session = request(new_id())
-    assert server.read(session, MOVING, move=YES)[0] == "moved"
+    assert server.read(session, FALLBACK, move=YES)[0] == "fallback"
     server.is_primary, server.arrivals_s = YES, dict.fromkeys(session.markers, 0)
-    assert server.read(session.fresh_from_now(), MOVING) == ("read", 0)
+    assert server.read(session.fresh_from_now(), FALLBACK) == ("read", 0)
     assert not server.checkpoints
 
 
@@ -144,30 +146,30 @@ def test_a_request_that_follows_others_to_the_primary_stays_there_for_a_moment(s
     server.lag_s = inf
     for _ in "12":
         world.sleep(0.1)
-        server.read(fresh(), MOVING, move=YES)
+        server.read(fresh(), FALLBACK, move=YES)
     session = request()
     for pause_s, checkpoints in (0, 2), (0.4, 2), (0.2, 3):
         world.sleep(pause_s)
-        assert server.read(session.fresh_from_now(), MOVING, move=YES)[0] == "moved"
+        assert server.read(session.fresh_from_now(), FALLBACK, move=YES)[0] == "fallback"
         assert len(server.checkpoints) == checkpoints
 
 
-def test_only_the_first_read_with_a_checkpoint_says_whether_its_replica_is_late(server, world):
+def test_only_the_first_read_with_a_checkpoint_says_whether_its_replica_lags(server, world):
     server.lag_s, session = inf, fresh()
     for _ in "12":
-        server.read(session, MOVING, move=YES)
+        server.read(session, FALLBACK, move=YES)
         world.sleep(0.2)
-    server.read(session, MOVING, move=YES)
+    server.read(session, FALLBACK, move=YES)
     server.lag_s = 0
-    assert server.read(fresh(), MOVING, move=YES) == ("read", 0)
+    assert server.read(fresh(), FALLBACK, move=YES) == ("read", 0)
 
 
 def test_a_replica_is_stuck_only_after_a_whole_wait_for_one_checkpoint(server):
-    server.read(session := request(new_id()), MOVING)  # uses up its time
+    server.read(session := request(new_id()), FALLBACK)  # uses up its time
     session.note_loss()
     server.lag_s = inf
-    assert server.read(session, MOVING)[1] == 0
-    assert [server.read(fresh(), MOVING)[1] for _ in "12"] == [1, 0]
+    assert server.read(session, FALLBACK)[1] == 0
+    assert [server.read(fresh(), FALLBACK)[1] for _ in "12"] == [1, 0]
 
 
 @pytest.mark.parametrize("pause_s", [0.1, 2, 4, 50])
@@ -177,7 +179,7 @@ def test_reads_wait_once_for_a_stuck_replica_and_again_when_it_recovers(
 ):
     def read():
         world.sleep(pause_s)
-        return server.read(script if is_script else fresh(), MOVING)
+        return server.read(script if is_script else fresh(), FALLBACK)
 
     server.lag_s, script = inf, ScriptSession(lambda: "r", {}, bool, bool)
     assert [read()[1] for _ in range(30)] == [1] + [0] * 29
@@ -188,26 +190,26 @@ def test_reads_wait_once_for_a_stuck_replica_and_again_when_it_recovers(
 @pytest.mark.parametrize("pause_s", [0, 5])
 def test_checkpoints_that_a_failover_has_lost_end_no_wait(server, world, pause_s):
     server.lag_s = inf
-    assert [server.read(fresh(), MOVING)[1] for _ in "123"] == [1, 0, 0]
+    assert [server.read(fresh(), FALLBACK)[1] for _ in "123"] == [1, 0, 0]
     server.lag_s, server.primary = 0.3, "second primary"
     world.sleep(pause_s)
-    assert server.read(fresh(), MOVING) == ("read", 0.3)
+    assert server.read(fresh(), FALLBACK) == ("read", 0.3)
 
 
 @pytest.mark.parametrize("pauses", [[60], [1, 0.5], [0.125] * 12], ids=["idle", "calm", "busy"])
 def test_reads_wait_again_after_the_primary_has_deleted_a_checkpoint(server, world, pauses):
     server.lag_s = inf
-    server.read(fresh(), MOVING)
+    server.read(fresh(), FALLBACK)
     server.lag_s = 0.3
     for pause_s in pauses:
         world.sleep(pause_s)
-        outcome = server.read(fresh(), MOVING)
+        outcome = server.read(fresh(), FALLBACK)
     assert outcome == ("read", 0.3)
 
 
-def test_a_replica_whose_looks_fail_does_not_count_as_stuck(server):
+def test_a_replica_whose_checks_fail_does_not_count_as_stuck(server):
     server.errors = [OSError()] * 1_000
-    assert server.read(fresh(), rule := replace(MOVING, on_timeout="raise"))[1] == 1
+    assert server.read(fresh(), rule := replace(FALLBACK, on_timeout="raise"))[1] == 1
     server.errors, server.lag_s = [], 0.3
     (session := fresh()).proceeds = True
     assert server.read(session, rule) == ("read", 0.3)
@@ -254,13 +256,13 @@ def test_a_starting_server_beyond_its_budget_is_counted_once_for_a_read(
     ("has_written", "is_fresh", "reason"),
     [(False, False, "no_request"), (True, False, "timeout"), (False, True, "timeout")],
 )
-def test_a_starting_read_is_counted_by_the_evidence_that_the_application_has_asked_for(
+def test_a_startup_read_is_counted_by_the_evidence_that_the_application_has_asked_for(
     server, has_written, is_fresh, reason
 ):
     server.lag_s, rule = inf, replace(STRICT, timeout=0.1, fresh=is_fresh)
     assert server.read(starting_server(*[new_id()] * has_written), rule) == (reason, 0.1)
 
 
-def test_a_starting_read_that_moves_is_judged_on_the_primary(server, monkeypatch):
+def test_a_startup_read_that_falls_back_is_judged_on_the_primary(server, monkeypatch):
     monkeypatch.setattr(script_budget, "PERIOD_S", 0)
-    assert server.read(starting_server(new_id()), MOVING, move=YES) == ("moved", 0)
+    assert server.read(starting_server(new_id()), FALLBACK, move=YES) == ("fallback", 0)

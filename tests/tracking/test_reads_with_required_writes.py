@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 from tracking_bench import (
+    FALLBACK,
     HERE,
     LENIENT,
-    MOVING,
     STRICT,
     Server,
     answering,
@@ -140,15 +140,15 @@ def test_the_first_service_asks_only_if_others_may_have_written(
     ("error", "fields", "rule", "outcome"),
     [
         (errors.Unavailable("down"), {}, STRICT, "unavailable"),
-        (errors.Unavailable("down"), {}, MOVING, "unavailable"),
+        (errors.Unavailable("down"), {}, FALLBACK, "unavailable"),
         (errors.Unavailable("down"), {"revision": 5, "unnamed": ("mail-",)}, STRICT, "unavailable"),
         (errors.Unavailable("down"), {"unnamed": ("shop-",)}, STRICT, "unavailable"),
         (errors.Unavailable("down"), {"unnamed": ("?",)}, STRICT, "Unavailable"),
         (errors.Unavailable("down"), UNNAMED, STRICT, "Unavailable"),
         (errors.Unavailable("down"), UNNAMED, LENIENT, "unavailable"),
-        (errors.Unavailable("down"), UNNAMED, MOVING, "moved"),
+        (errors.Unavailable("down"), UNNAMED, FALLBACK, "fallback"),
         (errors.UnknownName("shop"), {}, LENIENT, "UnknownName"),
-        (errors.UnknownName("shop"), {}, MOVING, "unavailable"),
+        (errors.UnknownName("shop"), {}, FALLBACK, "unavailable"),
         (errors.InvalidArgument("region"), {}, LENIENT, "InvalidArgument"),
         (errors.RequestNotFound("r"), {"revision": 0}, STRICT, "read"),
         (errors.RequestNotFound("r"), UNNAMED, STRICT, "VisibilityUnknown"),
@@ -164,7 +164,7 @@ def test_the_node_answers_with_an_error(server, node, error, fields, rule, outco
     )
 
 
-def test_a_refusal_ends_the_wait_for_a_late_write(server, node):
+def test_a_refusal_ends_the_wait_for_a_lagging_write(server, node):
     node.error = errors.UnknownName("shop")
     assert server.read(request(new_id())) == ("UnknownName", 0)
 
@@ -186,7 +186,7 @@ def test_only_a_wait_tells_what_a_dropped_request_has_written(server, node, erro
 
 @pytest.mark.parametrize(
     ("fields", "rule", "waits_s"),
-    [({}, STRICT, [1, 0, 0]), (UNNAMED, STRICT, [1.5, 0, 1.5]), (UNNAMED, MOVING, [1.5, 0, 0])],
+    [({}, STRICT, [1, 0, 0]), (UNNAMED, STRICT, [1.5, 0, 1.5]), (UNNAMED, FALLBACK, [1.5, 0, 0])],
 )
 @sync_and_async
 def test_a_request_pays_once_for_a_silent_node(server, node, world, fields, rule, waits_s):
@@ -204,11 +204,11 @@ def test_a_request_pays_once_for_a_silent_node(server, node, world, fields, rule
     [
         (RuntimeError(), STRICT, 0.3, ("read", 0.3)),
         (RuntimeError(), STRICT, inf, TOO_LATE),
-        (MissingTable(), MOVING, 0, AT_ONCE),
-        (MissingTable(), MOVING, 0.03, ("cannot_know", 0)),
+        (MissingTable(), FALLBACK, 0, AT_ONCE),
+        (MissingTable(), FALLBACK, 0.03, ("cannot_know", 0)),
     ],
 )
-def test_the_monitors_vouch_where_a_look_fails(server, node, error, rule, closes_in_s, outcome):
+def test_the_monitors_vouch_where_a_check_fails(server, node, error, rule, closes_in_s, outcome):
     server.errors = [error] * 100
     marker = node.add(new_id(), closes_in_s, locator=MARKED)
     assert server.read(Session.finished(context(marker)), rule) == outcome
@@ -271,7 +271,9 @@ def test_two_reads_of_a_datastore_without_markers(
         (errors.UnknownName(""), 1, 1, False, False),
     ],
 )
-def test_only_silence_proves_an_outage(world, node, error, took_s, revision, is_used_up, is_known):
+def test_only_an_unanswered_call_proves_an_outage(
+    world, node, error, took_s, revision, is_used_up, is_known
+):
     outage, session = cluster_outages.ClusterOutages(), request(revision=revision)
     assert run_now(outage.note_failure(node, session, error, world.now_s - took_s)) == is_used_up
     assert outage.is_known(session) == is_known
@@ -304,7 +306,7 @@ def test_a_distant_node_is_used_again_after_one_pause(server, node, world, round
         (lambda: request(revision=2), errors.Unavailable("down"), True),
     ],
 )
-def test_a_context_that_may_explain_the_silence_gets_a_second_opinion(
+def test_a_context_that_may_explain_the_timeout_gets_a_second_opinion(
     world, node, make, error, is_known
 ):
     outage, node.error = cluster_outages.ClusterOutages(), error
@@ -463,7 +465,7 @@ def test_a_mistyped_name_is_reported_by_each_read(server, node):
     assert [server.read(session) for _ in "12"] == [("UnknownName", 0)] * 2
 
 
-def test_a_wait_that_gets_no_answer_is_no_report_of_a_late_write(server, node):
+def test_a_wait_that_gets_no_answer_is_no_report_of_a_lagging_write(server, node):
     node.wait_error = errors.DeadlineExceeded("no answer")
     assert server.read(request(**UNNAMED), LENIENT) == ("unavailable", 0)
 
@@ -476,8 +478,8 @@ def test_a_read_needs_more_unconfirmed_branches_than_one_call_can_name(server, n
     assert node.calls[0].required == early
 
 
-@pytest.mark.parametrize(("rule", "outcome"), [(STRICT, TOO_LATE), (MOVING, ("timeout", 0))])
-def test_the_monitors_get_one_chance_for_writes_that_a_context_had_no_room_for(
+@pytest.mark.parametrize(("rule", "outcome"), [(STRICT, TOO_LATE), (FALLBACK, ("timeout", 0))])
+def test_the_monitors_get_one_chance_for_writes_that_a_context_had_no_space_for(
     server, node, caplog, rule, outcome
 ):
     node.add(server.write(), locator=MARKED)
@@ -489,10 +491,10 @@ def test_the_monitors_get_one_chance_for_writes_that_a_context_had_no_room_for(
 def test_the_monitors_vouch_for_a_shim_on_a_server_without_the_table(server, node):
     server.errors = [MissingTable()] * 100
     node.add(new_id(), 0.3)
-    assert server.read(request(**UNNAMED), MOVING) == ("read", 0.3)
+    assert server.read(request(**UNNAMED), FALLBACK) == ("read", 0.3)
 
 
-def test_a_read_that_can_neither_look_nor_ask_blames_the_node(server, node, caplog):
+def test_a_read_that_can_neither_check_nor_ask_blames_the_node(server, node, caplog):
     server.errors, node.error = [RuntimeError("no query")], errors.Unavailable("down")
     assert server.read(request(marker := new_id()), LENIENT) == ("unavailable", 0)
     assert f"cannot show the write {marker}: down" in caplog.text
@@ -500,7 +502,7 @@ def test_a_read_that_can_neither_look_nor_ask_blames_the_node(server, node, capl
 
 def test_a_lost_write_is_not_blamed_on_the_endpoints_of_the_monitors(server, node, caplog):
     marker = node.add(new_id(5), 0, locator=MARKED)
-    assert server.read(request(marker), MOVING, has_lost=answering(True)) == ("timeout", 0)
+    assert server.read(request(marker), FALLBACK, has_lost=answering(True)) == ("timeout", 0)
     assert missing_evidence.UNWATCHED not in caplog.text
 
 

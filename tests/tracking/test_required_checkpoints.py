@@ -48,13 +48,16 @@ CHOICES = {
     "an expired checkpoint": (EXPIRED, CheckpointChoice.NEW),
     "an expired checkpoint in a snapshot": ({**EXPIRED, "snapshot_s": 13}, CheckpointChoice.KNOWN),
     "a healthy replica": ({"falls_back_at_once": True}, CheckpointChoice.NEW),
-    "a late replica": (LAGGING, CheckpointChoice.FALL_BACK),
-    "a request that has moved": (
+    "a lagging replica": (LAGGING, CheckpointChoice.FALL_BACK),
+    "a request that has fallen back": (
         {"has_fallen_back": True, "falls_back_at_once": True},
         CheckpointChoice.FALL_BACK,
     ),
-    "a late replica and a patient rule": ({"is_lagging": True}, CheckpointChoice.NEW),
-    "a late replica that may have caught up": ({**LAGGING, "known": AFTER}, CheckpointChoice.KNOWN),
+    "a lagging replica and a patient rule": ({"is_lagging": True}, CheckpointChoice.NEW),
+    "a lagging replica that may have caught up": (
+        {**LAGGING, "known": AFTER},
+        CheckpointChoice.KNOWN,
+    ),
 }
 
 

@@ -170,7 +170,7 @@ def test_it_learns_from_the_response_of_any_request(world):
     ("make", "foreign", "forgets"),
     [(script_with, "", False), (script_with, "a", True), (request, "a", False)],
 )
-def test_a_connection_forgets_what_it_has_shown_to_a_lasting_session(make, foreign, forgets):
+def test_a_connection_forgets_what_it_has_shown_to_a_script_session(make, foreign, forgets):
     seen, session = SeenMarkers(), make()
     seen.settle(session, "shop", map(str, range(2 * MARKERS_PER_CHECK_MAX)), 0)
     seen.foreign.update(foreign)

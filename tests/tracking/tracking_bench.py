@@ -29,7 +29,7 @@ HERE = "cluster/shop"
 """The origin of the data of a `Server`."""
 STRICT = Rule(service="shop", timeout=1, regions=["eu"])
 LENIENT = Rule(service="shop", timeout=1, on_timeout="proceed")
-MOVING = Rule(service="shop", timeout=1, on_timeout="proceed", when_late="primary")
+FALLBACK = Rule(service="shop", timeout=1, on_timeout="proceed", when_late="primary")
 sync_and_async = pytest.mark.parametrize("is_async", [False, True])
 """Also runs a test with `server` and `node` as a driver and a client for asyncio."""
 _numbers = itertools.count()
@@ -157,7 +157,7 @@ class Server:
         return Source("db:2", **usual | fields)
 
     def read(self, session, rule=STRICT, *, decides=True, has_markers=True, **fields):
-        """Returns "read", "moved", the counted reason or the error's class, and the seconds."""
+        """Returns "read", "fallback", the counted reason or the error's class, and the seconds."""
         self.world.sleep(0)
         began_s, before = self.world.now_s, self.world.counted
         source = self.source(**fields) if has_markers else None
@@ -167,7 +167,7 @@ class Server:
                 steps = self.reader.wait(
                     rules, source, is_async=self.world.is_async, decides=decides
                 )
-                outcomes = ["moved"] * self.world.run(steps)
+                outcomes = ["fallback"] * self.world.run(steps)
         except RendezvousError as error:
             self.error, outcomes = error, [type(error).__name__]
         outcomes += (self.world.counted - before).elements()

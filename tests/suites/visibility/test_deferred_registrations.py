@@ -111,7 +111,7 @@ def test_a_rollback_closes_a_branch_that_was_registered_during_its_transaction(s
     story(serve)
 
 
-def test_a_reader_that_cannot_look_gets_evidence_for_the_cookie_from_a_monitor(story):
+def test_a_reader_that_cannot_check_gets_evidence_for_the_cookie_from_a_monitor(story):
     async def browse(world, form):
         shard, blind = world.shards[0], replace(SHOP, trust_connection=False)
         await write(world, form)
@@ -126,7 +126,7 @@ def test_a_reader_that_cannot_look_gets_evidence_for_the_cookie_from_a_monitor(s
     story(browse)
 
 
-def test_a_reader_that_cannot_look_gives_the_node_its_whole_timeout(story, monkeypatch):
+def test_a_reader_that_cannot_check_gives_the_node_its_whole_timeout(story, monkeypatch):
     async def answer_after_three_seconds(transport, call, attempt):
         await asyncio.sleep(min(call.timeout_s, 3))  # tidy: allow sleeping-tests: virtual time
         if call.timeout_s < 3:

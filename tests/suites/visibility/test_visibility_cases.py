@@ -1,4 +1,4 @@
-"""Single lives of requests whose reads look for markers. See `test_visibility_markers.py`."""
+"""Single lives of requests whose reads check for markers. See `test_visibility_markers.py`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rendezvous_raft.context import RendezvousContext, Session, prepare_switch
 from rendezvous_raft.context.lineage import Lineage
 
 WAITS = replace(RULES["shop"], timeout=0.05)
-MOVES = replace(WAITS, when_late="primary")
+FALLBACK = replace(WAITS, when_late="primary")
 
 
 class Site:
@@ -54,28 +54,28 @@ async def test_a_write_does_not_replace_an_old_marker_of_another_shard(site):
     assert await site.is_refused(task, site.second.replica)
 
 
-async def test_a_read_does_not_move_for_a_write_whose_shard_is_not_known(site):
+async def test_a_read_does_not_fall_back_for_a_write_whose_shard_is_not_known(site):
     await site.write(site.page, site.second)
     task = site.message(site.page, through=released)
-    assert (await site.world.query(task, site.first.replica, MOVES))[0].shard is site.first
+    assert (await site.world.query(task, site.first.replica, FALLBACK))[0].shard is site.first
 
 
-async def test_a_read_does_not_move_to_another_shard_whose_horizon_covers_the_write(site):
+async def test_a_read_does_not_fall_back_to_another_shard_whose_horizon_covers_the_write(site):
     await site.write(site.page, site.first)
     for shard in site.world.shards:
         site.delete_markers_later(shard)
-    read = await site.world.query(site.message(site.page), site.first.replica, MOVES)
+    read = await site.world.query(site.message(site.page), site.first.replica, FALLBACK)
     assert read == (site.first.primary, "read")
 
 
-async def test_reads_that_have_moved_do_not_follow_a_write_to_another_shard(site):
+async def test_reads_that_have_fallen_back_do_not_follow_a_write_to_another_shard(site):
     await site.write(site.page, site.first)
-    assert await site.world.query(site.page, site.first.replica, MOVES) == (
+    assert await site.world.query(site.page, site.first.replica, FALLBACK) == (
         site.first.primary,
         "read",
     )
     await site.write(site.page, site.second, "media")
-    media = replace(MOVES, service="media")
+    media = replace(FALLBACK, service="media")
     assert (await site.world.query(site.page, site.first.replica, media))[0].shard is site.first
 
 
@@ -113,17 +113,17 @@ async def test_a_header_without_a_revision_does_not_hide_the_writes_of_a_release
     assert await site.is_refused(site.message(callee, host=2), site.first.replica)
 
 
-async def test_a_read_moves_although_a_failover_has_lost_an_earlier_write(site):
+async def test_a_read_falls_back_although_a_failover_has_lost_an_earlier_write(site):
     await site.write(site.page, site.first)
     site.first.fail_over()
     await site.write(site.page, site.first)
     read = await site.world.query(
-        site.page, site.first.replica, replace(MOVES, on_timeout="proceed")
+        site.page, site.first.replica, replace(FALLBACK, on_timeout="proceed")
     )
     assert read == (site.first.primary, "counted")
 
 
-async def test_a_read_that_may_proceed_does_not_repeat_a_look_that_fails(site):
+async def test_a_read_that_may_proceed_does_not_repeat_a_check_that_fails(site):
     checks = []
 
     def find_markers(*_):
@@ -137,7 +137,7 @@ async def test_a_read_that_may_proceed_does_not_repeat_a_look_that_fails(site):
     assert len(checks) == 1
 
 
-@pytest.mark.parametrize("rule", [WAITS, MOVES], ids=["waits", "moves"])
+@pytest.mark.parametrize("rule", [WAITS, FALLBACK], ids=["waits", "falls back"])
 def test_a_node_does_not_vouch_for_the_cookie_of_a_caller(monkeypatch, rule):
     async def live():
         world = Deployment(monkeypatch)

@@ -205,7 +205,7 @@ class Lives(RuleBasedStateMachine):
         related = [write for write in self.writes if write.request_id == request_id]
         is_visible = all(write.branch_id in world.arrived for write in related)
         must_pass = is_visible and request_id not in self.excused and not is_blurred
-        # Monitors look for old branches only every 30 s.
+        # Monitors check for old branches only every 30 s.
         answer = self.run(world.read(process.session, service, 60 if must_pass else 1))
         if answer != "granted":
             if must_pass:

@@ -1,8 +1,8 @@
-"""Random lives of requests whose reads look for markers, standalone and with a cluster.
+"""Random lives of requests whose reads check for markers, standalone and with a cluster.
 
 No read precedes its data unless it is counted, and visible data is read. The judge knows only the
 datastore and the steps. It allows two gaps: a write that is lost, or still open, an hour after it
-began, and a lost write for which a context had no room.
+began, and a lost write for which a context had no space.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ STANDALONE, CLUSTER = ("standalone",) * 3, ("cluster",) * 3
 MIXED = ("cluster", "standalone", "cluster")
 STALE, BLOCKED = "a stale read", "visible data is not read"
 SHORT_S, LONG_S = 0.03, 60
-"""The timeouts of reads. Monitors look for old branches only every 30 s."""
+"""The timeouts of reads. Monitors check for old branches only every 30 s."""
 JUDGED = Counter()
 
 picks = st.integers(0, 3)
@@ -116,7 +116,7 @@ class Markers(RuleBasedStateMachine):
         self.steps.append(Step(work, Past([], self.browsed.writes, self.browsed.is_vague)))
         self.page = self.steps[-1]
 
-    @precondition(lambda self: self.pages < 3)  # a cookie has room for only a few requests
+    @precondition(lambda self: self.pages < 3)  # a cookie has space for only a few requests
     @rule(host=hosts)
     def redirect(self, host):
         if cookie := self.run(self.world.cookie_of, self.page.work):
@@ -227,7 +227,7 @@ class Markers(RuleBasedStateMachine):
         pick=picks,
         shard=shards,
         service=services,
-        how=st.sampled_from(["replica", "primary", "move", "proceed", "catch up"]),
+        how=st.sampled_from(["replica", "primary", "fall back", "proceed", "catch up"]),
     )
     def read(self, pick, shard, service, how):
         step, shard = self.step(pick), self.world.shards[shard]
@@ -238,8 +238,8 @@ class Markers(RuleBasedStateMachine):
             if one.shard is shard and one.service == service
             if not (one.state == "open" and one in step.own)
         ]
-        expected = self.expected(step, needed, on_primary=how in {"primary", "move"})
-        options = {"when_late": "primary"} if how == "move" else {}
+        expected = self.expected(step, needed, on_primary=how in {"primary", "fall back"})
+        options = {"when_late": "primary"} if how == "fall back" else {}
         options |= {"on_timeout": "proceed"} if how == "proceed" else {}
         chosen = replace(RULES[service], timeout=LONG_S if expected else SHORT_S, **options)
         arrival = self.run(self.world.replicate_soon, shard) if how == "catch up" else None
@@ -263,12 +263,12 @@ class Markers(RuleBasedStateMachine):
         host=hosts,
         shard=shards,
         after_s=st.sampled_from([CHECKPOINT_S / 2, 2 * CHECKPOINT_S]),
-        how=st.sampled_from(["stuck", "move", "catch up", "fail over"]),
+        how=st.sampled_from(["stuck", "fall back", "catch up", "fail over"]),
     )
     def read_fresh(self, host, shard, after_s, how):
         """A stranger writes between the starts of two fresh requests, which may overlap."""
         world, shard, process = self.world, self.world.shards[shard], self.processes[host]
-        options = {"when_late": "primary"} if how == "move" else {}
+        options = {"when_late": "primary"} if how == "fall back" else {}
         chosen = replace(RULES["shop"], timeout=SHORT_S, **options)
 
         async def visit():
@@ -290,7 +290,7 @@ class Markers(RuleBasedStateMachine):
             JUDGED["fresh"] += result == "read"
             if result == "read" and lacking:
                 self.fault(STALE, lacking)
-            if result != "read" and world.takes_checkpoints and how in {"move", "catch up"}:
+            if result != "read" and world.takes_checkpoints and how in {"fall back", "catch up"}:
                 self.fault(BLOCKED, result)
 
     def expected(self, step, needed, *, on_primary):
@@ -298,9 +298,9 @@ class Markers(RuleBasedStateMachine):
         world = self.world
         in_transit = {entry[0] for shard in world.shards for entry in shard.in_transit}
 
-        def are_visible(transactions, late):
+        def are_visible(transactions, lagging):
             return not any(
-                one.state == "open" or one.is_lost or one in late for one in transactions
+                one.state == "open" or one.is_lost or one in lagging for one in transactions
             )
 
         if step.work.process.client is None:
@@ -332,7 +332,7 @@ class Markers(RuleBasedStateMachine):
         """Lets other processes read what the last steps know, with the lag and without it."""
         for pick in reversed(range(min(2, len(self.steps)))):
             self.send(pick, is_released=False)
-        for how in ("move", "replica", "replica after the end"):
+        for how in ("fall back", "replica", "replica after the end"):
             if how == "replica after the end":
                 while self.world.open_writes:
                     self.end(0, "roll back")
@@ -348,11 +348,13 @@ class Markers(RuleBasedStateMachine):
 class WithLosses(Markers):
     """Adds lost contexts. They would only slow down the search for most planted faults."""
 
-    @rule(host=hosts, shard=shards, is_fresh=st.booleans(), moves=st.booleans())
-    def read_after_lost_responses(self, host, shard, is_fresh, moves):
+    @rule(host=hosts, shard=shards, is_fresh=st.booleans(), falls_back=st.booleans())
+    def read_after_lost_responses(self, host, shard, is_fresh, falls_back):
         """A request reads with a checkpoint, loses the context of a writer, and reads again."""
         world, shard = self.world, self.world.shards[shard]
-        chosen = replace(RULES["shop"], timeout=SHORT_S, when_late="primary" if moves else "wait")
+        chosen = replace(
+            RULES["shop"], timeout=SHORT_S, when_lagging="primary" if falls_back else "wait"
+        )
         work = self.run(world.visit, self.processes[host])
         if is_fresh:
             work.call.session = self.run(work.session.fresh_from_now)
@@ -363,7 +365,7 @@ class WithLosses(Markers):
             JUDGED["repaired"] += result == "read"
             if result == "read" and written not in server.data:
                 self.fault(STALE, written)
-            if result != "read" and moves and world.takes_checkpoints:
+            if result != "read" and falls_back and world.takes_checkpoints:
                 self.fault(BLOCKED, result)
             shard.replicate()
 
@@ -397,7 +399,7 @@ FAULTS = {
     "a reader ignores the horizon": (
         BLOCKED, data_identity.DataIdentity, "explain",
         "(missing, latest_horizon)", "(missing, '')"),
-    "a late replica is taken for another shard": (
+    "a lagging replica is taken for another shard": (
         STALE, data_identity.DataIdentity, "_compare", "if kind != self.kind", "if True"),
     "the ids from a released SDK are ignored": (
         STALE, required_writes.RequiredWrites, "wanted", "elif self._has_unnamed", "elif False"),
@@ -452,8 +454,8 @@ def test_the_machine_finds_a_planted_fault(name, monkeypatch):
 # The size of a context
 
 MARKERS_MAX = writes.UNREPLACED_MAX + 2
-"""For each shard: those that do not pay for a look, the latest, and one without the origin note."""
-moves = st.tuples(
+"""For each shard: those that do not pay for a check, the latest, and one without a stored id."""
+steps = st.tuples(
     st.sampled_from(["write", "call", "message", "redirect"]), shards, st.sampled_from([1, 2, 20])
 )
 
@@ -465,18 +467,18 @@ async def largest_context(pattern, kinds, patch):
     work, cookie = world.visit(processes[0]), ""
     page = work
     try:
-        for turn, (move, shard, count) in enumerate(
+        for turn, (kind, shard, count) in enumerate(
             pattern * (3 * MARKERS_MAX // len(pattern) + 1)
         ):
             other, writer = processes[turn % len(processes)], work
-            if move == "redirect":
+            if kind == "redirect":
                 cookie = world.cookie_of(page) or cookie
                 page = work = writer = world.visit(other, cookie)
-            elif move != "write":
+            elif kind != "write":
                 writer = world.receive(other, world.send(work))
             for _ in range(count):
                 world.end(await world.begin(writer, world.shards[shard]))
-            if move == "call":
+            if kind == "call":
                 world.respond(writer, work)
             else:
                 work = writer
@@ -489,7 +491,7 @@ async def largest_context(pattern, kinds, patch):
 
 
 @settings(max_examples=10)
-@given(st.lists(moves, min_size=1, max_size=3), st.sampled_from([STANDALONE, MIXED]))
+@given(st.lists(steps, min_size=1, max_size=3), st.sampled_from([STANDALONE, MIXED]))
 def test_a_context_does_not_grow_with_sequential_writes(pattern, kinds):
     with pytest.MonkeyPatch.context() as patch:
         largest = run_virtual(largest_context(pattern, kinds, patch))

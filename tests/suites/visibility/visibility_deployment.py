@@ -364,7 +364,7 @@ class Deployment(World):
                 "db:5432/app", of.find_markers, lambda: origin, None, seen, of.explain, **more
             )
 
-        async def move(rule, left_s):
+        async def fall_back(rule, left_s):
             # A stand-in for the proof of replication, which `test_sql_fallback.py` tests.
             chosen.append(server.shard.primary)
             return True
@@ -373,7 +373,7 @@ class Deployment(World):
         try:
             with self.within(work):
                 if rule.when_late == "primary":
-                    first = source(server, move=move)
+                    first = source(server, move=fall_back)
                     await process.reader.wait([rule], first, is_async=True, decides=False)
                 await process.reader.wait([rule], source(chosen[-1]), is_async=True)
         except RendezvousError as error:
