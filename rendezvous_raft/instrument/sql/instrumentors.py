@@ -108,8 +108,6 @@ class SqlInstrumentor(OrderedInstrumentor):
             for library in self._modules(self.rules):
                 self._additions.append(partial(self._add, library))
                 after_import(library, self._additions[-1])
-            self._additions.append(self._watch_flushes)
-            after_import("sqlalchemy.orm", self._additions[-1])
         return self
 
     def uninstrument(self) -> None:
@@ -198,20 +196,17 @@ class SqlInstrumentor(OrderedInstrumentor):
     @classmethod
     def _check_adapters(cls, rules: Sequence[Any], library: str) -> list[versions.AdapterCheck]:
         def load(module: str) -> None:
-            if module == "sqlalchemy.orm":
-                check_hooks(adapter(module).FlushWatcher(()).hooks())
-            else:
-                check_hooks(_hooks(module, None))
+            check_hooks(_hooks(module, None))
 
         checks = super()._check_adapters(rules, library) if library else []
-        for module in (*cls._modules(rules), "sqlalchemy.orm"):
+        for module in cls._modules(rules):
             checks += versions.check_adapter(_name_on_pypi(module), partial(load, module))
         return checks
 
     @classmethod
     def _modules(cls, rules: Iterable[Rule]) -> tuple[str, ...]:
         falls_back = any(rule.when_late == "primary" or rule.fresh for rule in rules)
-        return *cls.libraries, *(MAPPERS if falls_back else ())
+        return *cls.libraries, *(MAPPERS if falls_back else ()), "sqlalchemy.orm"
 
     def _add(self, library: str) -> None:
         if sys.modules[library].__name__ != library:  # see pymysql.install_as_MySQLdb
@@ -222,14 +217,6 @@ class SqlInstrumentor(OrderedInstrumentor):
             _unusable.add(library)
         else:
             _unusable.discard(library)
-
-    def _watch_flushes(self) -> None:
-        def watch(patches: Any) -> None:
-            versions.check_version("sqlalchemy")
-            watcher = adapter("sqlalchemy.orm").FlushWatcher(()).instrument()
-            patches.subscriptions.callback(watcher.uninstrument)
-
-        self._load("sqlalchemy", watch)
 
     def _forget(self, key: int, pid: int) -> None:
         tracked = self._connections.pop(key, None)

@@ -19,7 +19,7 @@ from typing import Any
 from sqlalchemy.orm import InstanceState, Session
 
 from rendezvous_raft.context import current_session
-from rendezvous_raft.instrument.patching.patcher import Hook, Patcher
+from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.system import Logger
 
 NOT_FLUSHED = (
@@ -33,33 +33,30 @@ _NOTE = "_rendezvous_first_change"
 _log = Logger(__name__)
 
 
-class FlushWatcher(Patcher):
-    """Compares how often the context had left at a session's first change, and at its flush."""
-
-    def hooks(self) -> Iterable[tuple[Any, str, Hook]]:
-        """See `Patcher.hooks`."""
-        yield Session, "_before_attach", _attach
-        yield InstanceState, "_modified_event", _modify
-        yield Session, "_flush", _flush
+def hooks() -> Iterable[tuple[Any, str, Hook]]:
+    """Yields hooks for the changes of a session, and for its flush."""
+    yield Session, "_before_attach", _attach
+    yield InstanceState, "_modified_event", _modify
+    yield Session, "_flush", _flush
 
 
-def _attach(original: Hook, session: Any, state: Any, *more: Any) -> Any:
+def _attach(_: object, original: Hook, session: Any, state: Any, *more: Any) -> Any:
     _note_change(session, state)
     return original(session, state, *more)
 
 
-def _modify(original: Hook, state: Any, /, *arguments: Any, **options: Any) -> Any:
+def _modify(_: object, original: Hook, state: Any, /, *arguments: Any, **options: Any) -> Any:
     if not state.modified and state.session_id and (session := state.session) is not None:
         _note_change(session, state)
     return original(state, *arguments, **options)
 
 
 def _note_change(session: Any, state: Any) -> None:
-    if session._is_clean() and (request := current_session()) is not None:
+    if (request := current_session()) is not None and session._is_clean():
         setattr(session, _NOTE, (request, request.exports, state.class_.__qualname__))
 
 
-def _flush(original: Hook, session: Any, /, *arguments: Any, **options: Any) -> Any:
+def _flush(_: object, original: Hook, session: Any, /, *arguments: Any, **options: Any) -> Any:
     request, exports, model = vars(session).pop(_NOTE, (None, 0, ""))
     if request is None or request.exports == exports:
         return original(session, *arguments, **options)
