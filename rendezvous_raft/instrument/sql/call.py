@@ -409,7 +409,7 @@ class Call:
         tracked.prepared = PreparedTransaction(
             self._link,
             writes,
-            identity=(self._internal.catalog.known_facts or await self._internal.facts()).identity,
+            identity=(await self._internal.facts()).identity,
             name=name,
             number=number or await two_phase.transaction_id(self._internal, name[1:-1]),
             is_marked=self._is_marked,

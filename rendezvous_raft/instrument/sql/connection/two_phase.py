@@ -23,21 +23,17 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress as ignore
 from contextvars import Context
-from functools import partial
 from weakref import WeakValueDictionary
 
 from rendezvous_raft.context import Session
 from rendezvous_raft.instrument.sql.connection.factories import reopener
-from rendezvous_raft.instrument.sql.connection.internal_statements import (
-    InternalStatements,
-    insert_elsewhere,
-)
+from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.link import Link
 from rendezvous_raft.instrument.sql.connection.transaction import WriteOutcome
 from rendezvous_raft.instrument.sql.language.dialects import is_plain, literals
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.marker_retries import retries
-from rendezvous_raft.tracking.writes import UnwrittenMarkers, Write
+from rendezvous_raft.tracking.writes import Write
 
 WATCH_AFTER_S = 0.2
 """With asyncio, a second phase within this time needs no background task. A program that ends right
@@ -165,18 +161,7 @@ class PreparedTransaction:
             outcome = await self._outcome(link, internal)
             if outcome is not WriteOutcome.PENDING:
                 for write in self.end(is_committed=outcome is WriteOutcome.COMMITTED):
-                    await self._mark(internal, write)
-
-    async def _mark(self, internal: InternalStatements, write: Write) -> None:
-        try:
-            await internal.insert([write])
-        except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
-            retry = partial(
-                insert_elsewhere, self._reopen, self._identity, UnwrittenMarkers(write.markers)
-            )
-            write.marker_failed(error, retry, checks_server=True)
-        else:
-            write.committed()
+                    await internal.insert_now(write)
 
     async def _outcome(self, link: Link, internal: InternalStatements) -> WriteOutcome:
         if self._number:
@@ -186,12 +171,9 @@ class PreparedTransaction:
             raise RuntimeError("the server cannot say whether its transaction has ended")
         # XA RECOVER needs a privilege. The marker itself tells: a dirty read sees it until the end.
         rule, branch_id = self.writes[0].markers[0]
-        marker_query = link.dialect.marker_query(
-            (await internal.facts()).schema(rule), [branch_id], is_ordered=True
-        )
-        if await internal.query(marker_query):
+        schema = (await internal.facts()).schema(rule)
+        query = link.dialect.marker_query(schema, [branch_id], is_ordered=True)
+        if await internal.query(query):
             return WriteOutcome.COMMITTED
         await link.run("SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
-        return (
-            WriteOutcome.PENDING if await internal.query(marker_query) else WriteOutcome.ROLLED_BACK
-        )
+        return WriteOutcome.PENDING if await internal.query(query) else WriteOutcome.ROLLED_BACK
