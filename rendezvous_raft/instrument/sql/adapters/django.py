@@ -112,14 +112,8 @@ def _execute(
     if type(cursor.cursor) is FallbackCursor:
         cursor.cursor = cursor.cursor.own
     database = cursor.db
-    tracked = owner.known(database.connection)
-    if tracked is not None and tracked.has_factory:
-        if tracked.is_settled(owner):
-            return original(cursor, sql, params, *rest)
-    elif database.vendor in _VENDORS and database.connection not in made_by:
+    if database.vendor in _VENDORS and database.connection not in made_by:
         _note_factory(owner, database)
-    elif tracked is not None:
-        tracked.has_factory = True
     if (
         may_fall_back(owner, database.connection)
         and isinstance(sql, str)

@@ -77,8 +77,6 @@ class TrackedConnection:
         """The rules of the server. None if they are not known yet, or if one has table patterns."""
         self.may_be_alias = True
         """Whether `database_aliases.resolve` has yet to check the name of the database."""
-        self.has_factory = False
-        """Whether the adapter of Django has found it in `factories.made_by`."""
         self.is_in_call = False
         """Whether a hook is running, so that the driver's nested calls pass unchanged."""
         self.lock: Any = asyncio.Lock() if link.is_async else threading.Lock()
