@@ -14,11 +14,12 @@ from functools import partial
 from typing import Any, NoReturn
 
 from sqlalchemy import Connection
-from sqlalchemy.util import await_only, greenlet_spawn
+from sqlalchemy.util import await_only
 
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.sql.adapters.mysql import MysqlLink
+from rendezvous_raft.instrument.sql.adapters.sqlalchemy import run_sync
 from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.connection.factories import DRIVERS
 from rendezvous_raft.instrument.sql.connection.link import (
@@ -260,7 +261,7 @@ class _SqlAlchemyLink(Link):
 
     async def _with_dbapi(self, function: Hook, *arguments: Any) -> Any:
         with uninstrumented():
-            return await _spawn(self.connection.engine, function, *arguments)
+            return await run_sync(function, *arguments, is_async=self.is_async)
 
     def _execute(self, text: str) -> Any:
         with closing(self._dbapi.cursor()) as cursor:
@@ -274,14 +275,8 @@ def _refuse(driver: str, _: Address | None) -> NoReturn:
 
 @asynccontextmanager
 async def _reopen(engine: Any) -> AsyncGenerator[Link]:
-    connection = await _spawn(engine, engine.connect)
+    connection = await run_sync(engine.connect, is_async=engine.dialect.is_async)
     try:
         yield _SqlAlchemyLink(connection)
     finally:
-        await _spawn(engine, connection.close)
-
-
-async def _spawn(engine: Any, function: Hook, *arguments: Any) -> Any:
-    if engine.dialect.is_async:
-        return await greenlet_spawn(function, *arguments)
-    return function(*arguments)
+        await run_sync(connection.close, is_async=engine.dialect.is_async)

@@ -21,9 +21,9 @@ import psycopg
 from psycopg import conninfo, errors, generators, pq, sql
 
 from rendezvous_raft.instrument.patching.patcher import Hook
+from rendezvous_raft.instrument.sql.adapters.libpq import LIBPQ_STATUS, LibpqLink
 from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.connection.link import (
-    LIBPQ_STATUS,
     Address,
     Clone,
     Link,
@@ -34,9 +34,8 @@ from rendezvous_raft.instrument.sql.connection.link import (
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
-from rendezvous_raft.instrument.sql.language.dialects import POSTGRES
 from rendezvous_raft.instrument.sql.language.statements import Statement
-from rendezvous_raft.instrument.sql.pool.application_logins import Servers, log_in, named_in
+from rendezvous_raft.instrument.sql.pool.application_logins import log_in, named_in
 from rendezvous_raft.shims.sql_drivers import unwrapped
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 
@@ -46,23 +45,14 @@ _ENDS_WITH_SYNC = "_rendezvous_ends_with_sync"
 empties the pipeline too, but leaves its implicit transaction open."""
 
 
-class PsycopgLink(Link):
+class PsycopgLink(LibpqLink):
     """Wraps a `Connection` or an `AsyncConnection` of psycopg."""
-
-    dialect = POSTGRES
-    runs_prepared = True
 
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)
         self.is_async = isinstance(connection, psycopg.AsyncConnection)
         self.is_synchronized = False
         """Whether the call has emptied the pipeline."""
-
-    def address(self) -> Address:
-        """Returns the address to which libpq has connected."""
-        info = self.connection.info
-        role = f"{info.user} {info.options} {info.parameter_status('in_hot_standby')}"
-        return Address(info.host, info.port, info.dbname, role)
 
     def status(self) -> Status:
         """Returns libpq's status. A pipeline is busy, except directly after a synchronization."""
@@ -88,10 +78,6 @@ class PsycopgLink(Link):
         level = self.connection.isolation_level
         applies = self.connection._num_transactions or not self.has_autocommit()
         return level.name if level and applies else ""
-
-    def backend(self) -> int:
-        """Returns the process id from the handshake."""
-        return int(self.connection.pgconn.backend_pid)
 
     async def run(self, text: str) -> Rows:
         """Runs an internal statement directly on libpq, so that the driver sends no BEGIN."""
@@ -181,9 +167,8 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
     """Yields hooks for the methods that send a statement, end a transaction, connect or close."""
     yield psycopg.Pipeline.__base__, "_process_results", _note_results
     yield psycopg.BaseConnection, "__init__", _open
-    yield psycopg, "connect", _connect  # It is bound to the method before any hook exists.
-    yield psycopg.Connection, "connect", _connect
-    yield psycopg.AsyncConnection, "connect", _connect_async
+    # This function is bound to the method before any hook exists.
+    yield psycopg, "connect", partial(_connect, psycopg.Connection)
     for prefix, a, call, stream, copy_ in (
         ("", "", _call, _stream, _copy),
         ("Async", "a", _call_async, _stream_async, _copy_async),
@@ -199,6 +184,7 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
         yield cursor, "copy", copy_
         for name in _ENDS:
             yield connection, name, partial(call, partial(_end, name))
+        yield connection, "connect", partial(_connect, connection)
         yield connection, "close", _close_async if a else _close
         yield block, f"__{a}enter__", partial(call, _enter_block)
         yield block, f"__{a}exit__", partial(call, _exit_block)
@@ -392,24 +378,17 @@ async def _copy_async(
         yield transfer
 
 
-def _connect(owner: SqlInstrumentor, original: Hook, /, *arguments: Any, **options: Any) -> Any:
-    connect = partial(original, *arguments, **options)
-    return run_now(log_in(owner, connect, _servers(arguments, options)))
-
-
-def _connect_async(
-    owner: SqlInstrumentor, original: Hook, /, *arguments: Any, **options: Any
+def _connect(
+    kind: type, owner: SqlInstrumentor, original: Hook, /, *arguments: Any, **options: Any
 ) -> Any:
-    connect = partial(original, *arguments, **options)
-    return log_in(owner, connect, _servers(arguments, options), is_async=True)
-
-
-def _servers(arguments: tuple[Any, ...], options: dict[str, Any]) -> Servers:
     def parse() -> dict[str, Any]:
         text = next((one for one in arguments if isinstance(one, str)), options.get("conninfo", ""))
         return conninfo.conninfo_to_dict(text) | options
 
-    return named_in(parse, is_mysql=False)
+    is_async = kind is psycopg.AsyncConnection
+    connect = partial(original, *arguments, **options)
+    login = log_in(owner, connect, named_in(parse, is_mysql=False), is_async=is_async)
+    return login if is_async else run_now(login)
 
 
 def _open(

@@ -21,9 +21,9 @@ from psycopg2 import extensions, sql
 
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.patching.signatures import by_position, looking_like, required_names
+from rendezvous_raft.instrument.sql.adapters.libpq import LIBPQ_STATUS, LibpqLink
 from rendezvous_raft.instrument.sql.call import outermost
 from rendezvous_raft.instrument.sql.connection.link import (
-    LIBPQ_STATUS,
     Address,
     Clone,
     Link,
@@ -35,7 +35,6 @@ from rendezvous_raft.instrument.sql.connection.link import (
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
-from rendezvous_raft.instrument.sql.language.dialects import POSTGRES
 from rendezvous_raft.instrument.sql.language.statements import Statement
 from rendezvous_raft.instrument.sql.pool.application_logins import log_in, named_in
 from rendezvous_raft.system import Logger
@@ -44,17 +43,8 @@ from rendezvous_raft.tracking.sync_async import run_now
 _log = Logger(__name__)
 
 
-class Psycopg2Link(Link):
+class Psycopg2Link(LibpqLink):
     """Wraps a `connection` of psycopg2."""
-
-    dialect = POSTGRES
-    runs_prepared = True
-
-    def address(self) -> Address:
-        """Returns the address to which libpq has connected."""
-        info = self.connection.info
-        role = f"{info.user} {info.options} {info.parameter_status('in_hot_standby')}"
-        return Address(info.host, info.port, info.dbname, role)
 
     def status(self) -> Status:
         """Returns libpq's transaction status."""
@@ -72,10 +62,6 @@ class Psycopg2Link(Link):
     def isolation(self) -> str:
         """Returns the name of the connection's `isolation_level`."""
         return _LEVELS.get(self.connection.isolation_level, "")
-
-    def backend(self) -> int:
-        """Returns the process id from the handshake."""
-        return int(self.connection.info.backend_pid)
 
     def shows_all_calls(self) -> bool:
         """Returns False for a connection that is older than the hooks, and so lacks the mixin."""

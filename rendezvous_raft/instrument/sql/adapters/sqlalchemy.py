@@ -12,7 +12,7 @@ primaries. It tracks no writes: the driver's adapter or `instrument/sqlalchemy.p
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress as ignore
 from functools import partial
 from typing import Any
@@ -36,7 +36,7 @@ from rendezvous_raft.instrument.sql.pool.application_logins import log_in
 from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS, unwrapped
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.sync_async import run_now
+from rendezvous_raft.tracking.sync_async import ResultT, run_now
 
 _engines: WeakKeyDictionary[Engine, None] = WeakKeyDictionary()
 """All engines of the application, the oldest first."""
@@ -59,6 +59,11 @@ def factories() -> Iterator[MapperFactory]:
     for engine in filter(None, [one() for one in _engines.keyrefs()]):
         if engine.dialect.name in SQLALCHEMY_DIALECTS:
             yield _factory_of(engine)
+
+
+async def run_sync(function: Callable[..., ResultT], *arguments: Any, is_async: bool) -> ResultT:
+    """Calls SQLAlchemy's synchronous code, which needs a greenlet to await an async driver."""
+    return await util.greenlet_spawn(function, *arguments) if is_async else function(*arguments)
 
 
 class _Creator(MapperFactory):
@@ -85,9 +90,7 @@ class _Creator(MapperFactory):
         return dict(self._options)
 
     async def connect(self, address: Address | None) -> Link | None:
-        if self.is_async:
-            return await util.greenlet_spawn(self._connect, address)
-        return self._connect(address)
+        return await run_sync(self._connect, address, is_async=self.is_async)
 
     def _connect(self, address: Address | None) -> Link | None:
         """Opens a connection. If it belongs to a pool, gives it back and returns None."""
@@ -181,12 +184,7 @@ def _create_cursor(owner: SqlInstrumentor, original: Hook, context: Any) -> Any:
     if not run(FallbackRead(owner, link, text).is_due()):
         return cursor
 
-    async def call(function: Hook, *arguments: Any) -> Any:
-        return (
-            await util.greenlet_spawn(function, *arguments)
-            if link.is_async
-            else function(*arguments)
-        )
+    call: Hook = partial(run_sync, is_async=link.is_async)
 
     # An event may change the statement, or send others with this cursor first.
     async def execute(statement: Any, *arguments: Any, **options: Any) -> Any:

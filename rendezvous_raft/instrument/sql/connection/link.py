@@ -45,10 +45,6 @@ class Status(Enum):
     __hash__ = object.__hash__  # That of `Enum` runs Python code for each test in a set.
 
 
-LIBPQ_STATUS = (Status.IDLE, Status.BUSY, Status.OPEN, Status.FAILED, Status.LOST)
-"""The status for each result of `PQtransactionStatus`."""
-
-
 class Address(NamedTuple):
     """The server and database of a connection, and the user who has logged in."""
 
