@@ -135,25 +135,18 @@ class SqlInstrumentor(OrderedInstrumentor):
     def tracked(self, link: Link) -> TrackedConnection:
         """Returns the state of a connection, which the first call creates."""
         key = id(link.connection)
-        if key not in self._connections:
-            self.primaries.note(
-                link, self._connections.setdefault(key, TrackedConnection(link)).address
-            )
+        if (tracked := self._connections.get(key)) is None:
+            tracked = self._connections.setdefault(key, TrackedConnection(link))
+            self.primaries.note(link, tracked.address)
             weakref.finalize(link.connection, self._forget, key, os.getpid())
-        tracked = self._connections[key]
-        if (
-            self.pooled
-            and not tracked.peer.seen.is_pooled
-            and tracked.address.server in self.pooled
-        ):
+        if self.pooled and tracked.address.server in self.pooled:
             tracked.peer.seen.is_pooled, tracked.peer.seen.is_direct = True, False
         return tracked
 
     def known(self, connection: object) -> TrackedConnection | None:
         """Returns the state of a driver's connection, or None if no hook has tracked it yet."""
-        return self._connections.get(id(connection)) or self._connections.get(
-            id(unwrapped(connection))
-        )
+        known = self._connections
+        return known.get(id(connection)) or known.get(id(unwrapped(connection)))
 
     def whole_rules(self, server: str) -> list[Rule] | None:
         """Returns the rules of a server, or None if one of them has patterns."""

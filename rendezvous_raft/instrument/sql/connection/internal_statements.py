@@ -132,28 +132,20 @@ class InternalStatements:
             level = facts.isolation
         return "committed" not in (level or "").lower()
 
-    async def ask(self, query: str) -> Rows | None:
+    async def ask(self, query: str, *, notes_refusal: bool = False) -> Rows | None:
         """Returns the rows of a query, or None if the query cannot run now or has failed."""
         try:
-            dialect = self._link.dialect
-            if not dialect.is_mysql and query != dialect.isolation:
+            if not self.dialect.is_mysql and query != self.dialect.isolation:
                 await self._protect_snapshot()
             return await self._run(query, "ROLLBACK")
-        except Exception:  # noqa: BLE001 - without an answer, the callers assume the worst
+        except Exception as error:  # noqa: BLE001 - without an answer, the callers assume the worst
+            if notes_refusal and error_code(error) in REFUSALS:
+                self.catalog.refused.add(query)
             return None
 
     async def ask_if_allowed(self, query: str) -> Rows | None:
         """Works like `ask`, but never repeats a query that the server has refused to this user."""
-        if query in self.catalog.refused:
-            return None
-        try:
-            if not self.dialect.is_mysql:
-                await self._protect_snapshot()
-            return await self._run(query, "ROLLBACK")
-        except Exception as error:  # noqa: BLE001 - without an answer, the callers assume the worst
-            if error_code(error) in REFUSALS:
-                self.catalog.refused.add(query)
-            return None
+        return None if query in self.catalog.refused else await self.ask(query, notes_refusal=True)
 
     async def find_markers(self, rule: Rule, branch_ids: Sequence[str]) -> Rows:
         """Returns a row for each visible marker, with the ids of its branch and of the backend."""

@@ -57,7 +57,7 @@ async def explain(
     or in a later one.
     """
     schema = (await internal.facts()).schema(rule)
-    notes = [row[0] for row in await internal.query(internal.dialect.notes(schema))]
+    notes = await _read_notes(internal, schema)
     return (await _origin(internal, schema, notes)).explain(missing, horizon.latest(notes))
 
 
@@ -88,12 +88,11 @@ async def tidy(internal: InternalStatements, rule: Rule) -> None:
         return
     catalog.tidy.add(schema)
     try:
-        notes = [row[0] for row in await internal.query(internal.dialect.notes(schema))]
+        notes = await _read_notes(internal, schema)
         if not horizon.origin_ids(notes):
-            await internal.change(
-                internal.dialect.add_note(schema, horizon.ORIGIN + facts.clock.ulid())
-            )
-            notes = [row[0] for row in await internal.query(internal.dialect.notes(schema))]
+            origin = horizon.ORIGIN + facts.clock.ulid()
+            await internal.change(internal.dialect.add_note(schema, origin))
+            notes = await _read_notes(internal, schema)
             await _remember(internal, schema, notes)
         if facts.allows_horizon(schema) and await _delete_some(internal, schema, notes):
             catalog.tidy.discard(schema)
@@ -118,13 +117,16 @@ async def _delete_some(internal: InternalStatements, schema: str, notes: Sequenc
         if (raised := horizon.as_digits(limit_ms)) > latest:
             await internal.change(dialect.add_note(schema, horizon.HORIZON + raised))
             latest = raised
-    rows = await internal.query(
-        dialect.old_markers(schema, latest, (now_ms - horizon.AGE_MS) // 1_000)
-    )
+    before_s = (now_ms - horizon.AGE_MS) // 1_000
+    rows = await internal.query(dialect.old_markers(schema, latest, before_s))
     old = [branch_id for (branch_id,) in rows if is_plain(branch_id)]
     for batch in batches(old):
         await internal.change(dialect.delete(schema, batch))
     return bool(old) and len(rows) == horizon.DELETED_AT_ONCE_MAX
+
+
+async def _read_notes(internal: InternalStatements, schema: str) -> list[str]:
+    return [row[0] for row in await internal.query(internal.dialect.notes(schema))]
 
 
 async def _remember(internal: InternalStatements, schema: str, notes: Sequence[str]) -> None:

@@ -94,9 +94,8 @@ class TransactionState:
         self._has_failed = status is Status.FAILED
         if self.is_open or not was_open:
             return WriteOutcome.PENDING
-        return self._end(
-            WriteOutcome.ROLLED_BACK if status is Status.LOST else WriteOutcome.UNCLEAR
-        )
+        is_undone = status is Status.LOST
+        return self._end(WriteOutcome.ROLLED_BACK if is_undone else WriteOutcome.UNCLEAR)
 
     def commits(self, statement: Statement) -> bool:
         """Returns whether a statement does nothing to the data but commit it."""
