@@ -181,9 +181,8 @@ class _SqlAlchemyLink(Link):
         return Address(host, port, url.database or "", url.username or "")
 
     def peer(self) -> PeerState:
-        peer: PeerState = self.connection.info.setdefault(
-            "rendezvous", PeerState()
-        )  # it outlasts a checkout
+        # SQLAlchemy keeps `info` with the socket, so the state outlasts a checkout.
+        peer: PeerState = self.connection.info.setdefault("rendezvous", PeerState())
         return peer
 
     def status(self) -> Status:

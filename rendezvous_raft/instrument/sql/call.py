@@ -94,9 +94,8 @@ class Call:
         self._is_marked = False
         """Whether this call has inserted the markers into the transaction that it commits."""
         self._transaction_id = ""
-        self._internal = InternalStatements(
-            link, self._state, owner.catalog(link.dialect, self.tracked.address)
-        )
+        catalog = owner.catalog(link.dialect, self.tracked.address)
+        self._internal = InternalStatements(link, self._state, catalog)
         self._marker_check = SqlMarkerCheck(owner, link, self._internal)
 
     def __enter__(self) -> None:
@@ -215,13 +214,13 @@ class Call:
 
     async def _prepare(self, statement: Statement, session: Session) -> None:
         """Waits for what the statement reads, and begins the branches of what it writes."""
-        state = self._state
+        tracked, state, internal = self.tracked, self._state, self._internal
         begins_snapshot = Kind.BEGIN in statement.kinds and "snapshot" in statement.words
         if DATA_KINDS.isdisjoint(statement.kinds) and not begins_snapshot:
             return
-        if self.tracked.rules is None:
-            self.tracked.rules = self._owner.whole_rules(self.tracked.address.server)
-        if not (rules := self._owner.select(self.tracked.address.server)):
+        if tracked.rules is None:
+            tracked.rules = self._owner.whole_rules(tracked.address.server)
+        if not (rules := self._owner.select(tracked.address.server)):
             return
         if has_pipeline := self._link.has_pipeline():  # it may be free only now
             self._is_lazy = True
@@ -230,20 +229,19 @@ class Call:
         if begins_snapshot:
             await self._wait(rules, None)
             return
-        if state.is_unsure and self._internal.is_free():
+        if state.is_unsure and internal.is_free():
             await self._ask_is_open()
         in_transaction = state.is_open or not self._had_autocommit
         has_waited = False
         if in_transaction and not state.snapshot.is_taken and state.takes_snapshot(statement):
             # The snapshot serves the later reads too, whatever this statement reads.
-            has_waited = (statement.reads and all(rule.is_whole for rule in rules)) or (
-                (statement.reads or Kind.QUERY in statement.kinds)
-                and await self._internal.is_fixed()
-            )
+            has_waited = statement.reads and all(rule.is_whole for rule in rules)
+            if not has_waited and (statement.reads or Kind.QUERY in statement.kinds):
+                has_waited = await internal.is_fixed()
             if has_waited:
                 await self._wait(rules, state.snapshot)
             state.note_snapshot()
-        access = await self._internal.catalog.access_of(statement, rules, self._internal.ask)
+        access = await internal.catalog.access_of(statement, rules, internal.ask)
         if access.tables:
             self._owner.matching(access.tables)  # reports the patterns that match nothing
         has_changed = Kind.CHANGE in statement.kinds or Kind.DEFINITION in statement.kinds
@@ -256,24 +254,20 @@ class Call:
         is_lazy = self._is_lazy
         self._is_lazy |= writes or statement.only_kind is not Kind.QUERY
         if access.read and not has_waited:
-            is_fixed = in_transaction and await self._internal.is_fixed()
+            is_fixed = in_transaction and await internal.is_fixed()
             await self._wait(access.read, state.snapshot if is_fixed else None)
-        if has_pipeline and self._internal.is_free():
+        if has_pipeline and internal.is_free():
             await self._marker_check.check_ahead(rules, session)
         if writes:
-            is_first = not (self.tracked.writes or self.tracked.due)
+            is_first = not (tracked.writes or tracked.due)
             await self._begin(access.written, session)
-            self.tracked.has_changed |= has_changed
+            tracked.has_changed |= has_changed
             self._link.note_write()
-            if is_first and not (await self._internal.facts()).may_mark:
-                self.tracked.possible_write = possible_write = PossibleWrite(
-                    statement, state, is_lazy=is_lazy
-                )
-                await possible_write.prepare(
-                    self._internal, is_pooled=self.tracked.peer.seen.is_pooled
-                )
-        if self.tracked.writes and in_transaction and statement.only_kind is Kind.UNKNOWN:
-            await self._internal.set_commit_probe()
+            if is_first and not (await internal.facts()).may_mark:
+                tracked.possible_write = possible = PossibleWrite(statement, state, is_lazy=is_lazy)
+                await possible.prepare(internal, is_pooled=tracked.peer.seen.is_pooled)
+        if tracked.writes and in_transaction and statement.only_kind is Kind.UNKNOWN:
+            await internal.set_commit_probe()
 
     async def _can_write(self, statement: Statement, rule: Rule, *, has_changed: bool) -> bool:
         """Returns False if the statement goes to a replica, which must not get a marker.
@@ -423,9 +417,8 @@ class Call:
         if own is None or own.name != statement.subject:
             own = None
             if session is not None or not is_commit:
-                await two_phase.catch_up(
-                    session if is_commit else None, is_async=self._link.is_async
-                )
+                request = session if is_commit else None
+                await two_phase.catch_up(request, is_async=self._link.is_async)
         else:
             tracked.due += own.end(is_committed=is_commit)
         if own is not None and own.name:
@@ -433,9 +426,8 @@ class Call:
         # A transaction also belongs to the request that commits it, such as that of a coordinator.
         is_new = is_commit and session is not None and not (own and own.belongs_to(session))
         if session and is_new and (rules := self._owner.select(tracked.address.server)):
-            access = await self._internal.catalog.access_of(
-                statements.UNKNOWN, rules, self._internal.ask
-            )
+            internal = self._internal
+            access = await internal.catalog.access_of(statements.UNKNOWN, rules, internal.ask)
             if access.written:
                 await self._begin(access.written, session)
                 tracked.has_changed = True

@@ -40,6 +40,9 @@ from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
 from rendezvous_raft.instrument.sql.pool.application_logins import log_in, named_in
 from rendezvous_raft.shims.sql_drivers import unwrapped
 
+_WITH_TEXT = ("execute", "fetch", "fetchrow", "fetchval", "_executemany", "_copy_in", "_copy_out")
+"""The methods of a connection whose first argument is the text of a statement."""
+
 
 class AsyncpgLink(Link):
     """Wraps a `Connection` of asyncpg."""
@@ -142,15 +145,7 @@ def link_to(connection: Any) -> Link | None:
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
     """Yields hooks for the methods that send a statement, connect or close."""
-    for name in (
-        "execute",
-        "fetch",
-        "fetchrow",
-        "fetchval",
-        "_executemany",
-        "_copy_in",
-        "_copy_out",
-    ):
+    for name in _WITH_TEXT:
         yield asyncpg.Connection, name, _execute
     yield asyncpg.Connection, "copy_records_to_table", _copy_records
     yield asyncpg.Connection, "_prepare", _prepare
@@ -166,18 +161,16 @@ async def _execute(
     owner: SqlInstrumentor, original: Hook, connection: Any, /, *arguments: Any, **options: Any
 ) -> Any:
     text = arguments[0] if arguments else options.get("query")
-    return await _call(
-        owner, connection, text, partial(original, connection, *arguments, **options)
-    )
+    send = partial(original, connection, *arguments, **options)
+    return await _call(owner, connection, text, send)
 
 
 async def _copy_records(
     owner: SqlInstrumentor, original: Hook, connection: Any, /, table_name: str, **options: Any
 ) -> Any:
     text = f'COPY "{table_name}" FROM STDIN'
-    return await _call(
-        owner, connection, text, partial(original, connection, table_name, **options)
-    )
+    send = partial(original, connection, table_name, **options)
+    return await _call(owner, connection, text, send)
 
 
 async def _prepare(
@@ -214,15 +207,10 @@ def _iterate(owner: SqlInstrumentor, original: Hook, cursor: Any) -> Any:
 
 
 async def _call(
-    owner: SqlInstrumentor,
-    connection: Any,
-    statement: Any,
-    send: Hook,
-    *,
-    returns_rows: bool = True,
+    owner: SqlInstrumentor, connection: Any, query: Any, send: Hook, *, returns_rows: bool = True
 ) -> Any:
     """Runs `send` within a `Call`. Like the driver, it refuses a second task on the connection."""
-    if not isinstance(statement, str | Statement) or connection.is_closed():
+    if not isinstance(query, str | Statement) or connection.is_closed():
         return await send()
     link = AsyncpgLink(connection)
     link.returns_rows = returns_rows
@@ -231,7 +219,7 @@ async def _call(
         if tracked.is_in_call:  # the driver calls itself, or refuses a second task itself
             return await send()
         raise asyncpg.InterfaceError("cannot perform operation: another operation is in progress")
-    async with tracked.lock, Call(owner, link, statement):
+    async with tracked.lock, Call(owner, link, query):
         tracked.is_in_call = True
         try:
             return await send()

@@ -224,21 +224,14 @@ _subclasses: WeakValueDictionary[int, type] = WeakValueDictionary()
 def _extend(factory: Any, mixin: type) -> Any:
     """Returns a subclass of `factory` with the mixin. A factory function is returned unchanged."""
     native = extensions.cursor if mixin is _Cursor else extensions.connection
-    if (
-        not isinstance(factory, type)
-        or not issubclass(factory, native)
-        or issubclass(factory, mixin)
-    ):
+    is_class = isinstance(factory, type) and issubclass(factory, native)
+    if not is_class or issubclass(factory, mixin):
         return factory
     if (subclass := _subclasses.get(id(factory))) is None:
         bases: tuple[type, ...] = (mixin, factory)
         if mixin is _Connection:
             bases = (mixin, _Base) if factory is native else (mixin, factory, _Base)
-        members: dict[str, Any] = {
-            "__module__": factory.__module__,
-            "__slots__": (),
-            _EXTENDED: factory,
-        }
+        members = {"__module__": factory.__module__, "__slots__": (), _EXTENDED: factory}
         for name in vars(mixin):
             if isfunction(own := getattr(factory, name, None)):
                 members[name] = _in_place_of(own, mixin, name)

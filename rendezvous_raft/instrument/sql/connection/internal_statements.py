@@ -151,11 +151,10 @@ class InternalStatements:
         """Returns a row for each visible marker, with the ids of its branch and of the backend."""
         await self._protect_snapshot()
         facts = await self.facts()
+        schema = facts.schema(rule)
         rows: list[Sequence[str]] = []
         for batch in batches(branch_ids):
-            query = self.dialect.marker_query(
-                facts.schema(rule), batch, is_ordered=facts.is_ordered
-            )
+            query = self.dialect.marker_query(schema, batch, is_ordered=facts.is_ordered)
             is_safe = self._is_ours and self.catalog.has_checked
             try:
                 rows += await (self._link.run(query) if is_safe else self._run(query, "ROLLBACK"))
@@ -235,9 +234,8 @@ class InternalStatements:
                 error = MissingTable(f"{error}. {REMEDIES[EvidenceGap.NO_TABLE]}")
             for write in writes:  # A failover cannot lose a write that was rolled back.
                 server = None if write.is_awaited else identity
-                retry = partial(
-                    insert_elsewhere, reopener(self._link), server, UnwrittenMarkers(write.markers)
-                )
+                markers = UnwrittenMarkers(write.markers)
+                retry = partial(insert_elsewhere, reopener(self._link), server, markers)
                 write.marker_failed(error, retry, checks_server=True)
 
     async def _ask_for_facts(self, query: str) -> Rows | None:

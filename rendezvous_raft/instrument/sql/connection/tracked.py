@@ -104,10 +104,8 @@ class TrackedConnection:
         if not rules:
             return rules is not None
         for rule in rules:
-            if not (
-                seen.is_settled(session, rule.service)
-                or owner.reader.has_shown_all(seen, session, rule)
-            ):
+            is_known = seen.is_settled(session, rule.service)
+            if not (is_known or owner.reader.has_shown_all(seen, session, rule)):
                 return False
         seen.settled_for = ref(session), changes
         return True
@@ -119,9 +117,8 @@ class TrackedConnection:
             return False
         if state.for_next or self.may_be_alias:
             return False
-        return statements.describe(text, is_mysql=is_mysql).is_plain_query and self.is_settled(
-            owner
-        )
+        statement = statements.describe(text, is_mysql=is_mysql)
+        return statement.is_plain_query and self.is_settled(owner)
 
     def conclude(self, outcome: WriteOutcome, *, is_marked: bool = False) -> None:
         """Ends the writes of a transaction that has ended, or notes that their markers are due."""

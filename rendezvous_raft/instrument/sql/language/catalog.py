@@ -40,6 +40,8 @@ cannot stall a huge generated statement. With more names, all rules cover the st
 Rows = Sequence[Sequence[str]]
 Ask = Callable[[str], Awaitable[Rows | None]]
 """Runs a query. Returns None if the server cannot answer it now."""
+_Names = dict[str, tuple[Sequence[str], str]]
+"""For each word, the tables of that name, and the letters that `Dialect.names` explains."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -146,8 +148,7 @@ class Catalog:
         """Whether the last marker check has run without an error."""
         self.tidy: set[str] = set()
         """The schemas whose marker table needs no cleanup until this catalog expires."""
-        self._names: dict[str, tuple[Sequence[str], str]] = {}
-        """For each word, the tables of that name, and the letters that `Dialect.names` explains."""
+        self._names: _Names = {}
         self._has_tables: dict[tuple[str, ...], bool] = {}
 
     async def facts(self, ask: Ask) -> DatabaseFacts:
@@ -193,9 +194,7 @@ class Catalog:
         if (changes or statement.reads) and not all(rule.is_whole for rule in rules):
             words = statement.words
         elif not (words or is_opaque):  # Most statements need no name to find their rules.
-            return DataAccess(
-                list(rules) if statement.reads else [], list(rules) if changes else [], []
-            )
+            return DataAccess(rules if statement.reads else (), rules if changes else (), ())
         tables, hidden = list(words), "rc" if is_opaque else ""
         for word, (names, letters) in (await self._look_up(words, ask)).items():
             tables += names
@@ -221,9 +220,7 @@ class Catalog:
         known = await self._look_up(statement.calls, ask)
         return any("w" in letters and "x" in letters for _, letters in known.values())
 
-    async def _look_up(
-        self, words: frozenset[str], ask: Ask
-    ) -> dict[str, tuple[Sequence[str], str]]:
+    async def _look_up(self, words: frozenset[str], ask: Ask) -> _Names:
         """Returns the entry of `_names` for each word. An unanswered word gets all letters."""
         if len(self._names) > NAMES_MAX:
             self.forget_names()

@@ -330,9 +330,7 @@ def _keeps_state(part: list[str], *, is_mysql: bool) -> bool:
         part[0] in {"declare", "copy", "handler", "do", "set"}
         or not {"into", "sql_calc_found_rows"}.isdisjoint(part)
         or any(("for", lock) in pairs for lock in ("update", "share", "no", "key"))
-        or (
-            is_mysql and ("@" in part or not pairs.isdisjoint({("lock", "in"), ("row_count", "(")}))
-        )
+        or (is_mysql and ("@" in part or ("lock", "in") in pairs or ("row_count", "(") in pairs))
     )
 
 
@@ -359,9 +357,8 @@ def _kind_of(part: list[str], *, is_mysql: bool) -> Kind:
         kind = Kind.UNKNOWN  # MariaDB executes the statement that follows
     elif is_mysql and (verb == "do" or (verb == "set" and kind is Kind.SETTING and "(" in part)):
         kind = Kind.QUERY
-    return (
-        Kind.CHANGE if kind is Kind.QUERY and _has_change(verb, part, is_mysql=is_mysql) else kind
-    )
+    writes = kind is Kind.QUERY and _has_change(verb, part, is_mysql=is_mysql)
+    return Kind.CHANGE if writes else kind
 
 
 def _reads(kind: Kind, part: list[str]) -> bool:
