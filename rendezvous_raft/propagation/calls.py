@@ -227,7 +227,7 @@ def _lineage_for_caller(lineage: Lineage, received: RendezvousContext) -> Lineag
 class CallDetails(NamedTuple):
     """What a server knows about a received call, in the same form for every protocol."""
 
-    headers: Headers
+    headers: Headers | None
     """The headers that may have the context."""
     paths: tuple[str, ...] = ()
     """The path with and without the application's prefix, or the name of a gRPC method."""
@@ -297,7 +297,7 @@ class IncomingCall:
         token that this call lacks. The inner call then needs a request of its own.
         """
         session, known = self.session, set(_find_signatures(f"{self._cookies};{self._tokens}"))
-        if session is None or _read(inner.headers, None)[0] not in (None, self._sent):
+        if session is None or _read(inner.headers or (), None)[0] not in (None, self._sent):
             return False
         if not known.issuperset(_find_signatures(f"{inner.cookies};{inner.tokens}")):
             return False

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sized
 from functools import partial
 from io import BytesIO
-from typing import TYPE_CHECKING, cast
+from typing import Any, cast
+from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 from wsgiref.util import FileWrapper
 
 from rendezvous_raft.context import (
@@ -22,11 +23,6 @@ from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
 from rendezvous_raft.propagation.header_limits import RequestSize, combined, uwsgi_buffer_bytes
 from rendezvous_raft.propagation.nested_applications import CallOwner, NestableMiddleware, is_marked
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sized
-    from typing import Any
-    from wsgiref.types import StartResponse, WSGIEnvironment
-
 _HEADERS = {"HTTP_RENDEZVOUS_CONTEXT": CONTEXT_HEADER, "HTTP_BAGGAGE": "baggage"}
 _ADDRESSES = ("REMOTE_ADDR", *(f"HTTP_{one.upper().replace('-', '_')}" for one in ADDRESS_HEADERS))
 _is_sent = re.compile(
@@ -35,7 +31,7 @@ _is_sent = re.compile(
 """Matches the variables that a web server sends, and not those of the process or a framework."""
 
 
-class ContextMiddleware(NestableMiddleware["WSGIApplication"]):
+class ContextMiddleware(NestableMiddleware[WSGIApplication]):
     """Makes the context of each HTTP request the current one in the application.
 
     It is also the current one while a streamed response is produced. Threads that the application

@@ -83,14 +83,12 @@ class CloseWaiter:
         try:
             with use_session(session):
                 required = sorted(set(named) - {UNCONFIRMED})
-                overdue = await self._first_open(session, required, selects, began_s + timeout_s)
+                text = await self._first_open(session, required, selects, began_s + timeout_s)
         except RendezvousError as error:
             await self.outage.note_failure(self.client, session, error, began_s)
             raise
-        if overdue:
-            raise DeadlineExceeded(
-                f"the branch {overdue}", details={"evidence": Reason.TIMEOUT.value}
-            )
+        if text:
+            raise DeadlineExceeded(f"the branch {text}", details={"evidence": Reason.TIMEOUT.value})
 
     async def _first_open(
         self,
