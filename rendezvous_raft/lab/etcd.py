@@ -115,11 +115,11 @@ def sending_delays_ms(latencies: RegionLatencies) -> dict[str, float]:
     delays = {}
     for region in NODE_REGIONS:
         one, other = (name for name in NODE_REGIONS if name != region)
-        detour_ms = latencies.rtt_ms(one, region) + latencies.rtt_ms(region, other)
-        delays[region] = round(detour_ms - latencies.rtt_ms(one, other), 6) / 2
+        via_ms = latencies.rtt_ms(one, region) + latencies.rtt_ms(region, other)
+        delays[region] = round(via_ms - latencies.rtt_ms(one, other), 6) / 2
         if delays[region] < 0:
             raise ValueError(
-                f"{one}-{other} may be at most {detour_ms:g} ms, the sum of the other round trips"
+                f"{one}-{other} may be at most {via_ms:g} ms, the sum of the other round trips"
             )
     return delays
 

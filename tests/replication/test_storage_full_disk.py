@@ -131,7 +131,7 @@ async def test_a_snapshot_that_finds_no_room_changes_nothing() -> None:
     assert life.next_life(life.files.kill()).open().snapshot is None
 
 
-async def test_a_look_for_room_that_was_cut_short_takes_none_from_the_next_start() -> None:
+async def test_a_check_for_space_that_was_cut_short_takes_none_from_the_next_start() -> None:
     life = await full_disk()
     await life.sync()
     life.files.lose(DIRECTORY / "reserve")

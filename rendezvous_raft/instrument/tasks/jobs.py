@@ -220,7 +220,7 @@ def _await_registrations(session: Session) -> None:
     """Waits for a task's registrations, and reports those that stay unconfirmed.
 
     RQ forks for each job, so each job would wait in vain during an outage of the cluster. A new
-    process therefore skips or shortens the wait if an earlier process has noted an outage, provided
+    process therefore skips the wait if an earlier process has noted an outage, provided
     that the context has a marker for each write.
     """
     relies_on_others = os.getpid() not in _confirmers and not session.unnamed
