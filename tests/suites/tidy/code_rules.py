@@ -32,17 +32,6 @@ UNSAFE_MODULES = frozenset(
 UNSAFE_CALLS = frozenset({"eval", "exec", "yaml.load", "yaml.load_all", "yaml.unsafe_load"})
 BROAD = frozenset({"Exception", "BaseException", "builtins.Exception", "builtins.BaseException"})
 
-RETIRED_WORDS = {
-    r"late (read|replica)s?": "lagging replica",
-    r"moved reads?|move[sd]? to the primary": "fallback",
-    r"found(ed|ing)|(cannot|would) found": "bootstrap",
-    r"greet(s|ed|ings?)?": "handshake",
-    r"seats?": "membership",
-    r"twins?": "primary connection",
-    r"lookout|a look(?!-)": "marker check",
-}
-"""Words that the manual does not explain, and the terms that it uses for them."""
-
 
 def imported_names(nodes: Iterable[ast.AST]) -> dict[str, str]:
     """What each imported name stands for: `{"sleep": "time.sleep"}`; relative imports not."""
@@ -104,23 +93,6 @@ def future_annotations(tree: Tree) -> Iterator[Finding]:
             continue
         if not (isinstance(first, ast.ImportFrom) and first.module == "__future__"):
             yield Finding(source.path, first.lineno, "no `from __future__ import annotations`")
-
-
-def retired_words(tree: Tree) -> Iterator[Finding]:
-    """Messages use the terms of the manual, so that an operator can look them up."""
-    patterns = {
-        re.compile(rf"\b({one})\b", re.IGNORECASE): term for one, term in RETIRED_WORDS.items()
-    }
-    for source in tree.python(PACKAGE):
-        docstrings = {node.value for node in source.nodes if isinstance(node, ast.Expr)}
-        for node in source.nodes:
-            if not isinstance(node, ast.Constant) or node in docstrings:
-                continue
-            # A text without a space is a key on the wire or on disk, and must stay.
-            if isinstance(node.value, str) and " " in node.value:
-                for pattern, term in patterns.items():
-                    if match := pattern.search(node.value):
-                        yield Finding(source.path, node.lineno, f"{match[0]!r}: say {term!r}")
 
 
 def empty_names(tree: Tree) -> Iterator[Finding]:

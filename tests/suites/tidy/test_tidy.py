@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tidy import code_rules, core_rules, module_rules, raft_rules, text_rules
+from tidy import code_rules, core_rules, module_rules, raft_rules, text_rules, word_rules
 from tidy.tree import Finding, Source, Tree
 
 Rule = Callable[[Tree], Iterator[Finding]]
@@ -29,7 +29,7 @@ RULES: dict[str, Rule] = {
     "function-lines": code_rules.function_lines,
     "future-annotations": code_rules.future_annotations,
     "empty-names": code_rules.empty_names,
-    "retired-words": code_rules.retired_words,
+    "retired-words": word_rules.retired_words,
     "sleeping-tests": code_rules.sleeping_tests,
     "second-until": code_rules.second_until,
     "swallowing": code_rules.swallowing,
@@ -117,6 +117,13 @@ PLANTED = [
     ("empty-names", NODE, "class HTTPHandle: pass\n"),
     ("retired-words", NODE, "log(f'A late read of {server} waits')\n"),
     ("retired-words", NODE, "raise Refused('no greeting in time')\n"),
+    ("retired-words", NODE, "class IdleTwinPool: pass\n"),
+    ("retired-words", NODE, "GUESTS_MAX = 1\n"),
+    ("retired-words", NODE, "witness = source.witness\n"),
+    ("retired-words", NODE, "x = 1  # saves a look\n"),
+    ("retired-words", UNIT_TEST, "def test_moved_reads_end(): pass\n"),
+    ("retired-words", "tests/client/flavors.py", ""),
+    ("retired-words", "docs/a.md", "Founding a cluster\n"),
     ("sleeping-tests", UNIT_TEST, "import time\ntime.sleep(1)\n"),
     ("sleeping-tests", UNIT_TEST, "from asyncio import sleep as nap\nawait nap(0.1)\n"),
     ("sleeping-tests", "tests/conftest.py", "import asyncio as a\na.sleep(delay)\n"),
@@ -304,6 +311,9 @@ INNOCENT = [
     ("future-annotations", "examples/example.py", "x = 1\n"),
     ("future-annotations", NODE, '"""Text."""\nfrom __future__ import annotations\nx = 1\n'),
     ("empty-names", NODE, "class DatabaseProbe: pass\n"),
+    ("retired-words", NODE, "Write(witness=source.witness); moved_reads()\n"),
+    ("retired-words", NODE, "FileNotFoundError  # twine looks for a look-up\n"),
+    ("retired-words", "CHANGELOG.md", "A moved read\n"),
     ("sleeping-tests", UNIT_TEST, "import asyncio\nawait asyncio.sleep(0)\n"),
     ("sleeping-tests", "tests/suites/integration/test_x.py", "import time\ntime.sleep(1)\n"),
     ("second-until", UNIT_TEST, "from support.waiting import until\n"),
@@ -322,6 +332,11 @@ INNOCENT = [
 @pytest.mark.parametrize(("rule", "path", "text"), INNOCENT)
 def test_innocent_code_is_left_alone(rule: str, path: str, text: str) -> None:
     assert not breaches(rule, Tree.of(Source(path, text)))
+
+
+def test_a_retired_word_is_reported_with_the_term_to_use() -> None:
+    (found,) = breaches("retired-words", Tree.of(Source(NODE, "x = 1\nlookout = 2\n")))
+    assert str(found) == f"{NODE}:2: 'lookout': say 'marker check'"
 
 
 def test_an_exception_needs_a_reason_and_the_rule_by_name() -> None:
