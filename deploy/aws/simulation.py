@@ -137,9 +137,10 @@ class SimulatedMachine:
         """Runs a script like the agent of Systems Manager, and returns what it has printed."""
         file = self.directory / f"script-{uuid.uuid4()}"
         file.write_text(relocate(script, self.directory), encoding="utf-8")
-        file.chmod(0o755)
+        # Executing the file would fail with ETXTBSY if another thread forked during the write.
+        interpreter = script[2:].partition("\n")[0].split() if script.startswith("#!") else ["sh"]
         process = subprocess.Popen(
-            ["sh", "-c", str(file)],
+            [*interpreter, str(file)],
             env=self._environment,
             stdout=output,
             stderr=output,
