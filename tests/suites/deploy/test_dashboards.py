@@ -111,7 +111,8 @@ async def test_panels_and_alerts_have_data(tmp_path: Path) -> None:
         groups = (await server.get("rules"))["groups"]
         rules = [rule for group in groups for rule in group["rules"]]
         assert len(rules) == len(queries_of_rules())
-        assert {(rule["health"], rule["state"]) for rule in rules} == {("ok", "inactive")}, rules
+        assert {rule["health"] for rule in rules} == {"ok"}
+        assert [rule["name"] for rule in rules if rule["state"] != "inactive"] == []
 
         targets = [one["metric"] for one in await server.query("up")]
         labels = ("cluster", "role", "node", "region")
