@@ -55,9 +55,9 @@ class InternalStatements:
     """Runs the internal statements of one call on one connection."""
 
     def __init__(
-        self, link: Link, state: TransactionState, catalog: Catalog, *, is_ours: bool = False
+        self, link: Link, state: TransactionState, catalog: Catalog, *, is_private: bool = False
     ) -> None:
-        self._is_ours = is_ours
+        self._is_private = is_private
         """Whether Rendezvous has opened the connection, so that no error can harm the application.
         After one success, a marker check there saves the two round trips of its savepoint."""
         self.catalog, self.dialect = catalog, link.dialect
@@ -155,7 +155,7 @@ class InternalStatements:
         rows: list[Sequence[str]] = []
         for batch in batches(branch_ids):
             query = self.dialect.marker_query(schema, batch, is_ordered=facts.is_ordered)
-            is_safe = self._is_ours and self.catalog.has_checked
+            is_safe = self._is_private and self.catalog.has_checked
             try:
                 rows += await (self._link.run(query) if is_safe else self._run(query, "ROLLBACK"))
             except Exception:

@@ -37,7 +37,7 @@ from rendezvous_raft.tracking.writes import Write
 
 WATCH_AFTER_S = 0.2
 """With asyncio, a second phase within this time needs no background task. A program that ends right
-after its commit would cancel that task, and report a lost marker although none is lost."""
+after its commit could cancel that task, and report a lost marker although none is lost."""
 
 _OWN_ID = "SELECT txid_current()::text"
 # The view has only the lower half of an id. The upper half is that of the nearest current one.

@@ -222,7 +222,7 @@ class FallbackRead:
 
     async def _read(self, primary: PrimaryConnection, send: Send) -> QueryResult:
         """Step 4. Returns the errors that the application must get, and raises all others."""
-        internal = _internal_statements(self._owner, primary.link, is_ours=True)
+        internal = _internal_statements(self._owner, primary.link, is_private=True)
         marker_check, is_sent = SqlMarkerCheck(self._owner, primary.link, internal), False
         try:
             with primary.within(self._step_s() + ATTEMPT_S_MIN):
@@ -602,13 +602,13 @@ def _request() -> Session:
 
 
 def _internal_statements(
-    owner: OwningInstrumentor, link: Link, *, is_ours: bool = False
+    owner: OwningInstrumentor, link: Link, *, is_private: bool = False
 ) -> InternalStatements:
     """Returns the `InternalStatements` of a connection that is not within a `Call`."""
     tracked = owner.tracked(link)
     tracked.conclude(tracked.state.observe(link.status()))
     catalog = owner.catalog(link.dialect, tracked.address)
-    return InternalStatements(link, tracked.state, catalog, is_ours=is_ours)
+    return InternalStatements(link, tracked.state, catalog, is_private=is_private)
 
 
 async def _release(primary: PrimaryConnection, *, rolls_back: bool) -> None:

@@ -16,8 +16,8 @@ from functools import lru_cache
 from itertools import pairwise
 
 CACHED_MAX = 1_024
-"""Bounds the cache of descriptions. ORMs repeat their statements, and a scan costs far more than
-the rest of a healthy read's hooks."""
+"""Bounds the cache of descriptions. ORMs repeat their statements, and scanning each one again would
+add nearly half to the CPU time of a short query."""
 CACHED_CHARACTERS_MAX = 4_096
 """A longer statement is not cached, which bounds the memory of each entry."""
 HIDDEN = "?"
