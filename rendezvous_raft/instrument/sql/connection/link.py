@@ -185,7 +185,7 @@ class Link(ABC):
         """Returns what readers at one `Address` need in common to share a primary connection."""
         return type(self), self.is_async
 
-    async def copy_conversions(self, primary: Link) -> None:  # noqa: B027 - not every driver has such state
+    async def copy_conversions(self, primary: Link) -> None:  # noqa: B027 - it is optional
         """Makes a primary connection convert parameters and rows as this connection does."""
 
     async def adopt_diagnostics(self, primary: Link) -> None:  # noqa: B027 - only MySQL has them
