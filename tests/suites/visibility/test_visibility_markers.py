@@ -353,7 +353,7 @@ class WithLosses(Markers):
         """A request reads with a checkpoint, loses the context of a writer, and reads again."""
         world, shard = self.world, self.world.shards[shard]
         chosen = replace(
-            RULES["shop"], timeout=SHORT_S, when_lagging="primary" if falls_back else "wait"
+            RULES["shop"], timeout=SHORT_S, when_late="primary" if falls_back else "wait"
         )
         work = self.run(world.visit, self.processes[host])
         if is_fresh:
