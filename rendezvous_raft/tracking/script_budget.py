@@ -53,10 +53,14 @@ class ScriptBudget:
 
     def refusal(self, now_s: float, *, is_script: bool) -> Reason | None:
         """Returns why a read that begins now is counted. None: it gets a checkpoint."""
-        has_expired = not is_script and now_s >= self.first_read_s + PERIOD_S
+        has_expired = not is_script and self.has_expired(now_s)
         if has_expired or (self.has_failed and now_s < self.charged_s + PAUSE_S_MAX):
             return Reason.NO_REQUEST
         return None if self._share_at(now_s, is_script=is_script) > 0 else Reason.BUSY_SCRIPT
+
+    def has_expired(self, now_s: float) -> bool:
+        """Returns whether the time for a web server's start is over."""
+        return now_s >= self.first_read_s + PERIOD_S
 
     def charge(self, began_s: float, now_s: float, *, is_script: bool, has_failed: bool) -> None:
         """Pays for a checkpoint. The time of waits that overlap counts once."""

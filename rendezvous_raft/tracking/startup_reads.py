@@ -90,7 +90,7 @@ class StartupRead:
             _chosen.set(("", 0.0, 0.0))
         if is_final and not (has_fallen_back or self.is_counted):
             if self._refusal and rules:
-                self._count(rules[0].service)
+                self._count(self._refusal, rules[0].service)
             elif source.snapshot and not source.snapshot.is_taken:
                 source.snapshot.is_current = True
 
@@ -100,15 +100,18 @@ class StartupRead:
             budgets.clear()
         return budgets.setdefault(server, ScriptBudget(self._began_s, self._began_s))
 
-    def _count(self, service: str) -> None:
-        is_first = missing_evidence.reported.add((self._refusal, server := self._source.server))
+    def _count(self, reason: Reason, service: str) -> None:
+        server = self._source.server
         if self._budget().has_failed:  # That read has logged the cause.
             evidence.count(Reason.NO_REQUEST)
-        elif self._refusal is Reason.NO_REQUEST:
-            unprotected.count(Reason.NO_REQUEST, service)
-        elif self._session.is_script:
-            evidence.count(Reason.BUSY_SCRIPT, _BUSY % server if is_first else "")
-        else:  # A healthy server must start without a warning, however much it reads.
-            evidence._increment(Reason.BUSY_SCRIPT)  # noqa: SLF001 - the module is public
-            if is_first:
-                _log.info(_BUSY, server)
+        elif not (self._session.is_script or self._budget().has_expired(self._began_s)):
+            # A healthy server must start without a warning, however much it reads. That includes
+            # a migration on Galera, whose reads follow a write and so may have an old snapshot.
+            evidence._increment(reason)  # noqa: SLF001 - the module is public
+            if missing_evidence.reported.add(("startup", server)):
+                _log.info("some startup reads of %s get no checkpoint, and may be stale", server)
+        elif reason is Reason.NO_REQUEST:
+            unprotected.count(reason, service)
+        else:
+            is_first = missing_evidence.reported.add((reason, server))
+            evidence.count(reason, _BUSY % server if is_first else "")

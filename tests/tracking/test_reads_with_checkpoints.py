@@ -241,6 +241,17 @@ def starting_server(*markers):
     return ScriptSession(lambda: "r", dict.fromkeys(markers, HERE), lambda: True, bool)
 
 
+@pytest.mark.parametrize(("period_s", "level"), [(60, "INFO"), (0, "WARNING")])
+def test_an_old_snapshot_is_counted_but_causes_no_warning_while_a_server_starts(
+    server, monkeypatch, caplog, period_s, level
+):
+    caplog.set_level("INFO")
+    monkeypatch.setattr(script_budget, "PERIOD_S", period_s)
+    server.read(None, snapshot=(snapshot := Snapshot()))
+    assert server.read(starting_server(), snapshot=snapshot)[0] == "no_request"
+    assert [one.levelname for one in caplog.records] == [level]
+
+
 def test_a_starting_server_beyond_its_budget_is_counted_once_for_a_read(
     server, monkeypatch, caplog
 ):

@@ -214,9 +214,15 @@ for number in range(3):
 
 def test_a_migration_on_galera_works_and_its_unprotected_reads_are_counted(processes):
     """After a write, the snapshot may be fixed, and may lack the commits of another node."""
-    url = GaleraGroup(processes).urls[0]
+    url = (group := GaleraGroup(processes)).urls[0]
     init(url)
     run = sys.executable, "-m", "rendezvous_raft", "run", sys.executable, "-c", MIGRATION, url
     done = subprocess.run(run, capture_output=True, text=True, check=False)
     assert done.stdout == "1 1\n2 2\n3 3\n"
     assert "no_request=6." in done.stderr
+
+    # A web server that migrates while it starts must not warn.
+    group.run(0, "TRUNCATE shop.orders", "ALTER TABLE shop.orders DROP note")
+    run = *run[:-2], "import gunicorn.arbiter" + MIGRATION, url
+    done = subprocess.run(run, capture_output=True, text=True, check=False)
+    assert (done.stdout, done.stderr) == ("1 1\n2 2\n3 3\n", "")
