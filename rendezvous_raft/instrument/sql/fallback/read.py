@@ -614,8 +614,8 @@ def _internal_statements(
 async def _release(primary: PrimaryConnection, *, rolls_back: bool) -> None:
     """Gives a connection back. Unless it rolls back, the next read may join its transaction."""
     is_old = clock.monotonic() >= primary.began_s + TRANSACTION_S_MAX
-    # tidy: allow swallowing: a failed rollback does not change the read's result
-    with ignore(Exception), shared_pool.closing_on_error(primary):
+    closing = shared_pool.closing_on_error(primary)
+    with ignore(Exception), closing:  # tidy: allow swallowing: the read has its result already
         if primary.transaction is not None and (rolls_back or is_old or primary.must_close()):
             with primary.within(ATTEMPT_S_MIN):
                 await primary.roll_back()

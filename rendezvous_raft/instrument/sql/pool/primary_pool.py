@@ -328,8 +328,8 @@ class PrimaryPool:
         self, primary: PrimaryConnection, since_s: float, *, checks: bool
     ) -> None:
         """Ends an idle connection's transaction. With `checks`, also asks for the usage."""
-        # tidy: allow swallowing: no read is waiting for the result
-        with ignore(Exception), self.closing_on_error(primary):
+        closing = self.closing_on_error(primary)
+        with ignore(Exception), closing:  # tidy: allow swallowing: no read waits for the upkeep
             with primary.within(ATTEMPT_S_MIN):
                 await primary.roll_back()
                 if checks:
