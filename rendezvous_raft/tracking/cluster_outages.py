@@ -1,7 +1,7 @@
 """Remembers that no node answers, so that not every request waits to find that out.
 
-After a call has timed out, the requests that can do without the cluster skip it for 3 s. Then one
-request tries again, with the usual timeout. An answer ends the outage.
+After a call has timed out, the requests that can do without the cluster skip it for 3 s. Then the
+next request tries again, with a short timeout. An answer ends the outage.
 
 The invariant: no context can feign an outage. For example, a stranger sends a context with a
 revision that the cluster has not reached. The node waits for that revision, and the call times out.
@@ -23,8 +23,12 @@ from rendezvous_raft.tracking import backoff
 from rendezvous_raft.tracking.sync_async import resolved
 
 ANSWER_S = 1.0
-"""How long a request waits for a node that it can do without. A retry gets the same time, because a
-shorter one would never reach a distant node."""
+"""How long a request waits for a node that it can do without."""
+RETRY_S = 0.2
+"""The timeout of a retry during an outage. With `ANSWER_S` for every retry, a busy worker would
+spend a third of the outage waiting, instead of a tenth."""
+THOROUGH_S = 30.0
+"""How often a retry gets the whole `ANSWER_S`. A node that is over `RETRY_S` away needs that."""
 _USED_SHARE = 0.25
 """A call that fails after this share of its timeout has used it up.
 
@@ -44,31 +48,34 @@ class ClusterOutages:
     """
 
     def __init__(self) -> None:
-        self._until_s = memoryview(mmap.mmap(-1, 8 * SHARDS_MAX)).cast("d")
+        times = memoryview(mmap.mmap(-1, 2 * 8 * SHARDS_MAX)).cast("d")
+        self._until_s, self._thorough_s = times[:SHARDS_MAX], times[SHARDS_MAX:]
 
     def is_known(self, session: Session) -> bool:
         """Returns whether the request's shard has just failed, so that the request may skip it."""
         return clock.monotonic() < self._until_s[_slot(session)]
 
-    def note_attempt(self, session: Session) -> None:
-        """Extends a pause that has just ended, so that only the caller waits for the retry."""
-        slot, now_s = _slot(session), clock.monotonic()
-        if 0 < self._until_s[slot] <= now_s < self._until_s[slot] + ANSWER_S:
-            self._until_s[slot] = now_s + ANSWER_S
+    def patience_s(self, session: Session) -> float:
+        """Returns the timeout for a call that a request can do without."""
+        return RETRY_S if clock.monotonic() < self._thorough_s[_slot(session)] else ANSWER_S
 
     def begin(self, session: Session) -> None:
         """Notes that the shard of a request does not answer."""
-        self._until_s[_slot(session)] = clock.monotonic() + backoff.PAUSE_S_MAX
+        slot, now_s = _slot(session), clock.monotonic()
+        self._until_s[slot] = now_s + backoff.PAUSE_S_MAX
+        if now_s >= self._thorough_s[slot]:
+            self._thorough_s[slot] = now_s + THOROUGH_S
 
     def end(self, session: Session) -> None:
         """Notes that the shard of a request has answered."""
-        self._until_s[_slot(session)] = 0.0
+        slot = _slot(session)
+        self._until_s[slot] = self._thorough_s[slot] = 0.0
 
     async def note_failure(
         self, client: Any, session: Session, error: RendezvousError, began_s: float
     ) -> bool:
         """Notes a failed call. Returns whether it has used up its time without an answer."""
-        is_quick = clock.monotonic() - began_s < ANSWER_S * _USED_SHARE
+        is_quick = clock.monotonic() - began_s < self.patience_s(session) * _USED_SHARE
         if is_quick or not _is_unanswered(error):
             return False
         if session.min_revision > FIRST_REVISION or session.cluster_identity or session.unnamed:
@@ -79,10 +86,10 @@ class ClusterOutages:
 
     async def check(self, client: Any, session: Session) -> None:
         """Asks the request's shard without the context, and begins or ends the outage."""
-        self.note_attempt(session)
+        timeout_s = min(self.patience_s(session), ANSWER_S / 2)
         try:
             with use_session(None):
-                await resolved(client.check_request(session.request_id, timeout=ANSWER_S / 2))
+                await resolved(client.check_request(session.request_id, timeout=timeout_s))
         except RendezvousError as error:
             if _is_unanswered(error):
                 self.begin(session)

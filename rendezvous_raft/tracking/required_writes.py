@@ -265,11 +265,12 @@ class RequiredWrites:
             return
         self._again_s = clock.monotonic() + ASK_AGAIN_S
         assert self._cluster is not None  # noqa: S101 - for the type checker
-        timeout_s = ANSWER_S if self._can_do_without() else max(left_s, ANSWER_S)
+        outage = self._cluster.outage
+        timeout_s = outage.patience_s(session) if self._can_do_without() else max(left_s, ANSWER_S)
         answer = self._answer = await self._call(self._describe, timeout_s)
         if answer is None:
             return
-        self._cluster.outage.end(session)
+        outage.end(session)
         if known is not None:
             answer.closed |= known.closed
         is_unchecked = self._rule.service not in self._cluster.known_services
@@ -349,7 +350,6 @@ class RequiredWrites:
         """Returns all branches of the service. The result of a wait lists only ten open ones."""
         from rendezvous_raft.client.results import ScopeDescription  # noqa: PLC0415 - loads slowly
 
-        cluster.outage.note_attempt(self.session)
         client, service = cluster.client, self._rule.service
         region = self._rule.gate(client.region).region or ""
         required = sorted(self._required) if self._has_unnamed else []

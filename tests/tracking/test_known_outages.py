@@ -123,28 +123,36 @@ def test_a_refusal_fails_no_task_with_generated_rules(
         read(reader, "1;r=task;m=;u=?", Rule(service="shop", on_timeout="proceed"))
 
 
-def test_an_outage_concerns_one_shard(monkeypatch):
+def test_an_outage_concerns_one_shard_and_is_tried_again_briefly(monkeypatch):
     now = SimpleNamespace(s=1.0, monotonic=lambda: now.s)
     monkeypatch.setattr(cluster_outages, "clock", now)
     home, far = (
         Session.private(one) for one in ("r", request_id_in("b", IdFactory().request_id()))
     )
-    outage = cluster_outages.ClusterOutages()
+    outage, timeouts = cluster_outages.ClusterOutages(), []
     for _ in range(12):
         assert not outage.is_known(far)
+        timeouts.append(outage.patience_s(far))
         outage.begin(far)
         assert (outage.is_known(far), outage.is_known(home)) == (True, False)
         now.s += backoff.PAUSE_S_MAX
+    assert timeouts == [1, *[0.2] * 9, 1, 0.2]
+    outage.end(far)
+    assert outage.patience_s(far) == 1
 
 
-def test_no_jitter_of_the_retries_hides_an_outage(monkeypatch):
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_no_jitter_of_the_retries_hides_an_outage(is_repeated, monkeypatch):
     now = SimpleNamespace(s=1.0, monotonic=lambda: now.s)
     monkeypatch.setattr(cluster_outages, "clock", now)
     session, refused = Session.private("r"), errors.Unreachable("connection refused")
     for chances in itertools.product((0, 1), repeat=7):
         outage = cluster_outages.ClusterOutages()
+        if is_repeated:
+            outage.begin(session)
+            now.s += backoff.PAUSE_S_MAX
         retries = Retries(["node"], RetryPolicy(), chance=iter(chances).__next__)
-        began_s, end_s = now.s, now.s + cluster_outages.ANSWER_S
+        began_s, end_s = now.s, now.s + outage.patience_s(session)
         attempt = retries.first(CallKind.READ, began_s, end_s, None)
         with suppress(errors.Unreachable):
             while True:

@@ -186,7 +186,7 @@ def test_only_a_wait_tells_what_a_dropped_request_has_written(server, node, erro
 
 @pytest.mark.parametrize(
     ("fields", "rule", "waits_s"),
-    [({}, STRICT, [1, 0, 0]), (UNNAMED, STRICT, [1.5, 0, 1.5]), (UNNAMED, FALLBACK, [1.5, 0, 0])],
+    [({}, STRICT, [1, 0, 0]), (UNNAMED, STRICT, [1.5, 0, 1.2]), (UNNAMED, FALLBACK, [1.5, 0, 0])],
 )
 @sync_and_async
 def test_a_request_pays_once_for_a_silent_node(server, node, world, fields, rule, waits_s):
@@ -278,22 +278,17 @@ def test_only_an_unanswered_call_proves_an_outage(
     assert run_now(outage.note_failure(node, session, error, world.now_s - took_s)) == is_used_up
     assert outage.is_known(session) == is_known
     outage.end(session)
-    assert not outage.is_known(session)
+    assert (outage.is_known(session), outage.patience_s(session)) == (False, 1)
 
 
-@pytest.mark.parametrize("round_trip_s", [0.3, 0.9])
-def test_a_distant_node_is_used_again_after_one_pause(server, node, world, round_trip_s):
-    def describe_far_away(*, timeout, **options):
-        world.sleep(min(timeout, round_trip_s))
-        if timeout < round_trip_s:
-            raise errors.DeadlineExceeded("no answer")
-        return describe(timeout=timeout, **options)
-
-    node.is_silent, describe = True, node.describe_request
-    assert server.read(request()) == ("unavailable", 1)
-    node.is_silent, node.describe_request = False, describe_far_away
-    world.sleep(backoff.PAUSE_S_MAX)
-    assert [server.read(request()) for _ in "12"] == [("read", round_trip_s)] * 2
+def test_a_long_outage_gets_a_thorough_attempt_twice_a_minute(world):
+    outage, session, timeouts = cluster_outages.ClusterOutages(), request(), {}
+    for second in range(61):
+        if not outage.is_known(session):
+            timeouts[second] = outage.patience_s(session)
+            outage.begin(session)
+        world.sleep(1)
+    assert timeouts == {second: 0.2 if second % 30 else 1 for second in range(0, 61, 3)}
 
 
 @pytest.mark.parametrize(
@@ -325,21 +320,12 @@ def test_a_request_leaves_a_silent_node_alone_for_three_seconds(
     assert server.read(session) == (outcome, 0)
 
 
-@pytest.mark.parametrize(("idle_s", "outcome"), [(3, "unavailable"), (5, "read")])
-def test_only_one_request_of_a_busy_process_tries_a_silent_node_again(
-    server, node, world, idle_s, outcome
-):
-    def describe_during_another_read(**options):
-        node.describe_request = describe
-        concurrent.append(server.read(request()))
-        return describe(**options)
-
-    node.is_silent, describe, concurrent = True, node.describe_request, []
-    server.read(request())
-    node.is_silent, node.describe_request = False, describe_during_another_read
-    world.sleep(idle_s)
-    server.read(request())
-    assert (concurrent, server.read(request())) == ([(outcome, 0)], AT_ONCE)
+def test_an_answer_restores_the_patience_of_later_requests(server, node, world):
+    waits_s = []
+    for node.is_silent in True, True, False, True:
+        waits_s.append(server.read(request())[1])
+        world.sleep(backoff.PAUSE_S_MAX)
+    assert waits_s == [1, 0.2, 0, 1]
 
 
 @pytest.mark.parametrize(

@@ -47,7 +47,7 @@ from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.propagation.calls import context_to_send, wait_until
 from rendezvous_raft.propagation.dropped_contexts import report_drop
 from rendezvous_raft.tracking.blocks import is_suppressed, suppress, suppressed
-from rendezvous_raft.tracking.cluster_outages import ClusterOutages
+from rendezvous_raft.tracking.cluster_outages import RETRY_S, ClusterOutages
 
 RESULT_DELAY_S_MAX = 2.0
 """How long a task waits for its registrations before it stores its result. Without the wait, a
@@ -226,9 +226,9 @@ def _await_registrations(session: Session) -> None:
     relies_on_others = os.getpid() not in _confirmers and not session.unnamed
     if not (relies_on_others and _outage.is_known(session)):
         _confirmers.add(os.getpid())
-        wait_until(
-            lambda: not session.is_registering or session.is_cluster_down, RESULT_DELAY_S_MAX
-        )
+        is_retry = relies_on_others and _outage.patience_s(session) == RETRY_S
+        timeout_s = RETRY_S if is_retry else RESULT_DELAY_S_MAX
+        wait_until(lambda: not session.is_registering or session.is_cluster_down, timeout_s)
         (_outage.begin if session.is_registering else _outage.end)(session)
     if session.is_registering:
         report_lost_end()
