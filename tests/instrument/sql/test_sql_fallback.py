@@ -231,25 +231,16 @@ def test_a_request_falls_back_once(rig, application, timeless, monkeypatch, is_p
     assert more_checks <= checks
 
 
-@pytest.mark.parametrize(
-    ("setting", "most"),
-    [
-        ("div_precision_increment = 7", 5),
-        ("time_zone = '+09:00'", 7),
-        ("max_join_size = 1000000, sql_big_selects = 1", 9),
-    ],
-    ids=["as on the primary", "other settings", "one setting changes another"],
-)
 @using(["mysql+pymysql"])
-def test_a_request_that_needs_a_new_connection_to_mysql_adds_few_statements(
-    rig, application, timeless, monkeypatch, setting, most
+def test_a_request_that_needs_a_new_connection_to_mysql_adds_five_statements(
+    rig, application, timeless, monkeypatch
 ):
     proxy, app = rig.enter_context(Proxy(rig.servers.urls["eu"], sent := [])), application()
     plain = {"ssl_disabled": True}
     writer, reader = (app.add(url, options=plain) for url in (proxy.url, rig.servers.urls["us"]))
     monkeypatch.setattr(replication_proof, "SHARED_S", 0.0)
-    reader(f"SET {setting}")
-    for _ in range(2):  # The first request also fills the caches of the process.
+    reader("SET time_zone = '+09:00', max_join_size = 1000000, sql_big_selects = 1")
+    for _ in range(2):  # The first request finds out which settings differ.
         primary_pool.shared_pool.close_idle()
         with request() as counts:
             writer(BUMP), sent.clear()
@@ -257,7 +248,7 @@ def test_a_request_that_needs_a_new_connection_to_mysql_adds_few_statements(
         assert counts == {"moved": 1}
     queries = [one[5:].decode() for one in sent if one[3:5] == b"\0\3"]  # COM_QUERY
     of_driver = "SET NAMES", "SET AUTOCOMMIT"
-    assert len([one for one in queries if not one.startswith((READ, *of_driver))]) <= most, queries
+    assert len([one for one in queries if not one.startswith((READ, *of_driver))]) <= 5, queries
 
 
 @pytest.mark.parametrize("is_pooled", [False, True])

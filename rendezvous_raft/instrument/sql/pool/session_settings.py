@@ -130,14 +130,14 @@ class MysqlSettings:
             UnsuitableFactory: The connection has another user.
             ResultMayDiffer: The grants or settings stay different, or the server is no primary.
         """
-        run, wanted = primary.link.run, dict(self.values)
+        run, wanted, server = primary.link.run, dict(self.values), primary.address.server
         is_mariadb = "max_statement_time" in wanted
         query = _MYSQL_ADMISSION.format(
             identify=primary.link.dialect.identify,
             usage=mysql_usage(is_mariadb=is_mariadb),
             values=", ".join(f"CONCAT_WS('=', '{name}', @@session.{name})" for name in wanted),
         )
-        names = set(_MYSQL_FOR_SESSION)
+        names = _differing.get(server, frozenset()) | _MYSQL_FOR_SESSION.keys()
         while True:  # Each round adds a name. One variable can change another.
             changes = [_assignment(*one) for one in self.values if one[0] in names]
             await run(f"SET {', '.join([*changes, 'SESSION autocommit = 1'])}")
@@ -146,7 +146,9 @@ class MysqlSettings:
             differing = {name for name, _, one in there if _plain(one) != _plain(wanted[name])}
             if differing <= names:
                 break
-            names |= differing
+            if len(_differing) >= _SERVERS_MAX:
+                _differing.clear()
+            names = _differing[server] = names | differing
         primary.note_backend(backend)
         if account.partition("@")[0] != self.rights[0].partition("@")[0]:
             raise UnsuitableFactory(_OTHER_USER)
@@ -335,7 +337,11 @@ _MYSQL_READ = (
 )
 _MYSQL_ADMISSION = f"{{identify}}, {{usage}}, {_MYSQL_ACCOUNT}, {{values}} LIMIT 1"
 _is_number = re.compile(r"\d+(\.\d+)?").fullmatch
+_SERVERS_MAX = 1_000
 
+_differing: dict[str, frozenset[str]] = {}
+"""By `Address.server`, the variables of MySQL that a new primary connection had to change. That
+saves each later connection two to four statements, beside the five that it needs."""
 _schemas: WeakKeyDictionary[Catalog, tuple[set[str], frozenset[str]]] = WeakKeyDictionary()
 
 
