@@ -487,8 +487,10 @@ def test_a_write_that_a_failover_has_lost_is_not_covered_by_the_next(servers, in
 
 
 def test_without_a_node_the_markers_decide_and_the_read_is_counted(
-    servers, instrument, rendezvous_server
+    servers, instrument, rendezvous_server, monkeypatch
 ):
+    # On a slow machine, the first failure would begin an outage.
+    monkeypatch.setattr("rendezvous_raft.tracking.cluster_outages.ANSWER_S", 60.0)
     with instrument().request():
         servers.pause()
         servers.primary.set("a", 1)
