@@ -12,6 +12,7 @@ import asyncio
 import itertools
 import json
 import sys
+from inspect import signature
 from pathlib import Path
 from unittest.mock import patch
 
@@ -58,10 +59,22 @@ def browser():
         patch.object(stamps, "_choices", lambda _process_id: choices),
     ):
         for now_s, sent in enumerate([0, 1, 1, 3]):
-            pairs = stamps.new_stamps(headers[sent], SECRET, now_s=now_s, expires_s=now_s + 60)
+            pairs = new_stamps(headers[sent], now_s)
             jar.update(pair.split("=") for pair in pairs)
             headers.append("; ".join(map("=".join, jar.items())))
-    return {header: stamps.lost_until_s(header, SECRET) for header in headers[1:]}
+    return {header: lost_until_s(header) for header in headers[1:]}
+
+
+def new_stamps(header, now_s):
+    if "now_s" in signature(stamps.new_stamps).parameters:  # up to 0.7.0
+        return stamps.new_stamps(header, SECRET, now_s=now_s, expires_s=now_s + 60)
+    return stamps.new_stamps(header, SECRET, now_s + 60, loss_until_s=lost_until_s(header))
+
+
+def lost_until_s(header):
+    known = signature(stamps.lost_until_s).parameters
+    options = {"has_neighbour": False} if "has_neighbour" in known else {}
+    return stamps.lost_until_s(header, SECRET, **options)
 
 
 if __name__ == "__main__":
