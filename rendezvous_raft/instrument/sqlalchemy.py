@@ -19,9 +19,8 @@ from sqlalchemy.util import await_only
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.sql.adapters.mysql import MysqlLink
-from rendezvous_raft.instrument.sql.adapters.sqlalchemy import run_sync
+from rendezvous_raft.instrument.sql.adapters.sqlalchemy_fallback import run_sync
 from rendezvous_raft.instrument.sql.call import Call
-from rendezvous_raft.instrument.sql.connection.factories import DRIVERS
 from rendezvous_raft.instrument.sql.connection.link import (
     Address,
     Clone,
@@ -31,6 +30,7 @@ from rendezvous_raft.instrument.sql.connection.link import (
     Status,
     as_rows,
 )
+from rendezvous_raft.instrument.sql.connection.login_factories import DRIVERS
 from rendezvous_raft.instrument.sql.fallback.cursor import FallbackCursor
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
 from rendezvous_raft.instrument.sql.language import statements

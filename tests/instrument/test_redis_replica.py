@@ -50,7 +50,7 @@ from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.stores.redis import RedisServer
 from rendezvous_raft.protocol import counters, horizon
 from rendezvous_raft.tracking import checkpoints, startup_reads
-from rendezvous_raft.tracking.data_identity import DataIdentity
+from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 from rendezvous_raft.tracking.script_session import ScriptSession
 from rendezvous_raft.tracking.sync_async import resolved
 
@@ -577,8 +577,8 @@ def test_a_replica_still_counts_as_lagging_after_a_flush_without_info(
     monkeypatch.setattr("rendezvous_raft.instrument.redis.markers.NOTES_S", 0.0)
     # A replica that only lags does not report a broken link, as the paused one does.
     monkeypatch.setattr(
-        "rendezvous_raft.instrument.redis.markers.DataIdentity",
-        lambda **fields: DataIdentity(**fields | {"is_copy": False}),
+        "rendezvous_raft.instrument.redis.markers.DatabaseIdentity",
+        lambda **fields: DatabaseIdentity(**fields | {"is_copy": False}),
     )
     rights = ["on", ">secret", "~*", "+@all", "-info"]
     servers.admins[0].execute_command("ACL", "SETUSER", "without-info", *rights)

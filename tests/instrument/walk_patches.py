@@ -21,7 +21,7 @@ from django.conf import settings
 from rendezvous_raft import AsyncClient, Client
 from rendezvous_raft.instrument.automatic import INSTRUMENTORS
 from rendezvous_raft.instrument.patching import patcher
-from rendezvous_raft.instrument.patching.signatures import required_names
+from rendezvous_raft.instrument.patching.function_proxy import required_names
 from rendezvous_raft.instrument.propagate import CLIENTS
 from rendezvous_raft.instrument.receive import RECEIVERS
 from rendezvous_raft.instrument.sql.instrumentors import ADAPTERS

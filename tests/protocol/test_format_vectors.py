@@ -12,7 +12,7 @@ from rendezvous_raft.instrument import Rule
 from rendezvous_raft.propagation import cookie
 from rendezvous_raft.propagation.calls import learn
 from rendezvous_raft.protocol import horizon
-from rendezvous_raft.tracking.data_identity import DataIdentity
+from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 from rendezvous_raft.tracking.required_writes import NodeAnswers, RequiredWrites
 
 VECTORS = json.loads((Path(__file__).parents[2] / "docs" / "format-vectors.json").read_bytes())
@@ -83,7 +83,7 @@ def test_a_time_has_ten_digits(vector):
 @each("origins")
 def test_an_origin_names_the_data(vector):
     ids = horizon.origin_ids(vector["rows"])
-    origin = DataIdentity(
+    origin = DatabaseIdentity(
         kind="p", servers=[vector["server"]], database=vector["database"], ids=ids
     )
     assert origin.text == vector["origin"]

@@ -31,7 +31,7 @@ from rendezvous_raft.protocol.markers import (
 )
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.data_identity import DataIdentity
+from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 from rendezvous_raft.tracking.sources import AbsenceReason
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.writes import ServerClock
@@ -45,7 +45,7 @@ _BAD_VALUE = 2
 _DUPLICATE_KEY = 11000
 _NOTES = {"_id": {"$gt": horizon.NOTE, "$lt": horizon.AFTER_NOTES}}
 
-_log = Logger("rendezvous_raft.instrument.mongodb_markers")  # the released name
+_log = Logger("rendezvous_raft.instrument.mongodb_markers")  # users configure this name
 
 
 @dataclass(slots=True)
@@ -87,11 +87,11 @@ class MarkerCollection:
         name, hosts = self.member.description.replica_set_name, self.member.description.all_hosts
         return "{}@{}:{}/{}".format(name, *min(hosts), self.database) if name and hosts else ""
 
-    def origin(self, notes: Sequence[str]) -> DataIdentity:
+    def origin(self, notes: Sequence[str]) -> DatabaseIdentity:
         """Returns the identity of the member's data, given the ids of its notes."""
         servers = [self.origin_text().partition("/")[0]]
         ids = horizon.origin_ids(notes)
-        return DataIdentity(kind="d", servers=servers, database=self.database, ids=ids)
+        return DatabaseIdentity(kind="d", servers=servers, database=self.database, ids=ids)
 
     async def find_markers(self, _: object, branch_ids: Sequence[str]) -> set[str]:
         """Returns the branches whose markers the member has. This is the marker check."""

@@ -25,7 +25,7 @@ from typing import Any, ClassVar, Self, TypeAlias
 
 from rendezvous_raft.client.evidence import count_use_without_request
 from rendezvous_raft.context import claim_missing_context, current_session, entered_session
-from rendezvous_raft.instrument.patching import signatures, versions
+from rendezvous_raft.instrument.patching import function_proxy, versions
 from rendezvous_raft.instrument.patching.imports import after_each_import, forget
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.tracking.blocks import suppressed
@@ -172,7 +172,7 @@ class Patcher(ABC):
         is_of_datastore = self._counts_missing_contexts
         find_session = entered_session if self._needs_request else current_session
         needs_session = not self._runs_without_session
-        names = signatures.required_names(original)
+        names = function_proxy.required_names(original)
         required = len(names)
         is_decorated = hasattr(original, "__wrapped__")  # A decorator may supply arguments.
         if isinstance(hook, Always):  # Python 3.11 calls a subclass of `partial` more slowly.
@@ -192,7 +192,7 @@ class Patcher(ABC):
             if not (is_hooked and patches):
                 return original(*arguments, **options)
             if len(arguments) < required:
-                arguments = signatures.by_position(names, arguments, options)
+                arguments = function_proxy.by_position(names, arguments, options)
                 if len(arguments) < required and not is_decorated:
                     return original(*arguments, **options)  # raises the library's `TypeError`
             return hook(original, *arguments, **options)
@@ -204,11 +204,11 @@ class Patcher(ABC):
             return await call(self, scope, receive, send)
 
         if not inspect.iscoroutinefunction(original):
-            return signatures.looking_like(original, call)
+            return function_proxy.looking_like(original, call)
         # uvicorn calls an application without arguments, and takes it for a factory if that works.
         chosen: Hook = call_asgi if names[1:] == ("scope", "receive", "send") else call_async
         # A coroutine gets its name from its function.
-        return signatures.looking_like(original, wraps(original)(chosen))
+        return function_proxy.looking_like(original, wraps(original)(chosen))
 
 
 @dataclass(frozen=True, slots=True)
@@ -311,7 +311,7 @@ def _unbound(method: Any) -> Hook:
     def call(kind: type, /, *arguments: Any, **options: Any) -> Any:
         return method.__get__(None, kind)(*arguments, **options)
 
-    return signatures.looking_like(method.__func__, call)
+    return function_proxy.looking_like(method.__func__, call)
 
 
 def _check_library(library: Library) -> None:
@@ -334,7 +334,7 @@ def _obstacle(owner: Any, name: str, hook: Hook) -> str:
         return _REPLACED.format(f"{kind.__module__}.{kind.__qualname__}")
     if name not in vars(owner):
         return f"{owner.__name__} has no {name}(). {_UNSUPPORTED}"
-    if not signatures.accepts_calls(hook, vars(owner)[name]):
+    if not function_proxy.accepts_calls(hook, vars(owner)[name]):
         return f"{owner.__name__}.{name}() has unknown parameters. {_UNSUPPORTED}"
     return ""
 

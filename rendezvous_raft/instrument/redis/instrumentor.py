@@ -77,7 +77,7 @@ from rendezvous_raft.system import clock
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.blocks import is_suppressed
-from rendezvous_raft.tracking.data_identity import DataIdentity
+from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 from rendezvous_raft.tracking.missing_evidence import reported
 from rendezvous_raft.tracking.sources import AbsenceReason, SeenMarkers, policy_of
 from rendezvous_raft.tracking.sync_async import resolved, run_now
@@ -130,7 +130,7 @@ class _PeerState:
     role: Role = field(default_factory=Role)
     asked_s: float = float("-inf")
     """When the connection last asked for `role`."""
-    data: dict[MarkerPlace, DataIdentity] = field(default_factory=dict)
+    data: dict[MarkerPlace, DatabaseIdentity] = field(default_factory=dict)
     """Which data the server holds. Remembering that saves two round trips for a read during lag."""
 
 

@@ -41,7 +41,7 @@ from rendezvous_raft.protocol import counters, horizon
 from rendezvous_raft.protocol.markers import MARKER_PREFIX, MARKER_TTL_S, marker_key, stream_key
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
-from rendezvous_raft.tracking.data_identity import ID_LENGTH, DataIdentity
+from rendezvous_raft.tracking.database_identity import ID_LENGTH, DatabaseIdentity
 from rendezvous_raft.tracking.writes import ServerClock
 
 NOTES_S = 60.0
@@ -193,7 +193,7 @@ class PrimaryHistory:
         self._notes = {}
 
     async def origin(self, borrowed: BorrowedConnection, place: MarkerPlace, role: Role) -> str:
-        """Returns the origin that a context names for a write. See `DataIdentity.text`.
+        """Returns the origin that a context names for a write. See `DatabaseIdentity.text`.
 
         Once in `NOTES_S`, it also reads the notes again and deletes old counters. A failure does
         not raise, because the write that follows reports a broken connection.
@@ -204,7 +204,7 @@ class PrimaryHistory:
         server = borrowed.address, borrowed.database, place
         if not role.histories:
             origin = _origins_without_info.get(server, origin)
-        origin = origin or _data_identity(borrowed, place, role, None).text
+        origin = origin or _identity(borrowed, place, role, None).text
         due_s = clock.monotonic() + NOTES_S
         self._notes[place] = origin, due_s  # Concurrent writes do not ask too.
         try:
@@ -213,7 +213,7 @@ class PrimaryHistory:
             self._notes[place] = origin, clock.monotonic() + self._backoff.note_failure()
             return origin
         self._backoff.note_success()
-        origin = _data_identity(borrowed, place, role, stored).text
+        origin = _identity(borrowed, place, role, stored).text
         self._notes[place] = origin, due_s
         if stored and not role.histories:
             if len(_origins_without_info) >= HISTORIES_MAX:
@@ -312,11 +312,11 @@ async def are_evicted(borrowed: BorrowedConnection, rule: Any, branch_ids: Seque
     return count == 0 and not any(one is None or isinstance(one, Exception) for one in scores)
 
 
-async def describe(borrowed: BorrowedConnection, rule: Any, role: Role) -> DataIdentity:
+async def describe(borrowed: BorrowedConnection, rule: Any, role: Role) -> DatabaseIdentity:
     """Asks which data the server holds, to tell a lagging replica from an unrelated server."""
     place = MarkerPlace.of(rule)
     command = borrowed.addressed(("MGET", place.prefix + counters.ORIGIN), place.database)
-    return _data_identity(borrowed, place, role, (await borrowed.ask(command))[0])
+    return _identity(borrowed, place, role, (await borrowed.ask(command))[0])
 
 
 def is_cross_slot(answer: object) -> bool:
@@ -324,10 +324,10 @@ def is_cross_slot(answer: object) -> bool:
     return isinstance(answer, redis.ResponseError) and "same slot" in str(answer)
 
 
-def _data_identity(
+def _identity(
     borrowed: BorrowedConnection, place: MarkerPlace, role: Role, stored: bytes | None
-) -> DataIdentity:
-    return DataIdentity(
+) -> DatabaseIdentity:
+    return DatabaseIdentity(
         kind="r",
         servers=role.histories,
         database=str(borrowed.database if place.database is None else place.database),

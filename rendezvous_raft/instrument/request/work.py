@@ -59,7 +59,7 @@ ValueT = TypeVar("ValueT")
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
 _ids = IdFactory(now_ms=clock.time_ms)
-_log = Logger("rendezvous_raft.instrument.work")  # the released name
+_log = Logger("rendezvous_raft.instrument.work")  # users configure this name
 
 
 class WorkBlock(Generic[ValueT]):

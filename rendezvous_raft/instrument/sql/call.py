@@ -29,14 +29,14 @@ from functools import partial
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection import database_aliases, marker_table, two_phase
-from rendezvous_raft.instrument.sql.connection.factories import reopener
 from rendezvous_raft.instrument.sql.connection.internal_statements import (
     ALREADY_FAILED,
     InternalStatements,
 )
 from rendezvous_raft.instrument.sql.connection.link import Link, PeerState, Status
+from rendezvous_raft.instrument.sql.connection.login_factories import reopener
 from rendezvous_raft.instrument.sql.connection.privileges import PossibleWrite
-from rendezvous_raft.instrument.sql.connection.tracked import OwningInstrumentor
+from rendezvous_raft.instrument.sql.connection.tracked_connection import OwningInstrumentor
 from rendezvous_raft.instrument.sql.connection.transaction import WriteOutcome
 from rendezvous_raft.instrument.sql.connection.two_phase import PreparedTransaction
 from rendezvous_raft.instrument.sql.language import statements

@@ -36,14 +36,14 @@ from functools import cache, lru_cache, partial
 from typing import NamedTuple, TypeVar
 
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql.connection import factories, replication_proof
-from rendezvous_raft.instrument.sql.connection.factories import RepeatedCall, Target
+from rendezvous_raft.instrument.sql.connection import login_factories, replication_proof
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.known_primaries import NamedPrimary
 from rendezvous_raft.instrument.sql.connection.link import Address, Link, Status
+from rendezvous_raft.instrument.sql.connection.login_factories import RepeatedCall, Target
 from rendezvous_raft.instrument.sql.connection.marker_table import explain, origin_of_write, tidy
 from rendezvous_raft.instrument.sql.connection.replication_proof import ProofResult, Replica
-from rendezvous_raft.instrument.sql.connection.tracked import OwningInstrumentor
+from rendezvous_raft.instrument.sql.connection.tracked_connection import OwningInstrumentor
 from rendezvous_raft.instrument.sql.connection.transaction import TransactionState
 from rendezvous_raft.instrument.sql.language.catalog import DatabaseFacts, Rows
 from rendezvous_raft.instrument.sql.language.dialects import literals
@@ -115,7 +115,7 @@ _SEVERAL_PRIMARIES = (
     "Group Replication has several primaries, and a checkpoint on one does not cover the others."
     " Set group_replication_consistency = BEFORE on all members"
 )
-_log = Logger("rendezvous_raft.instrument.sql.upstream")  # the released name
+_log = Logger("rendezvous_raft.instrument.sql.upstream")  # users configure this name
 
 
 class _NoMarkers(NoCheckpoint):
@@ -349,7 +349,9 @@ class SqlCheckpointWriter:
             aliases = (name for name in names if name and set(name).isdisjoint("*?["))
             without_factory += (Address(*place, name, "") for name in (real, *aliases))
         for address in without_factory:
-            yield from (Target(address, one) for one in factories.factories_of(self._link, own))
+            yield from (
+                Target(address, one) for one in login_factories.factories_of(self._link, own)
+            )
 
     async def _rank(self, rule: Rule, replica: Replica | None, target: Target) -> int:
         """Returns how likely a target is the primary. Raises `NoCheckpoint` if it cannot be."""
@@ -412,7 +414,7 @@ class SqlCheckpointWriter:
                 self._known.abandoned.add(address.server)
             if shared_pool.may_retry(primary, error):
                 return await self._on_connection(target, step)
-            if factories.is_refusal(error) or is_full(error):
+            if login_factories.is_refusal(error) or is_full(error):
                 self._tried.add(login)
             raise _as_failure(target, error) from None
         shared_pool.give_back(primary)

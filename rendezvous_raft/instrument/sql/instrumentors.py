@@ -25,10 +25,10 @@ from rendezvous_raft.instrument.patching.imports import after_import, forget
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, check_hooks
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.call import Call
-from rendezvous_raft.instrument.sql.connection.factories import Factory
 from rendezvous_raft.instrument.sql.connection.known_primaries import KnownPrimaries, Route
 from rendezvous_raft.instrument.sql.connection.link import Address, Link
-from rendezvous_raft.instrument.sql.connection.tracked import TrackedConnection
+from rendezvous_raft.instrument.sql.connection.login_factories import Factory
+from rendezvous_raft.instrument.sql.connection.tracked_connection import TrackedConnection
 from rendezvous_raft.instrument.sql.language.catalog import Catalog, SqlRule
 from rendezvous_raft.instrument.sql.language.dialects import Dialect
 from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
@@ -39,13 +39,13 @@ ADAPTERS = {
     "alembic": "rendezvous_raft.instrument.sql.adapters.alembic",
     "asyncpg": "rendezvous_raft.instrument.sql.adapters.asyncpg",
     "asyncpg.connection": "rendezvous_raft.instrument.sql.adapters.asyncpg_codecs",
-    "django.db.backends.utils": "rendezvous_raft.instrument.sql.adapters.django",
+    "django.db.backends.utils": "rendezvous_raft.instrument.sql.adapters.django_fallback",
     "MySQLdb": "rendezvous_raft.instrument.sql.adapters.mysqldb",
     "psycopg": "rendezvous_raft.instrument.sql.adapters.psycopg",
     "psycopg2": "rendezvous_raft.instrument.sql.adapters.psycopg2",
     "pymysql": "rendezvous_raft.instrument.sql.adapters.pymysql",
-    "sqlalchemy": "rendezvous_raft.instrument.sql.adapters.sqlalchemy",
-    "sqlalchemy.orm": "rendezvous_raft.instrument.sql.adapters.sqlalchemy_orm",
+    "sqlalchemy": "rendezvous_raft.instrument.sql.adapters.sqlalchemy_fallback",
+    "sqlalchemy.orm": "rendezvous_raft.instrument.sql.adapters.sqlalchemy_unflushed",
 }
 """For each module of a library, the adapter that loads once the application has imported it."""
 MAPPERS = ("django.db.backends.utils", "sqlalchemy", "asyncpg.connection")

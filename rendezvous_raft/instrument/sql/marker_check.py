@@ -24,10 +24,10 @@ from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.checkpoint_writer import SqlCheckpointWriter
 from rendezvous_raft.instrument.sql.connection import marker_table, two_phase
-from rendezvous_raft.instrument.sql.connection.factories import reopener
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.link import Link, Status
-from rendezvous_raft.instrument.sql.connection.tracked import OwningInstrumentor
+from rendezvous_raft.instrument.sql.connection.login_factories import reopener
+from rendezvous_raft.instrument.sql.connection.tracked_connection import OwningInstrumentor
 from rendezvous_raft.instrument.sql.language.dialects import batches
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
@@ -46,7 +46,7 @@ LONG_WAIT_S = 1.0
 """After a wait this long, the log says that the isolation level has prevented a fallback. Shorter
 waits are normal on a healthy replica, and must not cause a warning."""
 
-_log = Logger("rendezvous_raft.instrument.sql.lookout")  # the released name
+_log = Logger("rendezvous_raft.instrument.sql.lookout")  # users configure this name
 
 
 class SqlMarkerCheck:
@@ -128,7 +128,7 @@ class SqlMarkerCheck:
             peer.seen,
             self._explain,
             has_lost=self._has_lost,
-            upstream=self.checkpoint_writer,  # the released name
+            upstream=self.checkpoint_writer,  # users configure this name
             is_replica=self.is_replica,
             **functions,
         )

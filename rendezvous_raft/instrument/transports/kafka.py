@@ -21,9 +21,9 @@ from rendezvous_raft.context import (
     prepare_switch,
     use_session,
 )
+from rendezvous_raft.instrument.patching.function_proxy import FunctionProxy
 from rendezvous_raft.instrument.patching.imports import after_import
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks
-from rendezvous_raft.instrument.patching.signatures import FunctionProxy
 from rendezvous_raft.instrument.patching.versions import check_version, warn_once
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy, new_request_id
 from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async

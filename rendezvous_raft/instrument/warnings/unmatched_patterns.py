@@ -24,7 +24,7 @@ UNMATCHED = (
     " is misspelled, its data is not protected"
 )
 
-_log = Logger("rendezvous_raft.instrument.unmatched")  # the released name
+_log = Logger("rendezvous_raft.instrument.unmatched")  # users configure this name
 
 
 class UnmatchedPatterns:

@@ -50,7 +50,7 @@ _FRAMEWORK = (
     " be stale. Unless you pass the context yourself, see docs/outside-requests.md"
 )
 
-_log = Logger("rendezvous_raft.instrument.uncovered")  # the released name
+_log = Logger("rendezvous_raft.instrument.uncovered")  # users configure this name
 
 
 def warn_after_import(tables: Collection[str]) -> None:

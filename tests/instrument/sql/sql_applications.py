@@ -29,8 +29,8 @@ from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument import moved_reads
 from rendezvous_raft.instrument.request.incoming import new_request
-from rendezvous_raft.instrument.sql.adapters import django as django_adapter
-from rendezvous_raft.instrument.sql.adapters import sqlalchemy as sqlalchemy_adapter
+from rendezvous_raft.instrument.sql.adapters import django_fallback as django_adapter
+from rendezvous_raft.instrument.sql.adapters import sqlalchemy_fallback as sqlalchemy_adapter
 from rendezvous_raft.lab.stores.sql import UNPRIVILEGED, _without_root, find_postgres
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.shims.sql_drivers import error_code

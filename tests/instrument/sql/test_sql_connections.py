@@ -32,7 +32,7 @@ from support.waiting import until_sync
 
 from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.instrument import fresh
-from rendezvous_raft.instrument.sql.connection import factories
+from rendezvous_raft.instrument.sql.connection import login_factories
 from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.pool import application_logins
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
@@ -388,7 +388,7 @@ def test_the_first_fresh_read_falls_back_to_a_distant_primary(rig, account, monk
 def test_a_login_that_ends_late_serves_the_next_request(
     rig, account, patient, monkeypatch, is_fresh
 ):
-    may_connect, opened, real = threading.Event(), [], factories.MapperFactory._connect_anew
+    may_connect, opened, real = threading.Event(), [], login_factories.MapperFactory._connect_anew
 
     async def connect_late(factory, address):
         """A stand-in for a slow service of tokens."""
@@ -403,7 +403,7 @@ def test_a_login_that_ends_late_serves_the_next_request(
         return counts
 
     rig.callback(may_connect.set)
-    monkeypatch.setattr(factories.MapperFactory, "_connect_anew", connect_late)
+    monkeypatch.setattr(login_factories.MapperFactory, "_connect_anew", connect_late)
     monkeypatch.setattr(primary_liveness, "EXTENSION_S_MAX", 0.0)
     fix_backoffs(monkeypatch, 240)
     instrument(rig, **{"fresh": True, "when_late": "wait", "timeout": 60} if is_fresh else {})

@@ -33,7 +33,7 @@ from support.waiting import until_sync
 
 from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument.request.incoming import new_request
-from rendezvous_raft.instrument.sql.adapters import django as django_adapter
+from rendezvous_raft.instrument.sql.adapters import django_fallback as django_adapter
 from rendezvous_raft.instrument.sql.connection import replication_proof
 from rendezvous_raft.instrument.sql.fallback import cursor as fallback_cursor
 from rendezvous_raft.instrument.sql.fallback import progress

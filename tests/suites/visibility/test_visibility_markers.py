@@ -30,7 +30,7 @@ from visibility_deployment import CHECKPOINT_S, RULES, Deployment, Work, release
 from chaos.benches.virtual_time import VirtualLoop, advance, run_virtual
 from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.protocol.limits import CONTEXT_BRANCHES_MAX
-from rendezvous_raft.tracking import checkpoints, data_identity, reads, required_writes, writes
+from rendezvous_raft.tracking import checkpoints, database_identity, reads, required_writes, writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -397,10 +397,10 @@ FAULTS = {
     "an id has the time of its writer": (
         STALE, writes.ServerClock, "now_ms", "if self._offset_ms is None", "if True"),
     "a reader ignores the horizon": (
-        BLOCKED, data_identity.DataIdentity, "explain",
+        BLOCKED, database_identity.DatabaseIdentity, "explain",
         "(missing, latest_horizon)", "(missing, '')"),
     "a lagging replica is taken for another shard": (
-        STALE, data_identity.DataIdentity, "_compare", "if kind != self.kind", "if True"),
+        STALE, database_identity.DatabaseIdentity, "_compare", "if kind != self.kind", "if True"),
     "the ids from a released SDK are ignored": (
         STALE, required_writes.RequiredWrites, "wanted", "elif self._has_unnamed", "elif False"),
     "a read that gives up is not counted": (

@@ -34,7 +34,7 @@ from rendezvous_raft.tracking import (
     required_writes,
     writes,
 )
-from rendezvous_raft.tracking.data_identity import DataIdentity
+from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 from rendezvous_raft.tracking.sources import NoCheckpoint, SeenMarkers, Source
 
 SERVICES = ("shop", "media")
@@ -76,7 +76,7 @@ class Server:
 
     def origin(self):
         ids = horizon.origin_ids(self.rows)
-        return DataIdentity(kind="p", servers=[self.shard.name], database="app", ids=ids)
+        return DatabaseIdentity(kind="p", servers=[self.shard.name], database="app", ids=ids)
 
     def find_markers(self, rule, branch_ids):
         return self.rows.intersection(branch_ids)

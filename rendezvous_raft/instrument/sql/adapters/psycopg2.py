@@ -19,8 +19,12 @@ from weakref import WeakValueDictionary
 import psycopg2
 from psycopg2 import extensions, sql
 
+from rendezvous_raft.instrument.patching.function_proxy import (
+    by_position,
+    looking_like,
+    required_names,
+)
 from rendezvous_raft.instrument.patching.patcher import Hook
-from rendezvous_raft.instrument.patching.signatures import by_position, looking_like, required_names
 from rendezvous_raft.instrument.sql.adapters.libpq import LIBPQ_STATUS, LibpqLink
 from rendezvous_raft.instrument.sql.call import outermost
 from rendezvous_raft.instrument.sql.connection.link import (

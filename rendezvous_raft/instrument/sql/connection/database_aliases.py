@@ -9,7 +9,10 @@ from __future__ import annotations
 from fnmatch import fnmatchcase
 
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
-from rendezvous_raft.instrument.sql.connection.tracked import OwningInstrumentor, TrackedConnection
+from rendezvous_raft.instrument.sql.connection.tracked_connection import (
+    OwningInstrumentor,
+    TrackedConnection,
+)
 
 
 async def resolve(

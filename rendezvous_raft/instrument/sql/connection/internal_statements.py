@@ -24,8 +24,8 @@ from functools import partial
 
 from rendezvous_raft.instrument.ordered import Write
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql.connection.factories import reopener
 from rendezvous_raft.instrument.sql.connection.link import Link, Reopen, Status
+from rendezvous_raft.instrument.sql.connection.login_factories import reopener
 from rendezvous_raft.instrument.sql.connection.transaction import TransactionState
 from rendezvous_raft.instrument.sql.language.catalog import Catalog, DatabaseFacts, Rows
 from rendezvous_raft.instrument.sql.language.dialects import (

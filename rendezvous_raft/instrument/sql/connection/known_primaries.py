@@ -20,9 +20,9 @@ from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
 from rendezvous_raft.context import Session
-from rendezvous_raft.instrument.sql.connection import factories
-from rendezvous_raft.instrument.sql.connection.factories import Factory, RepeatedCall, Target
+from rendezvous_raft.instrument.sql.connection import login_factories
 from rendezvous_raft.instrument.sql.connection.link import Address, Link
+from rendezvous_raft.instrument.sql.connection.login_factories import Factory, RepeatedCall, Target
 from rendezvous_raft.instrument.sql.connection.replication_proof import StandbyProof
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
@@ -79,7 +79,7 @@ class KnownPrimaries:
             key = address or link.address(), link.is_async
             if not ((factory := self._with_factory.get(key)) and factory.is_usable):
                 self._calls[key] = RepeatedCall(link, key[0])
-            if (factory := factories.made_by.get(link.of_driver().connection)) is not None:
+            if (factory := login_factories.made_by.get(link.of_driver().connection)) is not None:
                 self._with_factory[key] = factory
 
     def targets(self, own: Address, *, is_mysql: bool) -> Iterator[Target]:

@@ -162,7 +162,7 @@ class Link(ABC):
     def reopener(self) -> Reopen:
         """Returns a function that connects to the same server with the same arguments.
 
-        Most callers need `factories.reopener`, which also renews a password that has expired.
+        Most callers need `reopener`, which also renews a password that has expired.
         """
         return partial(self.cloner(), None)
 

@@ -22,7 +22,7 @@ from rendezvous_raft.instrument.sql.connection.internal_statements import Intern
 from rendezvous_raft.instrument.sql.language.dialects import batches, is_plain
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import Logger
-from rendezvous_raft.tracking.data_identity import DataIdentity
+from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 from rendezvous_raft.tracking.sources import AbsenceReason
 from rendezvous_raft.tracking.writes import CLOCK_ERROR_MS_MAX
 
@@ -31,7 +31,7 @@ NOT_TIDY = (
     " SELECT, INSERT and DELETE on it: %s"
 )
 
-_log = Logger("rendezvous_raft.instrument.sql.notes")  # the released name
+_log = Logger("rendezvous_raft.instrument.sql.notes")  # users configure this name
 
 
 async def origin_of_write(internal: InternalStatements, rule: Rule) -> str:
@@ -137,10 +137,12 @@ async def _remember(internal: InternalStatements, schema: str, notes: Sequence[s
             internal.catalog.permanent_notes[schema] = note
 
 
-async def _origin(internal: InternalStatements, schema: str, notes: Sequence[str]) -> DataIdentity:
+async def _origin(
+    internal: InternalStatements, schema: str, notes: Sequence[str]
+) -> DatabaseIdentity:
     facts, is_mysql = await internal.facts(), internal.dialect.is_mysql
     server, _, database = facts.origin.partition("/")
-    return DataIdentity(
+    return DatabaseIdentity(
         kind="m" if is_mysql else "p",
         servers=[server],
         database=(schema if is_mysql else database) or internal.catalog.database,

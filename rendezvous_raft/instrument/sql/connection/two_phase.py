@@ -26,9 +26,9 @@ from contextvars import Context
 from weakref import WeakValueDictionary
 
 from rendezvous_raft.context import Session
-from rendezvous_raft.instrument.sql.connection.factories import reopener
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.link import Link
+from rendezvous_raft.instrument.sql.connection.login_factories import reopener
 from rendezvous_raft.instrument.sql.connection.transaction import WriteOutcome
 from rendezvous_raft.instrument.sql.language.dialects import is_plain, literals
 from rendezvous_raft.tracking.blocks import suppress

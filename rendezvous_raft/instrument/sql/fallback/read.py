@@ -35,13 +35,17 @@ from weakref import WeakKeyDictionary, ref
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql.connection import database_aliases, factories, replication_proof
-from rendezvous_raft.instrument.sql.connection.factories import Factory, RepeatedCall, Target
+from rendezvous_raft.instrument.sql.connection import (
+    database_aliases,
+    login_factories,
+    replication_proof,
+)
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.known_primaries import Route
 from rendezvous_raft.instrument.sql.connection.link import Address, Link, PeerState, Status
+from rendezvous_raft.instrument.sql.connection.login_factories import Factory, RepeatedCall, Target
 from rendezvous_raft.instrument.sql.connection.replication_proof import ProofResult, Replica
-from rendezvous_raft.instrument.sql.connection.tracked import OwningInstrumentor
+from rendezvous_raft.instrument.sql.connection.tracked_connection import OwningInstrumentor
 from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult
 from rendezvous_raft.instrument.sql.fallback.progress import ProgressChecks
 from rendezvous_raft.instrument.sql.language import statements
@@ -105,7 +109,7 @@ _MYSQL_SERVER_ERRORS = {
 }
 """Errors that the replica may not have. It can have tables of its own."""
 
-_log = Logger("rendezvous_raft.instrument.sql.primary")  # the released name
+_log = Logger("rendezvous_raft.instrument.sql.primary")  # users configure this name
 
 Send = Callable[[Link], QueryResult | Awaitable[QueryResult]]
 """Runs the application's query on a primary connection."""
@@ -342,7 +346,7 @@ class FallbackRead:
 
     def _may_lead_elsewhere(self, factory: Factory) -> bool:
         """Returns whether a pooler or a connector may give the reader's address another server."""
-        is_own = factory is factories.made_by.get(self._link.of_driver().connection)
+        is_own = factory is login_factories.made_by.get(self._link.of_driver().connection)
         return not is_own and (factory.is_opaque or factory.user != self._tracked.address.user)
 
     async def _examine(self, rule: Rule) -> bool:
@@ -463,7 +467,7 @@ class FallbackRead:
                 raise
             except Exception as error:  # noqa: BLE001 - the application's code can raise anything
                 errors.append(error)
-                if factories.is_refusal(error):
+                if login_factories.is_refusal(error):
                     refused.add(factory.user)
                     if factory == route.factory:
                         break
@@ -471,7 +475,7 @@ class FallbackRead:
             try:
                 with primary.within(self._step_s()):
                     await self._admit(primary, factory)
-            except factories.UnsuitableFactory as error:
+            except login_factories.UnsuitableFactory as error:
                 errors.append(error)
                 primary.close()
             else:
@@ -481,7 +485,8 @@ class FallbackRead:
         if any(map(is_full, errors)):
             raise BudgetExhausted
         cause = next(
-            filter(factories.is_refusal, errors), errors[0] if errors else "no factory leads there"
+            filter(login_factories.is_refusal, errors),
+            errors[0] if errors else "no factory leads there",
         )
         raise ResultMayDiffer(str(cause).partition("\n")[0] + f". {NO_LOGIN}")
 
@@ -498,7 +503,9 @@ class FallbackRead:
         alike = [one for one in mappers if one.user in {"", own.user}]
         is_unknown = not address.host and any(one.is_opaque for one in theirs)
         own_ways = (
-            [] if is_unknown or address.server == own.server else factories.factories_of(link, own)
+            []
+            if is_unknown or address.server == own.server
+            else login_factories.factories_of(link, own)
         )
         others = [one for one in theirs if one.user != own.user]
         return sorted(dict.fromkeys([*alike, *own_ways, *others]), key=lambda one: one != last)
@@ -511,7 +518,7 @@ class FallbackRead:
         owner, link = self._owner, primary.link
         if factory != RepeatedCall(self._link, self._tracked.address):
             added = owner.tracked(link).peer.variables - self._tracked.peer.variables
-            factories.check_suitable(link, self._link, added)
+            login_factories.check_suitable(link, self._link, added)
         await self._link.copy_conversions(link)
         primary.is_pooled = primary.address.server in owner.pooled
         await self._settings.admit(primary)

@@ -19,10 +19,10 @@ from functools import lru_cache
 from typing import Any
 
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql.connection.factories import addresses_in
 from rendezvous_raft.instrument.sql.connection.link import Address
+from rendezvous_raft.instrument.sql.connection.login_factories import addresses_in
 from rendezvous_raft.instrument.sql.connection.replication_proof import is_named_as_replica
-from rendezvous_raft.instrument.sql.connection.tracked import OwningInstrumentor
+from rendezvous_raft.instrument.sql.connection.tracked_connection import OwningInstrumentor
 from rendezvous_raft.instrument.sql.pool.connection_budget import is_full
 from rendezvous_raft.instrument.sql.pool.policy import retry_pause_s
 from rendezvous_raft.instrument.sql.pool.primary_connection import is_in_login
@@ -34,7 +34,7 @@ from rendezvous_raft.tracking.sync_async import resolved
 Servers = Callable[[], Iterable[Address]]
 """Returns where a login goes. Most logins never need to know."""
 
-_log = Logger("rendezvous_raft.instrument.sql.logins")  # the released name
+_log = Logger("rendezvous_raft.instrument.sql.logins")  # users configure this name
 
 
 async def log_in(

@@ -1,6 +1,6 @@
 """One connection that Rendezvous opens to a primary, and the time limits of its calls.
 
-The connection comes from one of the application's factories (`connection/factories.py`), and
+The connection comes from one of the application's factories (`connection/login_factories.py`), and
 `primary_pool.py` keeps it between reads.
 
 A dead primary must not hang a read that its replica could answer. But drivers have no common way to
@@ -30,8 +30,8 @@ from functools import partial
 from typing import Any
 
 from rendezvous_raft.context import Session
-from rendezvous_raft.instrument.sql.connection.factories import Factory, Target
 from rendezvous_raft.instrument.sql.connection.link import Address, Link, Reopen
+from rendezvous_raft.instrument.sql.connection.login_factories import Factory, Target
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.pool import policy
 from rendezvous_raft.instrument.sql.pool.connection_budget import POSTGRES_USAGE, mysql_usage

@@ -22,12 +22,12 @@ from dataclasses import dataclass
 from decimal import Decimal
 from weakref import WeakKeyDictionary
 
-from rendezvous_raft.instrument.sql.connection.factories import UnsuitableFactory
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
+from rendezvous_raft.instrument.sql.connection.login_factories import UnsuitableFactory
 from rendezvous_raft.instrument.sql.language.catalog import Catalog, Rows
 from rendezvous_raft.instrument.sql.language.dialects import literals
 from rendezvous_raft.instrument.sql.language.statements import HIDDEN, Statement
-from rendezvous_raft.instrument.sql.pool import mysql_views
+from rendezvous_raft.instrument.sql.pool import mysql_view_functions
 from rendezvous_raft.instrument.sql.pool.connection_budget import POSTGRES_USAGE, mysql_usage
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
 from rendezvous_raft.system import clock
@@ -175,7 +175,7 @@ class MysqlSettings:
         Raises:
             ResultMayDiffer: The statement may read a variable that a primary connection lacks.
         """
-        if not await mysql_views.may_run_function(internal, statement.words):
+        if not await mysql_view_functions.may_run_function(internal, statement.words):
             return ""
         if (variables := await internal.ask_if_allowed(_USER_VARIABLES)) is None:
             raise ResultMayDiffer(

@@ -21,13 +21,13 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.utils import CursorWrapper
 
 from rendezvous_raft.instrument.patching.patcher import Hook
-from rendezvous_raft.instrument.sql.connection.factories import (
+from rendezvous_raft.instrument.sql.connection.link import Address, Link, redirected
+from rendezvous_raft.instrument.sql.connection.login_factories import (
     DRIVERS,
     MapperFactory,
     made_by,
     time_limits,
 )
-from rendezvous_raft.instrument.sql.connection.link import Address, Link, redirected
 from rendezvous_raft.instrument.sql.fallback.cursor import FallbackCursor, QueryResult, fetch
 from rendezvous_raft.instrument.sql.fallback.read import FallbackRead, may_fall_back
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to

@@ -1,6 +1,6 @@
 """Tells whether a server that lacks a marker lags, or holds other data and will never get it.
 
-A context carries each marker with its *origin*, the `DataIdentity.text` of the writer's server. The
+A context carries each marker with its *origin*, the `DatabaseIdentity.text` of the writer's server. The
 reader compares that origin with the identity of its own server.
 
 Mistaking a lagging replica for another shard causes a stale read. The reverse only costs a wait. So
@@ -23,7 +23,7 @@ ID_LENGTH = 10
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DataIdentity:
+class DatabaseIdentity:
     """The data that one server holds, as the server describes it."""
 
     kind: str

@@ -27,8 +27,12 @@ from sqlalchemy.pool.base import _ConnectionRecord
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters.mysql import redirected_mysql
 from rendezvous_raft.instrument.sql.call import Call
-from rendezvous_raft.instrument.sql.connection.factories import DRIVERS, MapperFactory, time_limits
 from rendezvous_raft.instrument.sql.connection.link import Address, Link, redirected
+from rendezvous_raft.instrument.sql.connection.login_factories import (
+    DRIVERS,
+    MapperFactory,
+    time_limits,
+)
 from rendezvous_raft.instrument.sql.fallback.cursor import FallbackCursor, QueryResult, fetch
 from rendezvous_raft.instrument.sql.fallback.read import FallbackRead, may_fall_back
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to

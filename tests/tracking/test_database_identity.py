@@ -8,10 +8,10 @@ import pytest
 from tracking_bench import new_id
 
 from rendezvous_raft.protocol import horizon
-from rendezvous_raft.tracking.data_identity import DataIdentity
+from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 from rendezvous_raft.tracking.sources import AbsenceReason
 
-PRIMARY = DataIdentity(kind="p", servers=["a"], database="shop", ids=["xx0123456789"])
+PRIMARY = DatabaseIdentity(kind="p", servers=["a"], database="shop", ids=["xx0123456789"])
 NAMELESS = {"servers": [""], "ids": ["other"]}
 
 

@@ -30,7 +30,7 @@ NOT_FLUSHED = (
 _NOTE = "_rendezvous_first_change"
 """The attribute of a session with the request, its `exports` and the class of the first change."""
 
-_log = Logger(__name__)
+_log = Logger("rendezvous_raft.instrument.sql.adapters.sqlalchemy_orm")  # users configure this name
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
