@@ -130,10 +130,11 @@ BUGS = {
         faults=("block-writes",),
     ),
     "read-trusts-process": Bug(
-        summary="a process does not look for its own writes, on whichever server it reads",
+        summary="a process does not check for its own writes, on whichever server it reads",
         file="tracking/marker_checks.py",
-        right="rest = [one for one in wanted if one not in self.found]",
-        wrong="rest = [one for one in wanted if not (one in self.found or ledger.server_of(one))]",
+        right="rest = [one for one in wanted if one not in self.found",
+        wrong="rest = [one for one in wanted if not recent_writes.server_of(one)"
+        " and one not in self.found",
         shows_as=("stale read",),
         workload="website",
         faults=("stop-replica",),
@@ -150,9 +151,9 @@ BUGS = {
     "outage-fails-request": Bug(
         summary="a read that no node answers fails, although it has found its markers",
         file="tracking/reads.py",
-        right="        for needs, gap, error in self.problems:\n",
-        wrong="        for needs, gap, error in self.problems:\n"
-        "            if error is needs.error:\n"
+        right="        for required, gap, error in self.problems:\n",
+        wrong="        for required, gap, error in self.problems:\n"
+        "            if error is required.error:\n"
         "                raise error\n",
         shows_as=("failed request",),
         workload="website",

@@ -28,7 +28,7 @@ class WithoutDriver(OrderedInstrumentor):
         ([SHOP, {"servers": ["unused:1"]}], ["replica"], []),
         ([MISSPELLED], ["primary", "replica"], ["replika:1"]),
         ([POSTS, MISSPELLED], ["primary", "replica"], ["replika:1"]),
-        ([{"patterns": ["psot:*"]}], ["replica"], ["psot:*"]),
+        ([{"patterns": ["pozt:*"]}], ["replica"], ["pozt:*"]),
     ],
 )
 def test_only_a_pattern_that_may_leave_data_unprotected_is_reported(
