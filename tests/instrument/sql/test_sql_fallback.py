@@ -866,3 +866,19 @@ def test_a_detached_replica_never_gets_the_rows_of_its_former_primary(rig, appli
         with request():
             app.add(servers.urls["eu"])(BUMP)
             assert app.add(servers.urls["us"], user=user)(READ)[0] == ROWS
+
+
+@using(["mysql+pymysql"])
+@pytest.mark.parametrize("is_in_driver", [True, False], ids=["driver's hooks", "SQLAlchemy's"])
+def test_a_fallback_read_leaves_its_warnings_on_the_connection(rig, monkeypatch, is_in_driver):
+    rig.sql(ORIGIN, INSERT)
+    rig.servers.replicate()
+    monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 30.0)
+    rig.instrument(standalone=True, is_in_driver=is_in_driver, when_late="primary", timeout=30)
+    with Application(rig, monkeypatch) as app, rig.servers.paused():
+        writer, reader = map(app.add, rig.servers.urls.values())
+        with request() as counts:
+            writer(BUMP)
+            *_, (_, warnings) = reader("SELECT n + '1x' FROM items LIMIT 1")
+    assert counts == {"moved": 1}
+    assert [code for _, code, _ in warnings] == [1292]

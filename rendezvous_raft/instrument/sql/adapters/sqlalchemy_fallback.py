@@ -25,7 +25,7 @@ from sqlalchemy.pool import Pool, StaticPool
 from sqlalchemy.pool.base import _ConnectionRecord
 
 from rendezvous_raft.instrument.patching.patcher import Hook
-from rendezvous_raft.instrument.sql.adapters.mysql import redirected_mysql
+from rendezvous_raft.instrument.sql.adapters.mysql import MysqlLink, redirected_mysql
 from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.connection.link import Address, Link, redirected
 from rendezvous_raft.instrument.sql.connection.login_factories import (
@@ -193,7 +193,12 @@ def _create_cursor(owner: SqlInstrumentor, original: Hook, context: Any) -> Any:
     # An event may change the statement, or send others with this cursor first.
     async def execute(statement: Any, *arguments: Any, **options: Any) -> Any:
         def send(one: Any) -> Any:
-            return one.execute(statement, *arguments, **options)
+            sent = statement
+            if link.dialect.is_mysql and link.connection is connection:
+                # No hook in the driver records this statement for a later SHOW WARNINGS.
+                native = link_to(one.connection, DRIVERS) if link.of_driver() is not link else None
+                sent = native.with_diagnostics(sent) if isinstance(native, MysqlLink) else sent
+            return one.execute(sent, *arguments, **options)
 
         fallback = FallbackRead(owner, link, str(statement))
         if result := await fallback.run(partial(call, _send, connection, cursor, send)):

@@ -261,7 +261,7 @@ class FallbackRead:
             result = await resolved(send(link))
         finally:
             if link.status() is Status.READY:
-                await self._link.adopt_diagnostics(link)
+                await self._link.of_driver().adopt_diagnostics(link)
         if check and primary.checked != (check, await link.run(check)):
             raise ResultMayDiffer("a function of the query changes a setting or a variable")
         return result
