@@ -11,8 +11,11 @@ A file with one rule for redis-py:
     patterns = ["post:*"]
     regions = ["eu", "us"]
 
-`INSTRUMENTORS` has the tables. Other packages can add more, with entry points in the group
+`INSTRUMENTORS` lists the tables. Other packages can add more, with entry points in the group
 `rendezvous_instrumentor` that name a subclass of `Patcher`.
+
+A *table* is all entries with one name, such as `[[redis]]`. Its *instrumentor* is the class that
+replaces the functions of the libraries, and an *adapter* is the replacements for one library.
 """
 
 from __future__ import annotations
@@ -46,7 +49,8 @@ RULES_FILE = "rendezvous-rules.toml"
 """The default rules file, in the current directory."""
 DEFAULTS: dict[str, Any] = {"receive": [{}]}
 """The tables that apply if the rules file has no table of the same name."""
-# Not "celery": its command imports that before it lets gevent or eventlet patch the process.
+# Celery is represented by "kombu". Celery's command imports "celery" before gevent or eventlet
+# patches the process, which is too early to load the instrumentors.
 _QUEUES = ("aiokafka", "confluent_kafka.cimpl", "kombu", *unsupported_queues.MODULES)
 INSTRUMENTORS = {
     **{
@@ -82,7 +86,7 @@ _DRIVERS = {
     "s3": "boto3",
     "sqlalchemy": "sqlalchemy",
 }
-"""The tables whose instrumentors import a library, each with its name on PyPI."""
+"""The tables whose instrumentor imports its library at once, with the library's name on PyPI."""
 SWITCHES = ("outside_requests", "register_all", "standalone", "strict_names")
 """The settings before the first table. An environment variable overrides each of them."""
 _NO_SERVICE = (
@@ -124,7 +128,7 @@ def check_adapters(rules_file: Path) -> list[versions.AdapterCheck]:
             checks += versions.check_adapter(library, partial(resolve_name, INSTRUMENTORS[name][0]))
         elif name in INSTRUMENTORS:
             checks += table[0]._check_adapters(table[1], library)  # noqa: SLF001 - not for users
-    # A library can have several adapters. One with a problem sorts last, and so remains.
+    # A library can have several adapters, but gets one result. A problem sorts last, and so wins.
     checks.sort(key=lambda check: (check.library, check.problem))
     return list({check.library: check for check in checks}.values())
 
@@ -185,7 +189,7 @@ def _instrument_once(file: Path, name: str, entries: Any) -> Callable[[], None]:
 
 
 def _load_tables(file: Path) -> dict[str, tuple[type[Patcher], list[Any]] | None]:
-    """Returns the instrumentor and the rules of each table. None: it cannot load."""
+    """Returns the instrumentor and rules of each table, or None for a table that cannot load."""
     switches, tables = _read(file)
     variable = inputs.PREFIX + "STANDALONE"
     environ = {variable: os.environ.get(variable) or str(switches.get("standalone", False))}
@@ -248,7 +252,8 @@ def _load_table(
             problem = str(error).partition("__init__() ")[2] or str(error)
             place = f"{file}: rule {number} of [[{name}]]"
             raise InvalidArgument.for_field(place, problem) from error
-        # No error: markers need no name, so an application may depend on such a rule.
+        # This is only a warning, because markers need no service name, so such a rule may be in
+        # use.
         if getattr(rules[-1], "service", None) == "":
             _log.warning(_NO_SERVICE, file, number, name)
     return kind, rules

@@ -11,6 +11,9 @@ of an item even after the wait. A global index has no consistent reads, which a 
 `batch_write_item`, which is also behind `Table.batch_writer`, writes each item by itself, because a
 batch has no conditions. `transact_write_items` marks each item, because other regions get the items
 one by one. Deletes are refused: they would remove the list of branches. So are writes with PartiQL.
+
+In this file, `store` is boto3's client, and `options` are the arguments of one API call. A
+*locator* is the encoded table and key of an item, by which a monitor finds the item.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ from rendezvous_raft.system import Logger
 WRITES = {"PutItem": "Item", "UpdateItem": "Key"}
 """The operations that write, and their argument with the key of the item."""
 IN_TRANSACTION = {"Put": "Item", "Update": "Key"}
-"""The same for the parts of a transaction."""
+"""The parts of a transaction that write, and their argument with the key of the item."""
 INSTEAD_OF_DELETE = (
     "Mark the item as deleted with update_item, and let DynamoDB delete it 15 days later (TTL)."
 )
@@ -70,7 +73,7 @@ PARTIQL_READ = re.compile(
 )
 """Finds the table that a statement of PartiQL reads, and the index."""
 OWN = {DYNAMODB_BRANCH, DYNAMODB_BRANCHES, ":rv_bid", ":rv_new", ":rv_old", EMPTY_LIST}
-"""What the shim adds to items and expressions."""
+"""The attributes and expression placeholders that `shims/dynamodb.py` adds to a write."""
 BATCH_MAX = 25
 """DynamoDB's limit for the items in one BatchWriteItem. A larger batch must still fail."""
 THROTTLED = {
@@ -106,7 +109,7 @@ class DynamoDbInstrumentor(Instrumentor):
     def __init__(self, rules: Iterable[Rule], **clients: Any) -> None:
         super().__init__(rules, **clients)
         self._tables: dict[tuple[str, str], Options] = {}
-        """The descriptions of tables, by endpoint and name. Empty if that is forbidden."""
+        """The result of DescribeTable by endpoint and table name, or {} if access was denied."""
         self._pruner = Pruner(self._client)
         self._warn_once = cache(_log.warning)
 
@@ -115,6 +118,7 @@ class DynamoDbInstrumentor(Instrumentor):
         yield BaseClient, "_make_api_call", self._call
 
     def _call(self, original: Hook, store: Any, operation: str, options: Options) -> Any:
+        """Tracks, refuses or delays one API call of boto3, depending on its operation."""
         if store.meta.service_model.service_name != "dynamodb":
             return original(store, operation, options)
         call = partial(original, store, operation)
@@ -138,16 +142,18 @@ class DynamoDbInstrumentor(Instrumentor):
         return call(options)
 
     def _write(self, call: Call, store: Any, rule: Rule, options: Options, name: str) -> Any:
-        """Writes an item with its marker, and returns what DynamoDB has answered.
+        """Writes an item with its marker, and returns DynamoDB's response.
 
-        An item belongs to one service. If several rules match, the first one counts.
+        An item belongs to one service, so callers pass the first rule that matches. `name` is the
+        argument that contains the item's key: "Item" or "Key".
         """
         item = rule, name, modernize(options, is_raw=_is_raw(options[name]))
         write = partial(self._write_items, lambda marked: call(marked[0]), store, {0: item})
         answer = write()
         wanted = options.get("ReturnValues", "NONE")
         if not answer and wanted != "NONE":
-            answer = write()  # the values were lost, and boto3 alone would also have written again
+            # The response with the requested values was lost. Plain boto3 would write again too.
+            answer = write()
         if wanted.startswith("UPDATED"):
             updated = answer.pop("Attributes", {})
             if own := {one: value for one, value in updated.items() if one not in OWN}:
@@ -155,7 +161,11 @@ class DynamoDbInstrumentor(Instrumentor):
         return answer
 
     def _delete_attributes(self, call: Call, store: Any, rule: Rule, options: Options) -> Any:
-        """Makes a legacy update that only deletes. Its marker must not create the item."""
+        """Runs an update whose legacy `AttributeUpdates` only delete attributes.
+
+        Such an update creates no item, but adding a marker would. So the update is tracked on the
+        condition that the item exists, and otherwise sent without a marker.
+        """
         part = next(iter(options["Key"]))
         track = partial(self._write, call, store, rule, name="Key")
         for write, state in ((track, "NOT_NULL"), (call, "NULL")):
@@ -189,12 +199,13 @@ class DynamoDbInstrumentor(Instrumentor):
         store: Any,
         items: Mapping[int, tuple[Rule, str, Options]],
     ) -> Any:
-        """Tracks the items of one request. Returns its answer, which is empty if it was lost.
+        """Tracks and sends one API call. Returns the response, or {} if the response was lost.
 
         Args:
             send: Makes the request with the marked options of the items.
             store: The client.
-            items: By their places: the rule, the argument that has the key, and the options.
+            items: Maps each item's position in the call to its rule, the name of the argument
+                that contains its key, and its options.
         """
         answer: Any = {}
 
@@ -217,6 +228,7 @@ class DynamoDbInstrumentor(Instrumentor):
                     attempts_max=INSTRUMENTED_ATTEMPTS_MAX,
                 )
             except ClientError as error:
+                # The error must contain the old item only if the application has asked for it.
                 reasons = dict(enumerate(error.response.get("CancellationReasons", ())))
                 for place, (_, _, own) in items.items():
                     if own.get("ReturnValuesOnConditionCheckFailure") != "ALL_OLD":
@@ -243,7 +255,8 @@ class DynamoDbInstrumentor(Instrumentor):
             return call(options)
         size = sum(map(len, options["RequestItems"].values()))
         if size > BATCH_MAX or not self._are_valid(store, [one[1:] for one in tracked]):
-            call(options)  # DynamoDB refuses it as a whole, with its own error
+            # DynamoDB rejects the whole batch, so the application gets DynamoDB's own error.
+            call(options)
         answer = call({**options, "RequestItems": others}) if others else {}
         unprocessed = answer.setdefault("UnprocessedItems", {})
         common = {name: value for name, value in options.items() if name != "RequestItems"}
@@ -262,7 +275,7 @@ class DynamoDbInstrumentor(Instrumentor):
         return answer
 
     def _are_valid(self, store: Any, items: list[tuple[str, Options]]) -> bool:
-        """Tells whether the items of a batch have values of DynamoDB, and keys that differ."""
+        """Returns whether a batch's items have valid attribute values and distinct keys."""
         keys = []
         for table, item in items:
             described = self._describe(store, table)
@@ -316,6 +329,8 @@ class DynamoDbInstrumentor(Instrumentor):
                 local = self._describe(store, table).get("LocalSecondaryIndexes", ())
                 if all(one["IndexName"] != index for one in local):
                     self._warn_once(NOT_CONSISTENT, f"{table}.{index}")
+                    # If the request may have writes, the read increments
+                    # `rendezvous_reads_without_evidence_total`.
                     if (session := entered_session()) is not None and not session.is_blank:
                         evidence.count(evidence.Reason.UNWATCHED_SERVER)
                     return own
@@ -343,7 +358,7 @@ def _tables_refused(operation: str, options: Options) -> list[Any]:
             return [options.get("TableName")]
         case "TransactWriteItems":
             changes = [change for one in options.get("TransactItems", ()) for change in one.items()]
-            # A repetition with the same token must not have other markers.
+            # A retry with the same token must be identical, but it would get new markers.
             refused = {"Put", "Update", "Delete"} if "ClientRequestToken" in options else {"Delete"}
             return [change.get("TableName") for kind, change in changes if kind in refused]
         case "ExecuteStatement" | "BatchExecuteStatement" | "ExecuteTransaction":
@@ -378,6 +393,7 @@ def _selected(statement: Options) -> tuple[str, str]:
 
 
 def _only_deletes(options: Options) -> bool:
+    """Returns whether an update only deletes attributes, in legacy syntax without `Expected`."""
     actions = {one.get("Action") for one in options.get("AttributeUpdates", {}).values()}
     return actions == {"DELETE"} and bool(options.get("Key")) and not options.get("Expected")
 
@@ -416,7 +432,7 @@ def _key(item: Options, names: Iterable[str]) -> DynamoDbKey:
 
 
 def _to_raw(item: Options, names: Iterable[str]) -> Options:
-    """Returns some attributes of an item as values of DynamoDB."""
+    """Returns the named attributes of an item in DynamoDB's format, such as {"S": "post"}."""
     convert = dict if _is_raw(item) else TypeSerializer().serialize
     return {name: convert(item[name]) for name in names}
 
@@ -427,7 +443,7 @@ def _name(table: object) -> str:
 
 
 def _is_raw(item: Options) -> bool:
-    """Tells whether an item has values of DynamoDB, such as {"S": "post"}, and not of Python.
+    """Returns whether an item has typed values, such as {"S": "post"}, and not plain ones.
 
     A client takes the former, and a resource the latter. A key is never a dictionary, so an item
     that has only dictionaries is for a client.

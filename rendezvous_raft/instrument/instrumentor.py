@@ -1,4 +1,8 @@
-"""The base of the instrumentors for datastores: their hooks track writes, and let reads wait.
+"""Defines the base class of the instrumentors for datastores.
+
+An *instrumentor* replaces the functions of one driver with *hooks*, which track writes and make
+reads wait. `automatic.py` creates the instrumentor when the application imports the driver. Within
+a `suppress()` block, the hooks are off.
 
 `rule.py` selects the data, and `patching/patcher.py` replaces the functions of the driver.
 
@@ -108,18 +112,22 @@ class Instrumentor(Patcher):
         self._client: Any = None if standalone else client
         self._async_client: Any = None if standalone else async_client
         self.reader = Reader(self._client, self._async_client, self.rules)
-        """Delays each read until there is evidence that it will see the request's writes."""
+        """Delays each read until the request's writes are known to be visible to that read."""
         self._unmatched = UnmatchedPatterns(self.rules, "patterns")
 
     def _patch(self, original: Hook, hook: Hook, patches: Sequence[object]) -> Hook:
-        """Returns the replacement of a function. Under `--observe`, no hook refuses a call."""
+        """Returns the replacement of a function.
+
+        `rendezvous run --observe` only records what Rendezvous would do, so no hook may refuse a
+        call in that mode.
+        """
         if self.reader.observes:
             hook = (Always if isinstance(hook, Always) else partial)(_without_refusals, hook)
         return super()._patch(original, hook, patches)
 
     @classmethod
     def check_rule(cls, rule: Rule, *, standalone: bool) -> None:
-        """Raises `InvalidArgument` if a rule does not work with a cluster, or without one."""
+        """Raises `InvalidArgument` if a rule cannot work in this mode, standalone or not."""
         if not standalone and rule.regions is NO_REGIONS:
             raise InvalidArgument("missing the field regions, which a cluster needs")
         if rule.fresh and not cls.works_standalone:
@@ -161,7 +169,8 @@ class Instrumentor(Patcher):
             NotSupported: There is such a rule. Nothing was written.
         """
         if (session := current_session()) is not None and session.is_lasting:
-            session.note_loss()  # A script or a migration keeps all its calls.
+            # The caller is outside of a request. A script or a migration is never refused.
+            session.note_loss()
             return
         for name in names:
             for rule in self.matching([name]):
@@ -178,6 +187,7 @@ class Instrumentor(Patcher):
             RendezvousError: See `WaitBeforeRead.wait`.
         """
         unprotected.note_read(rules := list(rules), is_replica=True, has_source=False)
+        # The synchronous wait never suspends, so `run_now` needs no event loop to run it.
         run_now(self.reader.wait(rules, None, is_async=False))
 
     async def wait_async(self, rules: Iterable[Rule]) -> None:
@@ -194,7 +204,7 @@ class Instrumentor(Patcher):
         Args:
             rules: The rules for the data.
             is_rejected: Says whether an error of the driver proves that nothing was written.
-            locator: Where the data is, for the monitor.
+            locator: The encoded key of the written item, by which the monitor finds the item.
 
         Raises:
             RendezvousError: See `WriteTracker.track`.

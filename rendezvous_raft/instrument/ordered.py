@@ -5,6 +5,14 @@ after a write, and never change the application's call.
 
 A hook first asks `select` for the rules of its call. It then calls `begin_write` for a write
 (`tracking/writes.py`), or `before_read` for a read (`tracking/reads.py`).
+
+A *hook* is a function that runs in place of a driver's function. A `Session` is the state of the
+current request, or of code outside of requests (`is_lasting`). A `Source` describes the connection
+that is about to read. A *checkpoint* is a marker without data: a replica that has it also has
+everything that the primary committed before it.
+
+Synchronous and asyncio drivers share the same coroutines. `run_now` runs a coroutine without an
+event loop, and `resolved` awaits a result only if it is awaitable.
 """
 
 from __future__ import annotations
@@ -82,10 +90,11 @@ class OrderedInstrumentor(Instrumentor):
         """The rules of each server."""
         self._served_by = self.rules
         self._whole: dict[str, list[Rule]] = {}
-        """The fast path of `select`: the rules of each server whose rules have no `patterns`."""
+        """The fast path of `select`: the rules of each server whose rules all cover all data."""
         self._unmatched_servers = UnmatchedPatterns(self.rules, "servers")
         self.real_names: dict[str, str] = {}
-        """For each server that was asked, the same text with the real name of its database."""
+        """Maps each `host:port/database` to the same text with the database's real name. The two
+        differ if a pooler offers the database under an alias."""
 
     def instrument(self) -> Self:
         """Replaces the driver's functions, and lets `checkpoint()` find this instrumentor."""
@@ -100,7 +109,7 @@ class OrderedInstrumentor(Instrumentor):
         self._unmatched_servers.report()
 
     def checkpoint(self, target: object) -> bool | Awaitable[bool]:  # noqa: ARG002 - for subclasses
-        """Writes a marker for each rule of a connection. Returns False if it has no rule."""
+        """Writes a marker for each rule of the connection `target`. Returns False without rules."""
         return False
 
     def rules_of(self, server: str) -> list[Rule]:
@@ -116,12 +125,16 @@ class OrderedInstrumentor(Instrumentor):
         self._served, self._whole = {}, {}
 
     def select(self, server: str, names: Iterable[str] | None = None) -> list[Rule]:
-        """Returns the rules for data with these names on a server. None: it may be any data."""
+        """Returns the rules for the named data on a server. Without names, any data is meant."""
         if server in self._whole and self._served_by is self.rules and not tracks_any():
             return self._whole[server].copy()
         return self._select_by_names(server, names)
 
     def _select_by_names(self, server: str, names: Iterable[str] | None) -> list[Rule]:
+        """Does the work of `select` without the fast path, and fills the caches.
+
+        The fast path stays off while the warnings of misspelled patterns need to see every call.
+        """
         if self._served_by is not self.rules or len(self._served) >= SERVERS_MAX:
             self._served, self._whole, self._served_by = {}, {}, self.rules
         if (served := self._served.get(server)) is None or self._unmatched_servers.is_watching:
@@ -140,7 +153,8 @@ class OrderedInstrumentor(Instrumentor):
     def _note_server(self, server: str, served: list[Rule]) -> None:
         """Notes a call to a server with these rules, for the warning of misspelled `servers`."""
         spellings = [self.real_names.get(server, server)]
-        if served:  # `init` names this machine in both ways
+        # `rendezvous init` lists both names of this machine, so a call to one counts for both.
+        if served:
             spellings += (_LOOPBACK.sub(name, server) for name in ("localhost:", "127.0.0.1:"))
         spellings += [one.rpartition("/")[0] for one in spellings]
         is_covered = len(served) == len(self.rules) or any(one.is_whole for one in served)

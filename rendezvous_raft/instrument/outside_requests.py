@@ -1,4 +1,7 @@
-"""Gives a session to code outside of requests, and to the threads and processes that code starts.
+"""Lets scripts, threads and child processes see their own writes and those of their parents.
+
+A *session* is the object that collects the markers of some code. Normally only a request has one.
+This module gives a `ScriptSession`, which no cluster knows, to the code outside of requests.
 
 `outside_requests = true` in the rules file turns this on.
 
@@ -9,12 +12,12 @@
 | a child process | its own, with the committed markers of the code that has started it |
 | a function in a pool of processes | the same, of the code that has submitted it |
 
-Nobody can tell a thread that sends one mail from a worker that will serve all users. So neither
-keeps the request, and once it has ended, their reads of replicas count as reads without evidence.
+A thread that sends one mail looks the same as a worker that will serve all users. So no thread
+keeps a request after its end. The thread's later reads of replicas may be stale, and increment
+`rendezvous_reads_without_evidence_total`.
 
-A session is the object that collects the markers of some code. For example, a script inserts a row
-and then calls `subprocess.run`. The child gets the row's marker in an environment variable, so its
-reads of a replica wait for that row.
+For example, a script inserts a row and then calls `subprocess.run`. The child gets the row's marker
+in an environment variable, so its reads of a replica wait for that row.
 """
 
 from __future__ import annotations
@@ -44,7 +47,7 @@ from rendezvous_raft.tracking.script_session import ScriptSession, committed_mar
 VARIABLE = "RENDEZVOUS_PARENT_MARKERS"
 """Passes markers to a child process."""
 MARKERS_BYTES_MAX = 30_000
-"""Linux refuses to start a process with a variable of more than 128 KiB."""
+"""The size limit of `VARIABLE`. Linux starts no process with a variable above 128 KiB."""
 DAEMON_S = 60.0
 """How long a daemon thread shares a long request, such as a websocket. The thread may be a worker
 for all users, whose possibly stale reads would otherwise never show in the metric."""
@@ -90,6 +93,7 @@ class OutsideInstrumentor(LibraryPatcher):
 
 
 def _listen(original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    """Records that this process is a server, when it starts to listen on a socket."""
     incoming.note_server()
     return original(*arguments, **options)
 
@@ -127,7 +131,8 @@ class _ThreadSession:
         if session.has_ended or self._is_over() or clock.monotonic() >= self._until_s:
             markers = committed_markers(_requests_behind(session))
             self._session = ScriptSession(incoming.new_request_id, markers, lambda: True)
-            self._is_over = bool  # releases the request
+            # `bool()` returns False. Dropping the old function frees the request that it refers to.
+            self._is_over = bool
         return self._session
 
 
@@ -168,6 +173,9 @@ def _encoded(*others: Session | None) -> str:
 
     Uncommitted markers are left out. The parent may wait for the child within an open transaction,
     and the child would wait for that commit in turn.
+
+    The text also says whether markers are missing. `CUT_OFF` in `unnamed` means that a size limit
+    has dropped some. `CUT_OFF` in `earlier_requests` means that a response may have omitted some.
     """
     sessions = [one for one in (*others, current_session()) if one is not None]
     markers = tuple(committed_markers(chain(*map(_requests_behind, sessions))).items())
@@ -184,7 +192,8 @@ def _decoded(text: str, *, is_in_pool: bool = False) -> ScriptSession:
     lineage = Lineage.decode(text) or Lineage()
     markers, new_id = dict(lineage.markers), incoming.new_request_id
     if is_in_pool:
-        # The function is a script, even in the fork of a server. All functions share one budget.
+        # The function counts as a script, even in the fork of a server. All functions of a worker
+        # share one budget for checkpoints, the empty writes that prove a replica to be up to date.
         session = ScriptSession(new_id, markers, lambda: False, lambda: False)
         if isinstance(of_process := context.outside_session(), ScriptSession):
             session.budgets = of_process.budgets
@@ -198,6 +207,7 @@ def _decoded(text: str, *, is_in_pool: bool = False) -> ScriptSession:
 
 
 def _execute_child(original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    """Adds the current markers to the environment of a process that `subprocess` starts."""
     if not (text := _encoded()):
         return original(*arguments, **options)
     call = signature(original).bind(*arguments, **options)
@@ -226,6 +236,7 @@ def _start_process(original: Hook, process: object) -> Any:
 
 
 def _enter_process(original: Hook, process: object, /, *arguments: Any, **options: Any) -> Any:
+    """Gives a child of `multiprocessing` its own session, with the markers of its parent."""
     context.set_outside(_decoded(getattr(process, _INHERITED, "")).swept)
     context.borrow(context.outside_session)  # A fork has copied the request of its parent.
     return original(process, *arguments, **options)
@@ -273,6 +284,7 @@ def _run_in(session: Session | None, function: Hook, /, *arguments: Any, **optio
 
 
 def _run_after(text: str, function: Hook, /, *arguments: Any, **options: Any) -> Any:
+    """Runs a function in a pool's worker, in a session with the markers encoded in `text`."""
     return _run_in(_decoded(text, is_in_pool=True), function, *arguments, **options)
 
 

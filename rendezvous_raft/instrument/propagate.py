@@ -12,6 +12,11 @@
 
 This is the `[[propagate]]` table of the rules file. `transports/` has the hooks for HTTP, Kafka and
 threads. gRPC channels get the interceptors of `propagation/grpc.py`.
+
+`automatic.py` creates the instrumentor when the application imports one of these libraries. A
+*hook* runs in place of a library's function, which it receives as `original`. Hooks run only if
+there is a context to send, unless `Always` marks them. A host is *trusted* if a rule's `hosts`
+match it.
 """
 # ruff: noqa: PLC0415 - only an application that uses gRPC loads it
 
@@ -60,12 +65,13 @@ class Propagation:
     baggage: bool = False
     """Whether calls to these hosts also have the context in their W3C baggage."""
     hold: bool = False
-    """Whether an HTTP call to any other host, such as a webhook, leaves only when the writes of the
-    request are visible in all regions."""
+    """Whether to delay an HTTP call to any other host, such as a webhook, until the writes of the
+    request are visible in all regions, for at most `hold_timeout`."""
     hold_hosts: Sequence[str] | None = None
     """The other hosts to which `hold` applies, with `*` and `?`. None: all."""
     hold_timeout: float = holds.TIMEOUT_S
-    """How many seconds the calls of a request wait before they leave without evidence."""
+    """How many seconds the calls of one request may be delayed in total. They then leave, although
+    the writes may not be visible."""
 
     def __post_init__(self) -> None:
         for name in ("clients", "hosts"):
@@ -107,6 +113,7 @@ class ContextInstrumentor(LibraryPatcher):
         super().__init__(rules)
         hosts = [translate(host) for rule in self.rules for host in rule.hosts]
         with_baggage = [translate(one) for rule in self.rules if rule.baggage for one in rule.hosts]
+        # The first alternative captures the hosts that get baggage. `(?!)` matches nothing.
         hosts.insert(0, f"(?P<baggage>{'|'.join(with_baggage) or '(?!)'})")
         self._trusted = re.compile("|".join(hosts), re.IGNORECASE)
         for rule in self.rules:
@@ -126,6 +133,7 @@ class ContextInstrumentor(LibraryPatcher):
         return {name: self._bound(name) for name in names}
 
     def _bound(self, name: str) -> Library:
+        """Returns the hooks of one client, with the settings for hosts as their first argument."""
         if name not in HTTP_CLIENTS:
             subscriptions = threads.SUBSCRIPTIONS if name == "threads" else {}
             return Library("", CLIENTS[name], subscriptions).bind(self._trusted)

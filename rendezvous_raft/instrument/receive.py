@@ -1,17 +1,24 @@
-"""Makes servers and consumers receive the context of each call and each message.
+"""Runs each incoming call or message in the request of its sender.
 
-| library | belongs to the request of the caller or sender |
+This is the `[[receive]]` table of the rules file. `automatic.py` creates the instrumentor when the
+application imports one of these libraries:
+
+| library | what runs in the sender's request |
 |---|---|
 | `flask`, `django`, `starlette` | each HTTP request. FastAPI uses Starlette |
 | `grpcio` | each call of a server, synchronous or asyncio |
 | `aio-pika` | a message in its callback, and in its `process()` block |
 | `stomp.py` | a message in the listeners |
 | task queues | each task. See `tasks/` |
-| `confluent-kafka`, `aiokafka` | a message until the next one. See `transports/kafka.py` |
+| `confluent-kafka`, `aiokafka` | the code from one fetch to the next. See `transports/kafka.py` |
 | `boto3` | nothing, but messages of SQS arrive with their context |
 
 A batch of SQS has messages of several requests, and boto3 does not notice when the application has
 finished one of them. So the application needs a block for each: `receiving(message)`.
+
+A *hook* runs in place of a library's function, which it receives as `original`. `Always` marks a
+hook that also runs outside of a request. An `IncomingPolicy` holds the merged rules of a library,
+and chooses the request for each call or message. `serving` makes that request current for a block.
 """
 
 from __future__ import annotations
@@ -58,31 +65,37 @@ class Reception:
     """The libraries, by their names on PyPI. None: all that the application uses."""
     start_requests: bool = False
     """Whether calls, tasks and Kafka messages without a context start a request. Use it in services
-    that users call directly. Behind another service, reads would miss that service's writes."""
+    that users call directly. If another service calls without a context, the new request does not
+    wait for that service's writes."""
     on_missing: OnMissing = "proceed"
     """What to do without a context, except in calls that start a request. See `receiving`."""
     contexts_from: Callers = "anybody"
     """Whose calls may bring a context. `"private"`: those without a public IP address, also in the
-    headers of proxies. `"nobody"`: only the cookie and the token count, which are signed."""
+    headers of proxies. `"nobody"`: only the signed cookie is accepted, and the token that replaces
+    it for clients without cookies."""
     cookie: bool = False
     """Whether a cookie lets the next requests of a browser wait for its writes."""
     cookie_secret: str = field(default="", repr=False)
-    """What signs the cookie, on all servers of a site. Empty: `RENDEZVOUS_COOKIE_SECRET`."""
+    """The secret that signs the cookie, which all servers of a site must share. If it is empty, the
+    variable `RENDEZVOUS_COOKIE_SECRET` applies."""
     cookie_timeout: float = 2.0
-    """How many seconds a request waits for these writes before it proceeds."""
+    """How many seconds a request waits for the writes in its cookie before it proceeds."""
     cookie_max_age: float = 60.0
-    """For how many seconds the cookie names a write."""
+    """For how many seconds after a write the cookie makes the browser's requests wait for it."""
     cookie_fallback_secret: str = field(default="", repr=False)
-    """What signs the cookie if the variable is not set either. `rendezvous init` writes one."""
+    """The secret to use if neither `cookie_secret` nor the variable is set. `rendezvous init`
+    generates one."""
     on_timeout: OnTimeout = "raise"
-    """What the reads of HTTP requests and gRPC calls do without evidence. `"proceed"`: they may
-    return stale data. `"raise"`: they follow their rule, as tasks and messages do."""
+    """What a read in an HTTP request or gRPC call does if the writes are not known to be visible.
+    `"proceed"`: it may return stale data. `"raise"`: the `on_timeout` of the datastore's rule
+    decides, as it does for tasks and messages."""
     hold: bool = False
-    """Whether a response leaves only when the writes of its call are visible in all regions."""
+    """Whether to delay a response until the writes of its call are visible in all regions, for at
+    most `hold_timeout`."""
     hold_paths: Sequence[str] | None = None
-    """The paths or methods of gRPC to which `hold` applies, with `*` and `?`. None: all."""
+    """The HTTP paths or gRPC methods to which `hold` applies, with `*` and `?`. None: all."""
     hold_timeout: float = holds.TIMEOUT_S
-    """How many seconds a response waits before it leaves without evidence."""
+    """After how many seconds a delayed response leaves, although its writes may not be visible."""
 
     def __post_init__(self) -> None:
         check_switches(self, "start_requests", "cookie", "hold")
@@ -133,6 +146,7 @@ class ReceiverInstrumentor(LibraryPatcher):
     """
 
     rule_type = Reception
+    # Hooks without `Always` run only within a request, even if `outside_requests` is on.
     _needs_request = True
     is_suppressible = False  # `suppress` only affects datastores
 
@@ -168,9 +182,15 @@ class ReceiverInstrumentor(LibraryPatcher):
             policies[name] = replace(policies[name], start_requests=False)
         if "confluent-kafka" in policies:
             kafka.make_patchable()
+        # The empty version stands for the library's entry in `versions.OLDEST`.
         return {name: Library("", RECEIVERS[name]).bind(one) for name, one in policies.items()}
 
     def _patch(self, original: Hook, hook: Hook, patches: Sequence[object]) -> Hook:
+        """Returns the replacement of a function.
+
+        A fetch of aiokafka may run in another asyncio task, so `FetchMethod` passes the fetched
+        message's request back to the caller's task.
+        """
         patch = super()._patch(original, hook, patches)
         return kafka.FetchMethod(patch) if patch.__qualname__ in kafka.FETCHES else patch
 
@@ -226,7 +246,10 @@ def _consume(
 async def _process(
     incoming: IncomingPolicy, original: Hook, message: Any, *arguments: Any, **options: Any
 ) -> AsyncGenerator[Any]:
-    """Runs the `process()` block of an aio-pika message in the request of that message."""
+    """Runs the `process()` block of an aio-pika message in the request of that message.
+
+    If the message brings no request, the block stays in the current one (`entered_session`).
+    """
     with serving(incoming.of_message(message.headers) or entered_session()):
         async with original(message, *arguments, **options) as processed:
             yield processed
@@ -246,7 +269,10 @@ def _notify(
 def _ask_for_context(
     _: object, original: Hook, store: Any, operation: str, options: dict[str, Any]
 ) -> Any:
-    """Asks SQS for the attribute with the context. It returns no others than those asked for."""
+    """Makes the boto3 client `store` ask SQS for the message attribute with the context.
+
+    SQS returns only the attributes that a call asks for.
+    """
     if operation == "ReceiveMessage" and store.meta.service_model.service_name == "sqs":
         names = options.get("MessageAttributeNames") or []
         if not {CONTEXT_HEADER, *ALL_ATTRIBUTES} & set(names):
@@ -274,9 +300,12 @@ RECEIVERS: dict[str, Hooks] = {
     **tasks.RECEIVERS,
     **kafka.RECEIVERS,
 }
-"""What receives the context in each library. The hooks get its `IncomingPolicy` first."""
+"""The hooks of each library. Their first argument is the library's `IncomingPolicy`."""
 
 
 def _count_unsent_cookie() -> None:
-    """Counts a user's next read in advance, because that read may not learn of the write."""
+    """Increments `rendezvous_reads_without_evidence_total` if a response cannot fit its cookie.
+
+    The user's next read may then be stale, but cannot notice that itself.
+    """
     evidence.count(evidence.Reason.COOKIE)

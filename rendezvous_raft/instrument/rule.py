@@ -1,6 +1,10 @@
 """Defines a datastore's rule: which data it protects, and what a read does if a replica lags.
 
 Each `[[postgres]]`, `[[redis]]` or similar entry of the rules file becomes one `Rule`.
+
+The datastore's instrumentor looks up the matching rules for each call of the driver. A *fresh* read
+sees the writes of all requests, and not only those of its own. To get one, the reader commits a
+*checkpoint*, a write without data, on the primary, and waits until its replica has that write.
 """
 
 from __future__ import annotations
@@ -49,10 +53,11 @@ class Rule:
     tag: str = ""
     """Name of the operation within the service."""
     timeout: float = 5.0
-    """How many seconds all reads of a request wait together."""
+    """How many seconds the reads of one request may wait in total."""
     on_timeout: OnTimeout = "raise"
     """What to do if the data is not visible in time. `"raise"`: the read fails. `"proceed"`: it may
-    return stale data, which a metric shows. With `when_late = "primary"`, no read ever fails."""
+    return stale data, and increments `rendezvous_reads_without_evidence_total`. With `when_late =
+    "primary"`, no read ever fails."""
     when_late: WhenLate = "wait"
     """What a read does while its replica lacks a write. `"primary"`: with Django, SQLAlchemy and
     pymongo, it falls back to the primary. `"wait"`, and with other libraries: it waits."""
@@ -62,9 +67,11 @@ class Rule:
     """SQL, Redis, MongoDB: whether a request or task sees all that was committed before it began,
     whoever wrote it. Each one that reads a replica then costs a checkpoint on the primary."""
     fresh_paths: Sequence[str] | None = None
-    """Limits `fresh` to these paths or methods of gRPC, with `*` and `?`, and to `fresh_tasks`."""
+    """Limits `fresh` to these HTTP paths or gRPC methods, with `*` and `?`. Tasks are then fresh
+    only if `fresh_tasks` names them."""
     fresh_tasks: Sequence[str] | None = None
-    """Limits `fresh` to the tasks with these names, with `*` and `?`, and to `fresh_paths`."""
+    """Limits `fresh` to the tasks with these names, with `*` and `?`. HTTP and gRPC calls are then
+    fresh only if `fresh_paths` names them."""
     primary: str = ""
     """SQL, Redis: `host:port` for checkpoints, in a process that knows only a replica."""
     _match: Callable[[str], object] = field(init=False, repr=False, compare=False)
@@ -108,9 +115,10 @@ class Rule:
         return any(fnmatchcase(name, pattern) for pattern in self.servers for name in names)
 
     def is_fresh_for(self, session: Session) -> bool:
-        """Returns whether `fresh` applies to a request.
+        """Returns whether `fresh` applies to the request whose state is `session`.
 
-        It never applies to a script's session, for which `tracking/startup_reads.py` decides.
+        It never applies to code outside of requests (`is_lasting`), for which
+        `tracking/startup_reads.py` decides.
         """
         if not self.fresh or session.is_lasting:
             return False
@@ -130,10 +138,10 @@ class Rule:
         return (host.strip("[]"), int(port)) if self.primary else None
 
     def gate(self, region: str = "") -> WaitBeforeRead:
-        """Returns the wait that precedes a read of a client in a region.
+        """Returns the settings of the wait that precedes a read by a client in `region`.
 
-        If the data does not become visible there, the client reads it from another region. The wait
-        is then for all regions.
+        If `regions` lacks that region, the client must be reading from another one. The wait is
+        then for all regions.
         """
         region = region if region in self.regions else ""
         return WaitBeforeRead((self.service,), self.on_timeout, region=region)

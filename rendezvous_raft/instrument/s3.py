@@ -12,6 +12,9 @@ remove the list of branches.
 boto3 transfers files in threads, which do not belong to the request. So the hooks are where the
 application hands over a file. The transfer manager of `boto3[crt]` makes its requests without
 boto3, so its uploads are refused.
+
+In this file, a *hook* runs in place of a function of boto3, which it receives as `original`.
+`store` is boto3's client.
 """
 
 from __future__ import annotations
@@ -80,6 +83,7 @@ class S3Instrumentor(Instrumentor):
 
     @cached_property
     def _pruner(self) -> Pruner:
+        """The object that drops closed branches from an S3 object's list when the list is full."""
         return Pruner(self._client)
 
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
@@ -95,6 +99,7 @@ class S3Instrumentor(Instrumentor):
                 yield CRTTransferManager, name, self._transfer
 
     def _call(self, original: Hook, store: Any, operation: str, options: dict[str, Any]) -> Any:
+        """Tracks, refuses or delays one API call of boto3, depending on its operation."""
         if store.meta.service_model.service_name != "s3":
             return original(store, operation, options)
         deleted = options.get("Delete", {}).get("Objects", [options])
@@ -160,6 +165,7 @@ class S3Instrumentor(Instrumentor):
         extra_args: dict[str, Any] | None = None,
         subscribers: Sequence[object] | None = None,
     ) -> Any:
+        """Uploads a file. If a rule covers it, blocks until the end and returns a done future."""
         rules = self.matching([f"{bucket}/{key}"])
         if not rules:
             return original(transfers, fileobj, bucket, key, extra_args, subscribers)
@@ -169,13 +175,14 @@ class S3Instrumentor(Instrumentor):
             self._write(rules[0], send, transfers.client, bucket, key, fileobj, extra_args or {})
             result.set_result(None)
         except ClientError as error:
-            result.set_exception(error)  # `upload_file` makes another error of it
+            # `upload_file` expects the error in the future, and converts it to its own type.
+            result.set_exception(error)
         return result
 
     def _transfer(
         self, original: Hook, transfers: TransferManager, *arguments: Any, **options: Any
     ) -> Any:
-        """Downloads an object, or refuses to change it."""
+        """Waits before a download. Refuses a copy, delete or CRT upload that a rule covers."""
         call = signature(original).bind(transfers, *arguments, **options).arguments
         names = [f"{call['bucket']}/{call['key']}"]
         if original.__name__ in REFUSED:
@@ -189,7 +196,8 @@ class S3Instrumentor(Instrumentor):
 def _hide_markers(operation: str, page: dict[str, Any]) -> None:
     """Removes the marker objects from one page of a listing."""
     if operation == "ListObjects" and page.get("IsTruncated") and page.get("Contents"):
-        page.setdefault("NextMarker", page["Contents"][-1]["Key"])  # else the last key counts
+        # Without NextMarker, the next page starts after the last key, which may be removed below.
+        page.setdefault("NextMarker", page["Contents"][-1]["Key"])
     for part in page.keys() & {"Contents", "Versions", "DeleteMarkers", "CommonPrefixes"}:
         name = "Prefix" if part == "CommonPrefixes" else "Key"
         listed = page.pop(part)

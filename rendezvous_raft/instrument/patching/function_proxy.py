@@ -1,5 +1,8 @@
 """Makes a patch look like the function that it replaces, and accept the same calls.
 
+`patcher.py` puts a *patch* in the place of a library's function. The patch calls a *hook*, a
+function of Rendezvous that receives the original function and the call's arguments.
+
 `functools.wraps` satisfies only `inspect.signature`. `getfullargspec`, `isgeneratorfunction` and
 libraries such as SQLAlchemy read the code object, and a real function cannot show another code
 object than the one that it runs. So a patch is a `FunctionProxy`.
@@ -85,7 +88,10 @@ def required_names(function: Callable[..., Any]) -> tuple[str, ...]:
 def by_position(
     names: tuple[str, ...], arguments: tuple[Any, ...], options: dict[str, Any]
 ) -> tuple[Any, ...]:
-    """Takes the values of `required_names` out of `options`, and returns the longer `arguments`."""
+    """Returns `arguments` plus the required arguments that the caller has passed by keyword.
+
+    `names` is the result of `required_names`. The added values are removed from `options`.
+    """
     for name in names[len(arguments) :]:
         if name not in options:
             break

@@ -3,6 +3,10 @@
 Instrumentation must not import libraries that the application does not use. Nor may it import them
 earlier than the application does: gunicorn with gevent, for example, first has to replace parts of
 the standard library.
+
+So `automatic.py` and `patcher.py` register callbacks here, and a finder on `sys.meta_path` runs
+them after the import. An *agent* is a monitoring package, such as Datadog's, that intercepts
+imports too.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ class _Thread(threading.local):
     """What a thread imports at the moment."""
 
     depth = 0
-    """How many modules of Rendezvous are being imported, each by the one before."""
+    """The number of nested imports of Rendezvous's own modules that are in progress."""
 
     def __init__(self) -> None:
         self.due: list[Callback] = []
@@ -86,7 +90,8 @@ class _Watcher(MetaPathFinder):
         self.go_first()
         if not (name in self.callbacks or name in self.repeated or name.startswith(self.packages)):
             return None
-        if name in self._thread.finding:  # The finder of an agent asks all others in turn.
+        # An agent's finder may call this finder in turn, which would recurse endlessly.
+        if name in self._thread.finding:
             return None
         self._thread.finding.add(name)
         try:
@@ -99,7 +104,9 @@ class _Watcher(MetaPathFinder):
         execute = spec.loader.exec_module
 
         def execute_and_call(module: ModuleType) -> None:
-            if not name.startswith(OWN):  # It is in `sys.modules`, but callbacks have to wait.
+            # The module is in `sys.modules` before it has run. This entry makes `after_import`
+            # wait.
+            if not name.startswith(OWN):
                 self.callbacks.setdefault(name, [])
             self._thread.depth += name.startswith(OWN)
             try:
@@ -141,7 +148,10 @@ def after_each_import(module: str, callback: Callback) -> None:
 
 
 def watch_package(package: str) -> None:
-    """Lets `after_import` wait for a module of a package whose import has begun already."""
+    """Watches all later imports of a package's modules, even those without a callback.
+
+    If `after_import` is called in the middle of such an import, it then waits for the end.
+    """
     _watcher.packages += (f"{package}.",)
 
 

@@ -9,6 +9,10 @@ all of its patches or none.
 
 For example, the patch of `HTTPAdapter.send` calls the original directly outside of a request.
 Within a request it calls `hook(original, *arguments)`, which adds the context header.
+
+Every instrumentor derives from one of the two classes. A *session* is the state of a request. With
+`outside_requests`, other code has a session too, which `current_session` returns and
+`entered_session` does not. `suppress()` is the block in which an application turns hooks off.
 """
 
 from __future__ import annotations
@@ -45,7 +49,7 @@ Hooks: TypeAlias = Mapping[str, Hook]
 
 
 class Always(partial[Any]):
-    """A hook that also runs outside of a request."""
+    """A hook that also runs outside of a request, and within `suppress()`."""
 
 
 @dataclass(slots=True)
@@ -70,18 +74,19 @@ class Patcher(ABC):
     is_suppressible: ClassVar[bool] = True
     """Whether `suppress` turns the hooks off."""
     _counts_missing_contexts: ClassVar[bool] = False
-    """Whether a call in work that has arrived without a context is a read without evidence."""
+    """Whether to increment `rendezvous_reads_without_evidence_total` if the library is used while
+    serving a call or message that has arrived without a context."""
     _needs_request: ClassVar[bool] = False
-    """Whether the hooks ignore the session of code outside of a request."""
+    """Whether the hooks stay off outside of requests, even if `outside_requests` is on."""
     _runs_without_session: ClassVar[bool] = False
-    """Whether only `suppress` turns the hooks off."""
+    """Whether the hooks also run without any session, so that only `suppress` turns them off."""
     _buried: ClassVar[dict[Hook, Hook]] = {}
     """Removed patches that another library's later patch still calls, with their originals."""
 
     def __init__(self, rules: Iterable[Any]) -> None:
         self.rules: tuple[Any, ...] = tuple(rules)
         self._patches: dict[str, _Adapter] = {}
-        """By the name of their library. Those of `hooks` have an empty name."""
+        """The adapters by the name of their library. The adapter for `hooks()` has the name ""."""
 
     @abstractmethod
     def hooks(self) -> Iterable[tuple[Any, str, Hook]]:
@@ -114,8 +119,9 @@ class Patcher(ABC):
         rules: Sequence[Any],  # noqa: ARG003 - for subclasses
         library: str,
     ) -> list[versions.AdapterCheck]:
-        """Checks the hooks against the installed libraries. `library` is the one of `hooks`."""
-        # The constructor may need a cluster. The `hooks` of this package need no attributes.
+        """Checks that the hooks fit the installed libraries. `hooks()` patches `library`."""
+        # The constructor is skipped, because it may need a cluster. In this package, `hooks()` uses
+        # nothing that the constructor sets.
         return versions.check_adapter(library, lambda: check_hooks(object.__new__(cls).hooks()))
 
     def _load(self, library: str, add: Callable[[_Adapter], object]) -> None:
@@ -132,7 +138,8 @@ class Patcher(ABC):
         except Exception as error:  # noqa: BLE001 - it would fail an import of the application
             adapter.has_failed = True
             versions.warn_once(library, error)
-        if adapter.has_failed:  # here, or in an import that `add` has caused
+        # The failure may also have happened in a nested call, for a module that `add` has imported.
+        if adapter.has_failed:
             self._restore(adapter)
 
     def _replace(self, adapter: _Adapter, hooks: Sequence[tuple[Any, str, Hook]]) -> None:
@@ -140,7 +147,8 @@ class Patcher(ABC):
         try:
             for owner, name, hook in hooks:
                 original = vars(owner)[name]
-                # A wrapper of wrapt, as OpenTelemetry has them, finds its instance only when bound.
+                # OpenTelemetry wraps methods with wrapt. Such a wrapper finds its instance only if
+                # it is fetched with `getattr`.
                 is_proxy = isinstance(owner, type) and hasattr(original, "_self_wrapper")
                 function = getattr(owner, name) if is_proxy else original
                 patch: Any
@@ -155,6 +163,7 @@ class Patcher(ABC):
             raise
 
     def _restore(self, adapter: _Adapter) -> None:
+        """Removes an adapter's patches. Those that another library has wrapped only turn off."""
         adapter.subscriptions.close()
         while adapter.patches:
             owner, name, patch, original = adapter.patches.pop()
@@ -205,7 +214,8 @@ class Patcher(ABC):
 
         if not inspect.iscoroutinefunction(original):
             return function_proxy.looking_like(original, call)
-        # uvicorn calls an application without arguments, and takes it for a factory if that works.
+        # uvicorn takes an application for a factory if a call without arguments succeeds. So the
+        # patch of an ASGI application must require its three arguments.
         chosen: Hook = call_asgi if names[1:] == ("scope", "receive", "send") else call_async
         # A coroutine gets its name from its function.
         return function_proxy.looking_like(original, wraps(original)(chosen))
@@ -221,7 +231,8 @@ class Library:
     subscriptions: Mapping[str, Callable[[], AbstractContextManager[None]]] = field(
         default_factory=dict
     )
-    """For modules that offer callbacks, a block during which Rendezvous's are registered."""
+    """For each module that offers callbacks, a context manager that registers the callbacks of
+    Rendezvous on entry and removes them on exit."""
 
     def bind(self, setting: object) -> Library:
         """Returns the same library with a setting as the first argument of each hook."""
@@ -260,7 +271,8 @@ class LibraryPatcher(Patcher):
             for name, library in self.libraries().items():
                 places = *library.hooks, *library.subscriptions
                 for module in dict.fromkeys(place.partition(":")[0] for place in places):
-                    # The kinds of threads belong to separate libraries.
+                    # "threads" spans the standard library, gevent and eventlet. Each gets its own
+                    # adapter, so that a failure of one leaves the others patched.
                     whole = module.partition(".")[0] if name == "threads" else name
                     addition = partial(self._load, whole, partial(self._add, name, library, module))
                     self._additions.append(addition)
@@ -291,7 +303,8 @@ class LibraryPatcher(Patcher):
         versions.check_version(name, library.version_min)
         places = [place for place in library.hooks if place.partition(":")[0] == module]
         hooks = [_resolve(place, library.hooks[place]) for place in places]
-        # A class that another module defines stays the same when this one is loaded anew.
+        # A reloaded module may export a class that is patched already, which must not be patched
+        # twice.
         known = [one[:2] for one in adapter.patches if inspect.isclass(one[0])]
         self._replace(adapter, [one for one in hooks if one[:2] not in known])
         if module in library.subscriptions:

@@ -1,7 +1,8 @@
 """States the versions that each adapter supports, and reports an adapter that cannot load.
 
-An adapter is the set of hooks for one library. There is no newest version: `patcher.py` checks that
-the installed one has each function, with parameters that its hook accepts.
+An *adapter* is the set of hooks that replace functions of one library. Its version is checked
+before the library is patched, and by `rendezvous doctor`. Versions have no upper limit. Instead,
+`patcher.py` checks that the library has each function, with parameters that the hook accepts.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class AdapterCheck:
 
 
 def check_adapter(library: str, load: Callable[[], object]) -> list[AdapterCheck]:
-    """Calls a function that loads an adapter. Returns nothing if the library is not installed."""
+    """Calls `load`, and returns a list with the outcome, or [] if the library is not installed."""
     installed = installed_version(library)
     if not installed:
         return []

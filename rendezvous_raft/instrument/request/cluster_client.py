@@ -1,7 +1,11 @@
-"""Provides the cluster client for `hold()` and `Work`, and says whether there is a cluster.
+"""Lets `hold()` and `Work` reach the cluster, and says whether there is a cluster.
 
-Each datastore's instrumentor has a client. Holds and jobs belong to no datastore, so they use the
-client of the latest instrumentor.
+`hold()` waits until a request's writes are visible in all regions, and `Work` waits for background
+jobs. Both use a `CloseWaiter`, which wraps a client and waits until branches are closed.
+
+Neither belongs to a datastore, so neither has its own client. Each instrumentor, the object that
+patches a datastore's driver, passes its clients to `use_clients` when it is created. The clients of
+the last such call are used.
 """
 
 from __future__ import annotations
@@ -32,14 +36,15 @@ def is_standalone() -> bool:
 
 
 def use_clients(client: Client, async_client: AsyncClient) -> None:
-    """Lets holds and jobs use an instrumentor's clients, and applies `register_all`."""
+    """Makes `hold()` and `Work` use these clients, and applies the setting `register_all`."""
     _waiters.update({False: CloseWaiter(client), True: CloseWaiter(async_client)})
     if inputs.is_switched_on(REGISTER_ALL_VARIABLE, os.environ):
+        # While this set has any member, requests register every write with the cluster.
         onlookers.add(REGISTER_ALL_VARIABLE)
 
 
 def close_waiter(*, is_async: bool) -> CloseWaiter:
-    """Returns the shared object that waits until branches are closed.
+    """Returns the shared `CloseWaiter`, either the one for asyncio or the synchronous one.
 
     In a process without an instrumentor, its client has the settings of `Client.from_env`.
 

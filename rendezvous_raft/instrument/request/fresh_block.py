@@ -1,7 +1,9 @@
 """Defines `fresh()`, a block whose reads see everything that was committed before it began.
 
-The block only notes its start in the session. A read within it then waits for a checkpoint: an
-empty barrier write on the primary (`tracking/checkpoints.py`).
+Applications use it for reads that must see the writes of other requests. Entering the block only
+records its start in the session, the state of the current request. A read of a replica then commits
+a *checkpoint*, a write without data, on the primary. Once the replica has the checkpoint, it also
+has all earlier commits (`tracking/checkpoints.py`).
 """
 
 from __future__ import annotations

@@ -5,7 +5,11 @@ receiver of a webhook, or whoever opens a mail. For example, a view commits an o
 webhook. The call leaves when the monitors have closed the order's branch in every region.
 
 A hold never fails the request, and never waits for the request's own open transaction. If it ends
-without evidence, it increments `rendezvous_reads_without_evidence_total`.
+before the writes are known to be visible, it increments `rendezvous_reads_without_evidence_total`.
+
+Applications call `hold()`. For rules with `hold = true`, the middleware and the patched HTTP
+clients create a `Hold`. A `Session` is the state of a request. Its *earlier requests* are those
+whose writes it must see too, such as the user's previous requests in a cookie.
 """
 
 from __future__ import annotations
@@ -48,7 +52,7 @@ def hold(timeout: float = TIMEOUT_S) -> bool:
     or on a websocket. It needs a cluster.
 
     Args:
-        timeout: How many seconds all holds of the request wait together.
+        timeout: How many seconds all holds of the request may wait in total.
 
     Returns:
         False if the writes may not be visible: the time is over, no node answers, a transaction of
@@ -93,19 +97,23 @@ class HeldPaths:
 
 
 class Hold:
-    """The hold of one response or call. A wait returns at once if nothing was written since.
+    """The hold of one response or call.
+
+    A repeated wait returns at once if the request has not changed since the previous wait.
 
     Args:
         session: The request.
-        timeout_s: How long all its holds wait together.
-        is_response: Whether the request has just arrived. Its caller then is responsible for the
-            writes so far, and may keep a transaction open until it gets the response.
+        timeout_s: How long all holds of the request may wait in total.
+        is_response: Whether the hold is for the response to a call that has just arrived. The hold
+            then ignores the caller's writes, because the caller may keep their transaction open
+            until it gets the response.
     """
 
     def __init__(
         self, session: Session | None, timeout_s: float, *, is_response: bool = False
     ) -> None:
-        session = None if session and session.is_lasting else session  # no cluster knows it
+        # `is_lasting` marks the session of code outside of requests, which no cluster knows.
+        session = None if session and session.is_lasting else session
         self._session, self._timeout_s, self._is_response = session, timeout_s, is_response
         self._inherited = frozenset(session.markers if session and is_response else ())
         self._changes = -1
@@ -120,6 +128,11 @@ class Hold:
         return await self._wait(is_async=True)
 
     async def _wait(self, *, is_async: bool) -> bool:
+        """Waits for the rest of the request's timeout, and reports a failure.
+
+        It does not wait if the request cannot have writes (`is_blank`), or under `rendezvous run
+        --observe`.
+        """
         if (session := self._session) is None:
             is_first = evidence.Reason.HOLD not in evidence.reads_without_evidence()
             evidence.count(evidence.Reason.HOLD, NO_REQUEST if is_first else "")
@@ -145,13 +158,14 @@ class Hold:
         return not problem
 
     async def _find_problem(self, session: Session, deadline_s: float, *, is_async: bool) -> str:
-        """Waits. Returns why some writes may not be visible, or an empty text."""
+        """Waits for the branches to close. Returns why writes may not be visible, or ""."""
         if cluster_client.is_standalone():
             return f"hold() {NEEDS_CLUSTER}"
         named = {*session.markers, *session.unacknowledged} - self._inherited
         uncommitted = {one for one in named if recent_writes.is_open(one, session)}
 
         def selects(branch: BranchDescription) -> bool:
+            """Returns whether to wait for a branch, and collects the uncommitted branches."""
             if recent_writes.is_open(branch.branch_id, session) or is_tracked(branch.service):
                 uncommitted.add(branch.branch_id)
                 return False
@@ -177,6 +191,8 @@ def _requests_in(earlier: EarlierRequests, own_id: str) -> list[Session]:
     """Returns the earlier requests under the ids by which a node knows their branches."""
     if earlier.passed_on is None:
         return [one for one in earlier.sessions if one.request_id != own_id]
+    # Another service has received the cookie, and passed each request on as `request!branch!...`.
+    # `CUT_OFF` and `UNREPORTED` only say that this list is incomplete.
     requests = [one.split("!") for one in earlier.passed_on if one not in (CUT_OFF, UNREPORTED)]
     listed = {branch_id for request in requests for branch_id in request}
     # Older callers send only the markers. Monitors look up those that nobody has registered.

@@ -4,7 +4,13 @@ With a readable context, the work continues its sender's request. Without one, i
 if the rule has `start_requests`, and otherwise belongs to none.
 
 A damaged context may have named writes. So a message with a damaged context gets a request that is
-marked as incomplete. Its reads have no evidence, and follow `on_timeout` of their rule.
+marked as incomplete (`note_loss`). Its reads try a *checkpoint*: they write to the primary, and
+wait until the replica has that write. Where that fails, they follow `on_timeout` of their rule.
+
+The patched servers, consumers and task queues ask an `IncomingPolicy` for the `Session`, the state
+of the request. A *read without evidence* may be stale, and increments
+`rendezvous_reads_without_evidence_total`. A *hold* delays a response until its writes are visible
+in all regions.
 """
 
 from __future__ import annotations
@@ -59,13 +65,13 @@ def new_request() -> Session:
 
 
 def note_server() -> None:
-    """Notes that this process takes calls, although no hook may see them."""
+    """Records that this process serves calls or messages, and so is not a script."""
     global _has_received  # noqa: PLW0603 - a fact about the whole process
     _has_received = True
 
 
 def has_received() -> bool:
-    """Returns whether a call, a task or a message has arrived in this process."""
+    """Returns whether this process is known to serve calls, tasks or messages."""
     return _has_received
 
 
@@ -115,7 +121,8 @@ class IncomingPolicy:
             note_server()
         for held in self.holds:
             if any(held.matches(re.sub("/+", "/", f"/{path}")) for path in paths):
-                session.register_deferred()  # The hold will ask for each write.
+                # The hold will ask the cluster about each write, so the writes must be registered.
+                session.register_deferred()
                 return Hold(session, held.timeout_s, is_response=True)
         return None
 
@@ -123,12 +130,16 @@ class IncomingPolicy:
         """Returns the request of a call without a readable context, such as a browser's."""
         if not self.start_requests:
             return self._without_context(is_damaged=is_damaged)
-        if is_damaged:  # Anybody can send a header here, and none may cause an error page.
+        # Anybody can send a damaged header to a public service. That must not cause an error page.
+        if is_damaged:
             evidence.count(evidence.Reason.CONTEXT_LOST)
         return new_request()
 
     def of_message(self, message: object) -> Session | None:
-        """Returns the request of a message. The current request merges a context with its id."""
+        """Returns the request of a message, or None if the message belongs to no request.
+
+        If the message belongs to the current request, its context is merged into that request.
+        """
         note_server()
         faults: list[str] = []
         context = find_context(message, on_dropped=faults.append)
@@ -143,6 +154,10 @@ class IncomingPolicy:
         return session
 
     def _without_context(self, *, is_damaged: bool) -> Session | None:
+        """Returns the request for work whose context is missing or damaged, if it gets one.
+
+        A `ContextlessSession` tracks its own writes, but does not know those of its sender.
+        """
         if is_damaged or self.on_missing == "raise":
             session = new_request()
             session.note_loss(may_repair=is_damaged)

@@ -6,6 +6,11 @@ after the cluster knows the job's own writes, so the reader can wait for those t
 
 A request may send several jobs, so a worker must know which branch is its own. The branch's id
 travels in the context's `zone` field, which every SDK and every queue passes on.
+
+A `Session` is the state of a request, and its `earlier` requests are those whose jobs it waits for
+too, such as the requests in a cookie. A *read without evidence* may be stale, and increments
+`rendezvous_reads_without_evidence_total`. A branch id contains its service's name and its creation
+time, which the module `horizon` extracts and compares.
 """
 
 from __future__ import annotations
@@ -45,14 +50,15 @@ if TYPE_CHECKING:
     from rendezvous_raft.client.results import BranchDescription
 
 NAME_LENGTH_MAX = 36
-"""The zone of a message fits two jobs with names of this length, or three with 15 characters."""
+"""The longest name of a `Work`. A context's `zone` fits two branch ids with such names, or three
+with names of 15 characters."""
 REPORT_S = 2.0
 """How long a worker waits for the close of its job, because its process may exit afterwards. The
 close then continues in the background."""
 PATIENCE_S = 60.0
 """How long the background close waits for missing registrations before it logs an error."""
 PAUSE_S = 0.02
-"""The first pause between its attempts. The pauses grow, so that they do not flood a node."""
+"""The first pause between attempts to close a job. Pauses grow, so as not to flood a node."""
 LATE_JOB_ADVICE = "Is a worker running, and was its job sent within `with work.expected():`?"
 
 ValueT = TypeVar("ValueT")
@@ -63,7 +69,7 @@ _log = Logger("rendezvous_raft.instrument.work")  # users configure this name
 
 
 class WorkBlock(Generic[ValueT]):
-    """Works with `with`, with `async with`, and as the decorator of a function."""
+    """A block of `Work`, for use with `with`, with `async with`, or as a decorator."""
 
     def __init__(self, steps: Callable[..., AbstractAsyncContextManager[ValueT]]) -> None:
         self._steps = steps
@@ -109,7 +115,8 @@ class Work:
     """A kind of job for which readers can wait. Outside of a request, its blocks do nothing.
 
     Args:
-        name: The same in the sender, the worker and the reader, and not the service of a rule.
+        name: The name that the sender, the worker and the reader share. It must differ from the
+            `service` of every rule.
         timeout: How many seconds a request waits for this work.
         on_timeout: What happens then. `"raise"`: `awaited` raises the error. `"proceed"`: it yields
             False, and records a read without evidence. The jobs in a cookie or a token never cause
@@ -150,11 +157,11 @@ class Work:
         self._timeout_s, self._on_timeout = check_timeout("timeout", timeout), on_timeout
 
     def expected(self) -> WorkBlock[None]:
-        """Announces one job. Send it within the block. If the block raises, nobody waits for it."""
+        """Announces one job, which the block must send. If the block raises, no reader waits."""
         return WorkBlock(lambda **_: self._expect())
 
     def performed(self) -> WorkBlock[None]:
-        """Reports the end of the job at the end of the block. If it raises, the job stays open."""
+        """Reports the job as done when the block ends. If the block raises, the job stays open."""
         return WorkBlock(self._perform)
 
     def awaited(self) -> WorkBlock[bool]:
@@ -175,7 +182,9 @@ class Work:
         spec = BranchSpec(self.name, branch_id=branch_id, monitored=False)
         client = cluster_client.close_waiter(is_async=False).client
         job = Registration(client, session, spec, is_urgent=False)
-        session.note_shared()  # A worker in a thread gets no context, and may write after the end.
+        # Others may now write for this request, even if no context leaves: the worker may be a
+        # thread, which can outlive the request.
+        session.note_shared()
         jobs = [*(one for one in _jobs_in(session) if not self._is_own(one)), branch_id]
         while len(",".join(jobs)) > NAME_BYTES_MAX:
             _log.error("Readers wait for %s in vain: one message has too many jobs", jobs.pop(0))
@@ -203,7 +212,8 @@ class Work:
             return
         # Some workers end their process after each job, without waiting for threads.
         if is_async:
-            await asyncio.to_thread(wait, [report], REPORT_S)  # a frozen loop has no timeouts
+            # A thread measures the timeout, which would never expire on a loop with a frozen clock.
+            await asyncio.to_thread(wait, [report], REPORT_S)
         else:
             wait([report], REPORT_S)
         if not report.done():
@@ -246,7 +256,8 @@ class Work:
             problem = await self._first_problem(session, deadline_s, is_async=is_async)
         finally:
             budget.charge(began_s, clock.monotonic())
-            session.note_change()  # reads must ask for the writes of the workers
+            # Later reads must ask the cluster again, to learn of the workers' writes.
+            session.note_change()
         if problem is None:
             return True
         error, is_cookie = problem
@@ -265,7 +276,11 @@ class Work:
     async def _first_problem(
         self, session: Session, deadline_s: float, *, is_async: bool
     ) -> tuple[RendezvousError, bool] | None:
-        """Returns why a job may not have ended, and whether it is one from a cookie."""
+        """Waits for the jobs of this request and of its earlier requests.
+
+        Returns None if all have ended. Otherwise returns the first error, and whether that error
+        concerns a request from a cookie. Only such requests have a `patience_s`.
+        """
         earlier = session.earlier
         for one in (session, *(earlier.sessions if earlier else ())):
             is_cookie = one is not session and bool(earlier and earlier.patience_s is not None)
@@ -284,7 +299,7 @@ class Work:
         is_cookie: bool,
         is_async: bool,
     ) -> RendezvousError | None:
-        """Returns why the jobs of one request may not have ended."""
+        """Waits for the jobs of one request. Returns None if all have ended, or else the error."""
         if request.is_private and not request.unnamed:
             return None
         own = _jobs_in(request)  # a worker must not wait for its own job
@@ -313,6 +328,7 @@ class Work:
         return DeadlineExceeded(f"the branch {abandoned[0]} is still open", details=details)
 
     def _is_own(self, branch_id: str) -> bool:
+        """Returns whether a branch is a job of this `Work`."""
         return horizon.split(branch_id)[0] == f"{self.name}-"
 
 
@@ -326,7 +342,7 @@ def _jobs_in(session: Session) -> list[str]:
 
 
 def _report(client: Client, session: Session, job: str, pause: Callable[[float], None]) -> None:
-    """Closes the branch of a job, but only when readers can learn of the job's own writes."""
+    """Closes a job's branch once the cluster has registered that branch and the job's writes."""
     deadline_s, problem = clock.monotonic() + PATIENCE_S, "some of its writes are not registered"
     pause_s = PAUSE_S
     while clock.monotonic() < deadline_s:

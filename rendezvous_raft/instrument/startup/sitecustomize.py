@@ -45,7 +45,8 @@ def run_hidden_module() -> None:
     """Runs the environment's own `sitecustomize`, which this file hides from Python."""
     here = Path(__file__).parent
     own = [(index, entry) for index, entry in enumerate(sys.path) if Path(entry) == here]
-    # That module may look for a hidden one too. If it found this one, neither would ever end.
+    # The hidden module may search for another `sitecustomize` too. If it found this file, the two
+    # would run each other endlessly.
     sys.path[:] = [entry for entry in sys.path if Path(entry) != here]
     try:
         spec = PathFinder.find_spec(__name__, sys.path)
@@ -57,7 +58,7 @@ def run_hidden_module() -> None:
 
 
 def stay_first() -> None:
-    """Keeps this module from being hidden in the processes that follow.
+    """Wraps `os.execv` and `os.execve` so that this directory stays first on the `PYTHONPATH`.
 
     Python imports only the first module of this name. The launchers of monitoring agents put
     theirs first on the `PYTHONPATH`, and then replace their process with the application.
@@ -77,7 +78,8 @@ def stay_first() -> None:
 
     @wraps(execve)
     def execute_with(path: Any, argv: Any, env: Any) -> Any:
-        changes = {} if env is os.environb else reordered(env)  # that one refuses text as a key
+        # `os.environb` refuses `str` keys.
+        changes = {} if env is os.environb else reordered(env)
         return execve(path, argv, {**env, **changes} if changes else env)
 
     os.environ.update(reordered(os.environ))

@@ -3,6 +3,11 @@
 Both are dictionaries, of which arq reads only the fields that it knows. The hooks wrap the
 application's serializer and deserializer, so they work with JSON and MessagePack too. A result has
 the *end context*, which also names the job's writes.
+
+`propagate.py` installs the hooks in `SENDER`, and `receive.py` those in `RECEIVER`. A hook runs in
+place of the named function, which it receives as `original`. `Always` marks the hooks that also run
+outside of a request. Within `jobs.bookkeeping()`, the queue's own writes are not tracked and its
+reads do not wait.
 """
 
 from __future__ import annotations
@@ -25,6 +30,7 @@ from rendezvous_raft.propagation.calls import context_to_send_async
 class _Run:
     """One run of a job. Its request is not known until the worker has fetched the job."""
 
+    # `_load_job` enters the job's request on this stack, and `_run_job` leaves it.
     blocks: ExitStack = field(default_factory=ExitStack)
     data: bytes | None = None
     """The serialized job."""
@@ -67,17 +73,21 @@ def _reading(found: dict[str, Any], deserializer: Hook | None) -> Hook:
 
 
 async def _enqueue(_: object, original: Hook, /, *arguments: Any, **options: Any) -> Any:
-    await context_to_send_async()  # waits for space in the context, which `_dump_job` must not
+    # A full context must wait until the cluster acknowledges some of its branches. That wait
+    # happens here, because the synchronous `_dump_job` would block the event loop.
+    await context_to_send_async()
     with jobs.bookkeeping():
         return await original(*arguments, **options)
 
 
 def _dump_job(_: object, original: Hook, *rest: Any, serializer: Any = None, **options: Any) -> Any:
+    """Serializes a job with the current context, without blocking the event loop."""
     fields = jobs.fields_to_send(blocks_loop=False)
     return original(*rest, serializer=_adding(fields, serializer), **options)
 
 
 async def _run_job(_: object, original: Hook, *arguments: Any, **options: Any) -> Any:
+    """Runs a job, and afterwards leaves the request that `_load_job` has entered."""
     token = _run.set(run := _Run())
     try:
         with run.blocks:
@@ -89,6 +99,10 @@ async def _run_job(_: object, original: Hook, *arguments: Any, **options: Any) -
 def _load_job(
     incoming: IncomingPolicy, original: Hook, data: bytes, *, deserializer: Any = None
 ) -> Any:
+    """Deserializes a job in the worker, and makes its sender's request the current one.
+
+    A retried job also has the end context of its previous run, in the field `jobs.AT_END`.
+    """
     found: dict[str, Any] = {}
     job = original(data, deserializer=_reading(found, deserializer))
     if (run := _run.get()) is not None:
@@ -108,6 +122,7 @@ def _dump_result(
 async def _finish_job(
     _: object, original: Hook, worker: Any, job_id: str, finish: object, *rest: Any, **options: Any
 ) -> Any:
+    """Ends a run. If `finish` is false, arq will retry the job, which needs this run's writes."""
     with jobs.bookkeeping():
         if not finish and (run := _run.get()) is not None and run.data is not None:
             await _keep_end(worker, job_id, run.data)
@@ -119,7 +134,8 @@ async def _keep_end(worker: Any, job_id: str, data: bytes) -> None:
     key = sys.modules["arq.constants"].job_key_prefix + job_id
     add = _adding({jobs.AT_END: jobs.end_to_send(blocks_loop=False)}, worker.job_serializer)
     try:
-        content = _or_default(worker.job_deserializer, "loads")(data)  # with unchanged arguments
+        # The job may have modified its arguments, so they are read from the original bytes.
+        content = _or_default(worker.job_deserializer, "loads")(data)
         await worker.pool.set(key, add(content), xx=True, keepttl=True)
     except Exception:  # noqa: BLE001 - any serializer, or Redis
         jobs.report_lost_end()
@@ -133,6 +149,11 @@ def _load_result(_: object, original: Hook, data: bytes, *, deserializer: Any = 
 
 
 async def _get_status(_: object, original: Hook, job: Any) -> Any:
+    """Returns a job's status. If it is complete, makes the caller wait for the job's writes.
+
+    Fetching the result runs `_load_result`, which merges the end context. Without a result,
+    `learn_end` gets None, which means that the job's writes are unknown.
+    """
     status = await original(job)
     if status == "complete":
         try:

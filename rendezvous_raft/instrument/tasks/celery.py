@@ -3,6 +3,11 @@
 Every way of sending a task ends in `Producer.publish`. The worker sends retries, replacements,
 callbacks and the rest of a chain while it traces the task, so they inherit the task's writes. A
 result has the *end context*, which names those writes for whoever reads the result.
+
+`propagate.py` installs the hooks in `SENDER`, and `receive.py` those in `RECEIVER`. A hook runs in
+place of the named function, which it receives as `original`. `Always` marks the hooks that also run
+outside of a request. Within `jobs.bookkeeping()`, the queue's own writes are not tracked and its
+reads do not wait.
 """
 
 from __future__ import annotations
@@ -22,12 +27,15 @@ from rendezvous_raft.instrument.tasks import jobs
 def _publish(
     _: object, original: Hook, producer: object, body: Any, /, *rest: Any, **options: Any
 ) -> Any:
+    """Adds the context to the headers of a message, if the message is a Celery task."""
     headers = options.get("headers") or {}
     # Version 1 of Celery's protocol describes a task in the body, and version 2 in the headers.
     if any(isinstance(part, Mapping) and {"task", "id"} <= part.keys() for part in (headers, body)):
         task = sys.modules["celery"].current_task if "celery" in sys.modules else None
         if task and _has_results(task.backend) and not _keeps_fields(task.backend):
-            jobs.confirm_own_writes()  # The next task of a chain may end before this one.
+            # This backend cannot store an end context, so readers rely on the cluster. The cluster
+            # must know this task's writes now, because the next task of a chain may end first.
+            jobs.confirm_own_writes()
         options["headers"] = jobs.with_context(headers)
     with jobs.bookkeeping():
         return original(producer, body, *rest, **options)
@@ -48,6 +56,7 @@ def _has_ended(meta: object) -> bool:
 
 
 def _get_result(_: object, original: Hook, result: Any, *arguments: Any, **options: Any) -> Any:
+    """Reads a result. If the task has ended, the caller's later reads wait for its writes."""
     try:
         return original(result, *arguments, **options)
     finally:
@@ -73,7 +82,7 @@ def _get_part_of_chord(
 
 
 def _fail_chord(_: object, original: Hook, backend: object, *arguments: Any, **options: Any) -> Any:
-    """Notes unknown writes, because Celery stops reading a chord's results at the first failure."""
+    """Marks a failed chord's writes as unknown: Celery reads no results after a failed one."""
     jobs.learn_end("the rest of a chord", None)
     return original(backend, *arguments, **options)
 
@@ -81,6 +90,7 @@ def _fail_chord(_: object, original: Hook, backend: object, *arguments: Any, **o
 def _describe_result(
     _: object, original: Hook, backend: object, *arguments: Any, **options: Any
 ) -> Any:
+    """Adds the end context to the fields that the backend stores for a finished task."""
     meta = original(backend, *arguments, **options)
     if _has_ended(meta) and _keeps_fields(backend):
         meta[jobs.AT_END] = jobs.end_to_send()
@@ -111,6 +121,7 @@ def _headers(request: object) -> jobs.Fields:
 
 
 def _report_end(_: object, original: Hook, backend: object, *arguments: Any, **options: Any) -> Any:
+    """Stores a task's outcome, after a short wait until the cluster knows the task's writes."""
     if _has_results(backend):
         jobs.confirm_own_writes()
     with jobs.bookkeeping():
@@ -120,7 +131,12 @@ def _report_end(_: object, original: Hook, backend: object, *arguments: Any, **o
 def _report_failure(
     incoming: IncomingPolicy, original: Hook, *arguments: Any, **options: Any
 ) -> Any:
-    """The main process reports a task that was killed or rejected, and calls its `link_error`."""
+    """Stores a failure, and runs the task's error callbacks in the task's request.
+
+    For a killed or rejected task, Celery does this in the worker's main process, outside of any
+    request. The request then comes from the task's headers, and `after=[None]` says that the task's
+    own writes are unknown.
+    """
     if entered_session() is not None:
         return _report_end(incoming, original, *arguments, **options)
     request = signature(original).bind(*arguments, **options).arguments.get("request")

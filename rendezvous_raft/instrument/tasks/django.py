@@ -4,6 +4,12 @@ The framework has no place for a context, so the way depends on the backend. Bac
 Huey or Celery rely on the hooks of their queue. For django-tasks-db, the context travels and
 returns in the JSON column `args_kwargs`, of which a worker reads only `args` and `kwargs`. Any
 other backend gets a warning.
+
+A finished task stores its *end context*, which also names the task's writes, under `jobs.AT_END`.
+`propagate.py` installs the hooks in `SENDER`, and `receive.py` those in `RECEIVER`. A hook runs in
+place of the named function, which it receives as `original`. `Always` marks the hooks that also run
+outside of a request. Within `jobs.bookkeeping()`, the queue's own writes are not tracked and its
+reads do not wait.
 """
 
 from __future__ import annotations
@@ -37,7 +43,11 @@ _is_sending: ContextVar[bool] = ContextVar("rendezvous_django_sending", default=
 
 @contextmanager
 def _checking_backend(task: Any) -> Generator[None]:
-    """Warns if a backend has sent a task, and no queue below it has taken the context."""
+    """Warns if an unknown backend sends a task without the context during the block.
+
+    `exports` counts how often the request's context was taken for sending. It grows if the backend
+    uses an instrumented queue.
+    """
     session = current_session()
     exports = session and session.exports
     yield
@@ -127,6 +137,7 @@ def _report_end(_: object, original: Hook, row: Any, *arguments: Any, **options:
 
 
 def _learn(result: Any) -> Any:
+    """Makes later reads wait for the writes of a task, if it has finished. Returns `result`."""
     if result.is_finished:
         jobs.learn_end(result.id, _fields(result.db_result)[jobs.AT_END])
     return result

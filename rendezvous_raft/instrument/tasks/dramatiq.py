@@ -6,6 +6,11 @@ is derived from the message's.
 The request of a task has to surround all middleware, because middleware sends the retries, the
 callbacks and the rest of a pipeline. A place in the list of middleware cannot ensure that, since
 the application owns the list. So the hooks sit on the two methods that call the list.
+
+`propagate.py` installs the hooks in `SENDER`, and `receive.py` those in `RECEIVER`. A hook runs in
+place of the named function, which it receives as `original`. `Always` marks the hooks that also run
+outside of a request. Within `jobs.bookkeeping()`, the queue's own writes are not tracked and its
+reads do not wait.
 """
 
 from __future__ import annotations
@@ -27,13 +32,13 @@ _SETTLED = ("ack", "nack")
 """The signals that end the work on a message."""
 
 _task: ContextVar[ExitStack | None] = ContextVar("rendezvous_dramatiq_task", default=None)
-"""Ends the request of the message that this thread works on."""
+"""The stack whose closing ends the request of the message that this thread processes."""
 _is_nested: ContextVar[bool] = ContextVar("rendezvous_dramatiq_nested", default=False)
 """Whether an outer hook already stores or reads the end context of the current result."""
 
 
 def _encode(_: object, original: Hook, message: Any) -> Any:
-    """Encodes a copy, because the application may send its message again in another request."""
+    """Encodes a copy with the context. The application may reuse `message` in other requests."""
     return original(replace(message, options=jobs.with_context(message.options)))
 
 
@@ -46,8 +51,10 @@ def _before(
     *rest: Any,
     **options: Any,
 ) -> Any:
+    """Enters a message's request before any middleware runs. `_after` leaves the request."""
     if signal == "process_message":
-        _end_task()  # if an error has kept the last message from being settled
+        # An error may have kept the previous message from reaching its ack or nack.
+        _end_task()
         if entered_session() is None:  # An eager broker runs a task within its caller.
             _task.set(task := ExitStack())
             fields = jobs.own_fields(rest[0].options)
@@ -74,7 +81,10 @@ def _end_task() -> None:
 
 
 def _end_of(message: Any) -> Any:
-    """Returns the message whose result is this one's end context. Some backends need a UUID."""
+    """Returns a copy of a message, with the id under which its end context is stored.
+
+    The id is a UUID, because some backends accept nothing else.
+    """
     return message.copy(message_id=str(uuid5(NAMESPACE_URL, f"{jobs.AT_END}:{message.message_id}")))
 
 
@@ -101,7 +111,10 @@ def _get_result(_: object, original: Hook, backend: Any, message: Any, **options
 
 
 def _get(_: object, get: Hook, message: Any, **options: Any) -> Any:
-    """Reads a result and its end context. On `Message`, it covers other packages' backends."""
+    """Reads a result, and merges its end context into the current request.
+
+    This is also the hook of `Message.get_result`, which covers the backends of other packages.
+    """
     if _is_nested.get():
         return get(message, **options)
     token, has_ended = _is_nested.set(True), False

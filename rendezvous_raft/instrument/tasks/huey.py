@@ -3,6 +3,11 @@
 A Huey message is a tuple without a spare field, and its keyword arguments reach the function. But
 unpickling ignores the bytes after the object, so a worker without Rendezvous still runs the task.
 Signatures and compression cover these bytes too. No key is added to the storage.
+
+A result carries the *end context*, which also names the task's writes. `propagate.py` installs the
+hooks in `SENDER`, and `receive.py` those in `RECEIVER`. A hook runs in place of the named function,
+which it receives as `original`. `Always` marks the hooks that also run outside of a request. Within
+`jobs.bookkeeping()`, the queue's own writes are not tracked and its reads do not wait.
 """
 
 from __future__ import annotations
@@ -21,12 +26,14 @@ from rendezvous_raft.instrument.warnings.unsupported_queues import warn_not_cove
 from rendezvous_raft.propagation.messages import parse_json
 
 _SEPARATOR = b"\nrendezvous:"
-"""Precedes the context fields. Their JSON ends with a brace, and a pickle with a full stop."""
+"""Precedes the context fields, which are JSON. A pickle ends with a full stop and the JSON with a
+brace, so the last byte shows whether there are fields."""
 _STORED = "_rendezvous_fields"
 """The attribute of a task or a result that Huey has loaded, with the context fields."""
 
 _outgoing: ContextVar[list[jobs.Fields] | None] = ContextVar("rendezvous_huey_out", default=None)
-"""The fields for the next object that the serializer writes. It takes them out."""
+"""The fields for the next object to serialize. `_serialize` removes them from the list, so fields
+that remain show that the application's serializer has bypassed the hook."""
 _incoming: ContextVar[list[jobs.Fields] | None] = ContextVar("rendezvous_huey_in", default=None)
 """The fields of each object that the serializer has read."""
 
@@ -35,7 +42,10 @@ _incoming: ContextVar[list[jobs.Fields] | None] = ContextVar("rendezvous_huey_in
 def _passing(
     way: ContextVar[list[jobs.Fields] | None], *fields: jobs.Fields
 ) -> Generator[list[jobs.Fields]]:
-    """Exchanges fields with the hooks of the serializer, which do not know what they work on."""
+    """Shares a list of fields with `_serialize` or `_deserialize` during the block.
+
+    Those hooks cannot tell whether their object is a task, a result or something else.
+    """
     passed = list(fields)
     token = way.set(passed)
     try:
@@ -85,7 +95,8 @@ def _execute(
     """Runs a task with its signals, and sends its retry or the tasks that follow it."""
     if not hasattr(task, _STORED):  # In immediate mode, it runs within its caller.
         return original(huey, task, *rest, **options)
-    # Each task has a separate class, so there is no common method to replace.
+    # The task's own code must be instrumented, even within `bookkeeping`. Each task has a separate
+    # class, so the method is replaced on the instance.
     task.execute = partial(jobs.as_application, None, task.execute)
     try:
         with jobs.running(incoming, getattr(task, _STORED), name=task.name), jobs.bookkeeping():

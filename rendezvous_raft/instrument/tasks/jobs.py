@@ -12,11 +12,16 @@ invoice's marker, so the view's next read of a replica waits for the invoice.
 | a request learns of the task's writes | whoever sees the result | `learn_end` |
 
 Some result backends cannot store a context. There a task waits until the cluster has its
-registrations before it stores its result. A request that reads such a result forgets its revision,
-so that its next wait asks the leader. Without a cluster, it records a read without evidence.
+registrations before it stores its result. A request that reads such a result makes its next wait
+ask the leader (`forget_revision`), because the local node may not know those registrations yet.
+Without a cluster, the request increments `rendezvous_reads_without_evidence_total`.
 
-A queue may keep its own data in a datastore with a rule. If a read of that data failed for lack of
-evidence, the queue would lose a task or its result. So the queue's calls run within `bookkeeping`.
+A queue may keep its own data in a datastore with a rule. If a read of that data failed because a
+replica lags, the queue would lose a task or its result. So the queue's calls run within
+`bookkeeping`, where writes are not tracked and reads do not wait.
+
+A `Session` is the state of a request, or of code outside of requests (`is_lasting`). A context's
+`Lineage` lists its markers, and `unnamed` stands for the writes that have no marker in that list.
 """
 
 from __future__ import annotations
@@ -69,7 +74,8 @@ _outage = ClusterOutages()
 _confirmers: set[int] = set()
 """The ids of the processes that have waited for registrations. Their clients notice an outage."""
 _learned: WeakKeyDictionary[Session, set[int]] = WeakKeyDictionary()
-"""For each request, hashes of the end contexts that it has merged. Applications poll results."""
+"""For each request, hashes of the end contexts that it has merged. An application that polls a
+result would otherwise merge the same context many times."""
 _application_suppresses: ContextVar[bool | None] = ContextVar("rendezvous_outer", default=None)
 """Within `bookkeeping`: whether a `suppress` block of the application surrounds it."""
 
@@ -90,7 +96,9 @@ def fields_to_send(previous: Fields | None = None, *, blocks_loop: bool = True) 
         other = None
     if other is not None and not (session.markers or session.unnamed):
         return kept
-    if other is not None and session.is_lasting:  # The task stays in its request.
+    # Code outside of requests sends the task again. The task stays in its original request, and
+    # also gets the markers of this process.
+    if other is not None and session.is_lasting:
         markers_of_process, session = session.context.lineage, Session(other)
         session.learn(RendezvousContext(other.request_id, lineage=markers_of_process))
         with use_session(session):
@@ -165,7 +173,7 @@ def confirm_own_writes() -> None:
 
 
 def report_lost_end() -> None:
-    """Reports that an end context was lost. It never raises, so the task keeps its outcome."""
+    """Counts a lost end context in `rendezvous_context_dropped_total`. Never raises."""
     report_drop("message", "unconfirmed_result")
 
 
@@ -173,7 +181,7 @@ def learn_end(task_id: object, text: object) -> None:
     """Makes the current request wait for the writes of a task that has ended.
 
     Args:
-        task_id: Tells the task from others.
+        task_id: Identifies the task, so that a repeated call has no effect.
         text: The result of `end_to_send` in the worker. None: it is not known.
     """
     if (session := current_session()) is not None:
@@ -238,7 +246,8 @@ def _context_in(fields: Fields) -> RendezvousContext | None:
     """Returns the context in a task's fields, with the markers of `ALL_MARKERS` if it has any."""
     context, text = RendezvousContext.decode(fields.get(CONTEXT)), fields.get(ALL_MARKERS)
     if not isinstance(text, str) or len(text) > MARKERS_BYTES_MAX:
-        return context  # which says that markers are cut off
+        # The context itself records that some of its markers were cut off.
+        return context
     if context is not None and (lineage := Lineage.decode(text)):
         return replace(context, lineage=lineage)
     return context
@@ -258,7 +267,8 @@ def _learn(session: Session, end: RendezvousContext | None) -> None:
     if end is None:
         if session.is_lasting:
             session.note_loss(in_response=True)
-        elif not session.is_private:  # or it asks for the task of another request
+        # If the request's id has never left (`is_private`), the task belongs to another request.
+        elif not session.is_private:
             session.forget_revision()
             if is_standalone():
                 evidence.count(evidence.Reason.NO_CONTEXT)
@@ -269,7 +279,9 @@ def _learn(session: Session, end: RendezvousContext | None) -> None:
             session.learn(end)
         if end.lineage and UNREPORTED in end.lineage.unnamed:
             session.forget_revision()
-    elif end.lineage and end.lineage.markers:  # as when a page polls for a result
+    # The task belongs to another request, as when a page polls for a result. Reads then wait for
+    # that request's markers too.
+    elif end.lineage and end.lineage.markers:
         earlier = session.earlier
         session.follow(
             [*(earlier.sessions if earlier else ()), Session.finished(end)],

@@ -4,6 +4,11 @@ The hooks leave `job.meta` to the application. After a job, the worker stores th
 which also names the job's writes, in that hash and in those of dependent jobs. RQ repeats a job by
 queueing the same hash again, so the next run finds the end context and waits for the writes of the
 previous run.
+
+`propagate.py` installs the hooks in `SENDER`, and `receive.py` those in `RECEIVER`. A hook runs in
+place of the named function, which it receives as `original`. `Always` marks the hooks that also run
+outside of a request. Within `jobs.bookkeeping()`, the queue's own writes are not tracked and its
+reads do not wait.
 """
 
 from __future__ import annotations
@@ -22,7 +27,8 @@ from rendezvous_raft.instrument.tasks import jobs
 _AFTER = "rendezvous_after:"
 """The prefix of a field with the end context of a dependency. The dependency's id follows."""
 _CREATED = "rendezvous_created_at"
-"""The creation time of the job that the fields are for. A job that reuses an id inherits them."""
+"""The field with the creation time of the job that the context fields belong to. A job that reuses
+an id inherits the old hash, and this time reveals that the fields are outdated."""
 _STORED = "_rendezvous_fields"
 """The attribute of a job that RQ has loaded, with the context fields of its hash."""
 _SENT = "_rendezvous_sent"
@@ -49,7 +55,10 @@ def _dump_job(_: object, original: Hook, job: Any, *arguments: Any, **options: A
 
 
 def _execute(_: object, original: Hook, pipeline: Any, /, *arguments: Any, **options: Any) -> Any:
-    """Updates the jobs in a pipeline of the application, which may have written since."""
+    """Refreshes the contexts of the jobs in a Redis pipeline, and then executes the pipeline.
+
+    The application may have written more data since it added a job to the pipeline.
+    """
     stack = pipeline.command_stack if "rq.job" in sys.modules else []
     for at, (words, more) in enumerate(stack):
         is_hash = words and isinstance(words[0], str) and words[0] == "HSET"
@@ -100,7 +109,10 @@ def _call_handlers(
 def _run(
     incoming: IncomingPolicy, job: Any, work: Callable[[], Any], *, is_over: bool = False
 ) -> Any:
-    """Runs a job or one of its callbacks in the job's request, and stores the end context."""
+    """Runs a job or one of its callbacks in the job's request, and stores the end context.
+
+    `is_over` says that the job itself has ended, so `work` is a callback or an exception handler.
+    """
     if not hasattr(job, _STORED):  # A synchronous queue runs it within its caller.
         try:
             return work()
@@ -110,7 +122,8 @@ def _run(
         fields = getattr(job, _STORED)
         others = job._dependency_ids  # noqa: SLF001 - the public ones depend on the version
         ends = [fields.get(_AFTER + one) or _end_of(job, one) for one in others]
-        if is_over:  # The process that knew what the job has written is gone.
+        # The job ran in another process. None tells `jobs.arrive` that its writes are unknown.
+        if is_over:
             ends.append(None)
         setattr(job, _SESSION, jobs.arrive(incoming, fields, after=ends, name=_name_of(job)))
     with use_session(getattr(job, _SESSION)):
@@ -122,7 +135,7 @@ def _run(
 
 
 def _store_end(job: Any) -> None:
-    """Stores the context in the job, and in its dependents, which may outlast it."""
+    """Stores the end context in the job's hash, and in dependent jobs, which may outlast it."""
     text, store = jobs.end_to_send(), job.connection
     if text is None or text == getattr(job, jobs.AT_END, None):
         return
@@ -167,6 +180,7 @@ def _ask_for_end(has_ended: Callable[[Any], object]) -> Hook:
 
 
 def _place_of_callbacks() -> str:
+    """Returns where RQ defines the functions that run callbacks, which depends on its version."""
     is_old = any(one.version.startswith("2.") for one in distributions(name="rq"))
     return "rq.job:Job." if is_old else "rq.callbacks:"
 

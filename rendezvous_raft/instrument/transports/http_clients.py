@@ -1,12 +1,15 @@
-"""Makes HTTP clients send the context to trusted hosts, and hold their calls to other hosts.
+"""Makes HTTP clients send the context to trusted hosts, and delays their calls to other hosts.
 
-A header would also reach a host that a trusted one redirects to. So the hooks replace the methods
-that send one call to one host, after the library has decided to follow a redirect. The host is that
-of the URL, never that of a proxy. After a call, the application's headers are as they were.
+`propagate.py` installs these *hooks*, each of which runs in place of a client's method and receives
+that method as `original`. A host is *trusted* if the `hosts` of a `[[propagate]]` rule match it.
 
-A hold delays a call, such as a webhook, until the request's writes are visible in all regions.
-It comes earlier, before the library takes a connection or starts a timeout. Otherwise the
-server could close the idle connection, or the hold could use up the time of the call.
+A redirect must not take the context to an untrusted host. So the hooks replace the methods that
+send one call to one host, which run again for each redirect. The host is that of the URL, never
+that of a proxy. After a call, the application's headers are as they were.
+
+With `hold = true`, a *hold* delays a call, such as a webhook, until the request's writes are
+visible in all regions. The hold happens before the library takes a connection or starts a timeout.
+Otherwise the server could close the idle connection, or the hold could use up the call's timeout.
 """
 
 from __future__ import annotations
@@ -34,9 +37,9 @@ _SIGNATURES = ("authorization", "signature", "signature-input")
 _RELEVANT = frozenset({CONTEXT_HEADER, "baggage", *_SIGNATURES})
 
 _is_handled = ContextVar("rendezvous_call_is_handled", default=False)
-"""Whether the hook of a library on top of urllib3 has decided about the current call."""
+"""Whether the hook of a library above urllib3 handles this call, so urllib3's hooks must not."""
 _is_held = ContextVar("rendezvous_call_is_held", default=False)
-"""Whether the current call has had its hold, which also serves its retries and redirects."""
+"""Whether the current call was held already. Its retries and redirects are not held again."""
 _awaited_responses: WeakSet[Any] = WeakSet()
 """The responses of aiohttp whose calls have carried the context."""
 
@@ -52,7 +55,7 @@ class _Hosts:
     """The hosts that get the context, and the other hosts whose calls are held."""
 
     trusted: re.Pattern[str]
-    """Its group `baggage` matches the hosts that get baggage too."""
+    """Matches the trusted hosts. Its group `baggage` matches those that get W3C baggage too."""
     held: Sequence[HeldPaths]
 
     def hold_of(self, host: str, timeout_s_max: float = inf) -> Hold | None:
@@ -63,7 +66,7 @@ class _Hosts:
         return Hold(current_session(), min(hosts.timeout_s, timeout_s_max))
 
     def call_to(self, host: str, headers: Mapping[Any, Any]) -> _Call | None:
-        """Returns None if a call with these headers of the application gets no context."""
+        """Returns the `_Call` that adds the context to these headers, or None if none is sent."""
         if not (match := self.trusted.match(host)):
             return None
         call = _Call(headers.items(), adds_baggage=bool(match["baggage"]))
@@ -82,8 +85,11 @@ class _Call:
                 self._own[name] = before + _text(value)
 
     def takes_context(self) -> bool:
-        # The application may send another context itself. Or it passes on the header that it has
-        # received, which lacks its own writes.
+        """Returns whether to add the current context to the call.
+
+        A header that the application has set for another request stays. A header of the current
+        request is updated, because a forwarded header lacks this service's writes.
+        """
         if CONTEXT_HEADER not in self._own:
             return True
         sent, session = RendezvousContext.decode(self._own[CONTEXT_HEADER]), current_session()
@@ -91,7 +97,10 @@ class _Call:
 
     @contextmanager
     def changes(self, context: RendezvousContext | None) -> Generator[dict[str, str]]:
-        """Gives the headers to set, by their lower-case names. Send the call within the block."""
+        """Yields the headers to set, by their lower-case names. Send the call within the block.
+
+        A header that the application has signed stays unchanged, so that the signature stays valid.
+        """
         own, new = self._own, dict(self._own)
         if context is not None:
             if CONTEXT_HEADER in own:
@@ -200,7 +209,7 @@ def _hold_urllib3(
 
 
 def _host_of_pool(hosts: _Hosts, pool: Any, url: str) -> str:
-    """Returns where a call of urllib3 goes. Empty: the call stays as it is."""
+    """Returns the host of a call of urllib3, or "" if the hooks must leave the call alone."""
     # botocore calls datastores and queues. A hold would wait for the write that it is sending.
     if _is_handled.get() or type(pool).__module__.startswith("botocore."):
         return ""
@@ -267,7 +276,7 @@ def _changed(headers: Any, changes: Mapping[str, str]) -> Any:
 
 @contextmanager
 def _changing(headers: Any, changes: Mapping[str, str]) -> Generator[None]:
-    """Changes case-insensitive headers during the block. A redirect copies them after it."""
+    """Changes headers during the block only, so that a redirect copies the original ones."""
     names = (CONTEXT_HEADER, "baggage")
     own = [(name, value) for name, value in headers.items() if name.lower() in names]
     headers.update(changes)

@@ -3,6 +3,11 @@
 A consumer has no callback around a message. So the request of a message is the current one from the
 call that returns it until the next such call. A batch gets a new request whose reads wait for all
 of its messages, and a loop over the batch enters the request of each.
+
+`propagate.py` installs the hooks in `SENDERS`, and `receive.py` those in `RECEIVERS`. A hook runs
+in place of the library's method, and `Always` marks those that also run outside of a request. A
+`Session` is the state of a request. `prepare_switch()` returns a function that sets the current
+request of the code that has prepared it, even if another task or thread calls the function.
 """
 
 from __future__ import annotations
@@ -62,10 +67,11 @@ def _derive_classes() -> None:
 
 
 class FetchMethod(FunctionProxy):
-    """A method that passes the request in which it ends on to the task that has looked it up.
+    """Wraps a fetch of aiokafka, so that the message's request becomes current in the caller.
 
-    Before Python 3.12, `asyncio.wait_for` runs a coroutine in another task. The look-up is the only
-    step that always happens in the caller's task, also if OpenTelemetry wraps the method.
+    Before Python 3.12, `asyncio.wait_for` runs a coroutine in another task, which has its own
+    context variables. Only the attribute access (`__get__`) always happens in the caller's task,
+    even if OpenTelemetry wraps the method. So `__get__` prepares the switch.
     """
 
     def __init__(self, function: Hook) -> None:
@@ -92,7 +98,7 @@ class _Batch(list[Any]):
         super().__init__(messages)
         self.sessions = {id(message): _request_of(incoming, message) for message in messages}
         self.whole: Session | None = None
-        """The request outside of a loop."""
+        """The request for the whole batch, which is current before and after a loop."""
 
     def __iter__(self) -> Iterator[Any]:
         for message in super().__iter__():
@@ -100,7 +106,9 @@ class _Batch(list[Any]):
             switch(self.sessions.get(id(message), self.whole))
             try:
                 yield message
-            except GeneratorExit:  # It may be raised in any thread, so only this switch is safe.
+            # The loop has ended early. Any thread may close the generator, so only the switch that
+            # was prepared in the loop's thread is safe.
+            except GeneratorExit:
                 switch(self.whole)
                 raise
         prepare_switch()(self.whole)
@@ -161,7 +169,10 @@ async def _send(_: object, original: Hook, *arguments: Any, **options: Any) -> A
 
 
 def _append(_: object, original: Hook, *arguments: Any, **options: Any) -> Any:
-    """Adds the context to a message for `send_batch`. Those of `send` get a newer one."""
+    """Adds the context to a message that enters a batch, as needed for `send_batch`.
+
+    Messages of `send` pass through here too, and their context is replaced with the current one.
+    """
     return _call_with_header(original, context_to_send(blocks_loop=False), 1, arguments, options)
 
 

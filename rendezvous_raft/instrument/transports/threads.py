@@ -1,7 +1,11 @@
 """Carries the context into the work that a request hands to thread pools and greenlets.
 
 A new greenlet starts with empty context variables. It gets the request of the code that spawns it,
-and none of the application's own variables. In a patched process, each thread is such a greenlet.
+and none of the application's own variables. After monkey patching by gevent or eventlet, each
+thread is such a greenlet.
+
+`propagate.py` installs `HOOKS` for the client "threads". Each hook runs in place of the named
+function, which it receives as `original`. A *session* is the state of a request.
 """
 
 from __future__ import annotations
@@ -25,14 +29,17 @@ def _submit(
     with use_session(None):  # The pool may start a worker, which serves other requests too.
         interpreters = sys.modules.get("concurrent.futures.interpreter")
         if isinstance(pool, getattr(interpreters, "InterpreterPoolExecutor", ())):
-            return original(pool, function, *rest, **options)  # It pickles, and shares no objects.
+            # This pool pickles the function for another interpreter, which cannot share the
+            # session.
+            return original(pool, function, *rest, **options)
         return original(pool, bound)
 
 
 def _spawn_in_thread(
     _: object, original: Hook, pool: object, /, func: Hook, *rest: Any, **options: Any
 ) -> Any:
-    return _submit(_, original, pool, func, *rest, **options)  # gevent accepts it by this name too
+    # This hook exists because gevent also accepts the function as the keyword `func`.
+    return _submit(_, original, pool, func, *rest, **options)
 
 
 def _pass_on(greenlet: Any) -> None:

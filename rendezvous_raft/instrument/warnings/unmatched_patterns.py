@@ -17,8 +17,8 @@ from rendezvous_raft.context import entered_session
 from rendezvous_raft.system import Logger, clock
 
 PATIENCE_S = 60.0
-"""How long after the first call a pattern may stay without a match. Without the delay, the first
-call would report the patterns of all other data."""
+"""How long after the first call a pattern may stay without a match. One call uses only some of the
+data, so the other patterns need time to match."""
 UNMATCHED = (
     "%r in the %s of the service %r has matched none of the %d calls of this process so far. If it"
     " is misspelled, its data is not protected"
@@ -54,14 +54,18 @@ class UnmatchedPatterns:
         return bool(self._unmatched) and not self._is_due
 
     def note(self, names: Sequence[str], *, is_covered: bool = False) -> None:
-        """Notes the names in a call. `is_covered`: no misspelling can have left it unprotected."""
+        """Records the names of the data or the server that one call of a driver uses.
+
+        `is_covered` says that the rules protect this call even if a pattern is misspelled.
+        """
         if not self._unmatched or not names:
             return
         self._is_all_covered &= is_covered
         for service, pattern in self._unmatched.copy():
             if any(fnmatchcase(name, pattern) for name in names):
                 self._unmatched.pop((service, pattern), None)
-        if entered_session() is None:  # A script or a test runner may need none of the data.
+        # Calls outside of requests do not count: a script may need none of the protected data.
+        if entered_session() is None:
             return
         self._calls += 1
         self._due_s = self._due_s or clock.monotonic() + PATIENCE_S

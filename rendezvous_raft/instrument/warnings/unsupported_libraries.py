@@ -1,8 +1,8 @@
 """Names the drivers and web frameworks that Rendezvous does not instrument, and warns of them.
 
-No hook sees the reads of such a driver, so its import increments
+Rendezvous cannot see the reads of such a driver, so its import increments
 `rendezvous_reads_without_evidence_total` once. Under an unsupported framework, listed here or not,
-the drivers' hooks increment the metric for each read of a replica.
+the instrumented drivers increment the metric for each read of a replica.
 
 `unsupported_queues.py` does the same for task queues. Both load at the start of every process.
 """
@@ -54,7 +54,11 @@ _log = Logger("rendezvous_raft.instrument.uncovered")  # users configure this na
 
 
 def warn_after_import(tables: Collection[str]) -> None:
-    """Arranges one warning for each imported library that rules with these tables leave alone."""
+    """Arranges a warning at the import of each unsupported framework or driver.
+
+    `automatic.py` passes the names of the tables in the rules file, such as "redis". Drivers of
+    other datastores cause no warning.
+    """
     for table in tables:
         is_sql = table in {"postgres", "mysql"}
         for module in () if is_sql and "sqlalchemy" in tables else DRIVERS.get(table, ()):

@@ -1,8 +1,8 @@
 """Names the task queues that Rendezvous knows, and warns of those that carry no context.
 
-A task without a context reads whatever its replica has. Its sender cannot notice that, so a process
-says so when it imports the queue. This module loads at the start of every process, and `tasks/`
-with the hooks only when a process needs it.
+A task without a context may read stale data, and its sender cannot notice that. So a process logs a
+warning when it imports such a queue. `automatic.py` loads this module at the start of every
+process. The names are kept apart from `tasks/`, which loads only when a process needs it.
 """
 
 from __future__ import annotations
@@ -42,10 +42,11 @@ MODULES = (
     ),
     "django_tasks_db.management.commands.db_worker",
 )
-"""The modules with hooks, apart from Celery's. The import of each starts the instrumentors.
+"""The modules that `tasks/` patches, apart from Celery's. Importing one starts the patching.
 
-Their packages would not do. A module that imports a driver starts the instrumentors before its own
-import has ended, and `after_import` waits for that end only if it knew of the module beforehand.
+Listing only their packages is not enough. If one of these modules imports a driver, the patching
+starts while the module is half imported. `after_import` waits for the rest of that import only if
+it knew the module's name beforehand.
 """
 NOT_COVERED = {
     "apscheduler": "apscheduler",
@@ -96,7 +97,7 @@ def warn_not_covered(what: str) -> None:
 
 
 def _clients(entry: object) -> Iterable[object]:
-    """Returns the clients of a rule. Its mistakes are reported when it is loaded."""
+    """Returns the `clients` of a `[[propagate]]` entry. `automatic.py` validates the entry."""
     for key, names in entry.items() if isinstance(entry, dict) else ():
         if inputs.find_keyword(key, ["clients"]) == "clients":
             return names if isinstance(names, list) else inputs.parse_list(str(names))
