@@ -5,7 +5,7 @@
 | `asgi` | FastAPI, Starlette, Django and other ASGI applications |
 | `wsgi` | Flask, Django and other WSGI applications |
 | `grpc` | gRPC servers and clients, synchronous and asyncio |
-| `messages` | queues, streams and functions |
+| `messages` | queues, streams and serverless functions |
 
 With an HTTP client, send `context_headers()` and pass the headers of the response to
 `update_context`. `rendezvous_raft.bind_context` carries the context into threads.

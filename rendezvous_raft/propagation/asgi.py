@@ -1,4 +1,12 @@
-"""Middleware for ASGI applications: FastAPI, Starlette, Django and others."""
+"""Runs each call to an ASGI application, such as FastAPI, within its caller's request.
+
+The application or `rendezvous run` installs the middleware. `IncomingCall` reads the caller's
+context or cookie, and provides the *session*, which is the request's state in this process. The
+call may also have a *hold*, which delays the response until the request's writes have replicated.
+
+If applications are nested, only the outermost middleware, the `CallOwner`, adds headers. The inner
+ones pass the call on. See `nested_applications.py`.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +30,9 @@ Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 class ContextMiddleware(NestableMiddleware[Application]):
     """Makes the context of each HTTP request and websocket the current one in the application.
 
-    It is also the current one in handlers that a framework runs in threads, in streamed responses
-    and in background tasks. The response returns what the caller does not know yet. It cannot
-    return what is registered after its headers were sent.
+    The context also applies to handlers that a framework runs in threads, to streamed responses and
+    to background tasks. A response header tells the caller about the application's writes. That
+    header cannot include writes that happen after the headers were sent.
 
     Args:
         app: The application.
@@ -79,6 +87,7 @@ def _describe(scope: Scope) -> CallDetails:
 
 
 def _size_of(scope: Scope, cookies: str) -> RequestSize:
+    """Measures a request, so that Rendezvous's cookies do not make the next one too large."""
     if not (buffer_bytes := uwsgi_buffer_bytes(scope)):  # uWSGI can serve ASGI through a bridge.
         return RequestSize(cookies=cookies)
     url_bytes = len(scope.get("path", "")) + len(scope.get("query_string", b""))

@@ -6,7 +6,8 @@ member `rendezvous`, the member always gets the current context. Only adding the
 
 OpenTelemetry patches the same clients as Rendezvous. If its hook runs first, its baggage is already
 in the header. If its hook runs later, it overwrites the header from its own context variable. So
-this module updates both the header and that variable.
+`in_metadata`, which a client's hook enters around each call, updates both the header and that
+variable.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def has_context(header: str | bytes) -> bool:
 def in_metadata(
     metadata: Iterable[tuple[str, str | bytes]], context: RendezvousContext | None, *, adds: bool
 ) -> Generator[Metadata]:
-    """Gives the headers or the metadata of a call with the context in their baggage.
+    """Yields a call's headers or gRPC metadata, with the context in their baggage.
 
     Args:
         metadata: The pairs of the call, with lower-case names. Send the call within the block.
@@ -53,6 +54,7 @@ def in_metadata(
 
 @contextmanager
 def _in_opentelemetry(context: RendezvousContext, *, adds: bool) -> Generator[None]:
+    """Puts the context into OpenTelemetry's current baggage for the duration of the block."""
     api = sys.modules.get("opentelemetry.baggage")  # only if the application has imported it
     members = api.get_all() if api else {}
     # Without members, OpenTelemetry leaves the header alone. A new member would make it overwrite
@@ -72,7 +74,10 @@ def _in_opentelemetry(context: RendezvousContext, *, adds: bool) -> Generator[No
 
 
 def _merged(header: str, context: RendezvousContext) -> str:
-    """Returns a header with the context, or else with a short one that says that it was lost."""
+    """Returns a `baggage` header with the context.
+
+    If the context is too long, the header gets a short context that reports the loss to readers.
+    """
     text = context.encode()
     lost = RendezvousContext(context.request_id, unacknowledged=(LOST,))
     header = baggage.merged(header, (text, lost.encode()))

@@ -1,6 +1,7 @@
 """Says whether a shared cache, such as a CDN, may store an HTTP response (RFC 9111).
 
-A cache that stores Rendezvous's cookie would hand the writes of one user to all others.
+A cache that stores Rendezvous's cookie would hand the writes of one user to all others. So
+`cookie.py` calls `sharing_of` before it adds the cookie to a response.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ def _forbids(directives: dict[str, str]) -> bool:
 
 
 def _has_lifetime(directives: dict[str, str], expires: str) -> bool:
+    """Returns whether the headers let a cache serve the response without asking the server."""
     if directives.get("no-cache") == "":
         return False
     seconds = directives.get("s-maxage") or directives.get("max-age")

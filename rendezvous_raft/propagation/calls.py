@@ -1,14 +1,17 @@
 """Carries the context through a call between two services, at the caller and at the callee.
 
-The caller sends its context in the header `rendezvous-context`. If the callee writes or sees a
-newer revision, its response has the same header, and the caller merges it into its own context.
-Nothing here depends on the protocol. `wsgi.py`, `asgi.py` and `grpc.py` connect it to servers.
+The caller sends its context in the header `rendezvous-context`. The callee may write, or see a
+newer *revision*, which is the number of changes that the cluster has applied. Its response then has
+the same header, and the caller merges that header into its `Session`, the request's state in this
+process. Nothing here depends on the protocol. `wsgi.py`, `asgi.py` and `grpc.py` connect this
+module to servers.
 
 For example, a shop calls a payment service with `context_headers()`. The payment service creates an
 `IncomingCall`, and saves a payment within its `session`. `response_headers` returns the payment's
 marker. The shop passes the response to `update_context`, so its next read waits for the payment.
 
 A browser sends no context. Its `IncomingCall` starts a new request, and uses `cookie.py` instead.
+An API client without cookies can send the cookie's value in a header, the *token*.
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ _ANY_CONTEXT = RendezvousContext("any")
 """Stands for an unreadable context, to ask whether its caller is trusted."""
 _log = Logger(__name__)
 _find_signatures = re.compile(r"\.[0-9a-f]{16}").findall
+"""Finds the signatures of Rendezvous's cookies and tokens, which identify their values."""
 
 
 class ResponseHold(Protocol):
@@ -87,7 +91,7 @@ class Admission(Protocol):
         ...
 
     def of_call(self, *, is_damaged: bool) -> Session | None:
-        """Returns the request for a call whose context is missing or damaged, if it gets one."""
+        """Returns the session for a call whose context is missing or damaged, or None."""
 
     def hold_of(self, paths: Iterable[str], session: Session) -> ResponseHold | None:
         """Returns the hold for the response to a call that has just arrived, if it gets one."""
@@ -112,7 +116,8 @@ def context_headers(*, baggage: str | None = None) -> dict[str, str]:
 def context_with_space(*, blocks_loop: bool = False) -> RendezvousContext | None:
     """Returns the current context, after a short wait if it names more branches than fit.
 
-    `RendezvousContext.encode` handles what still does not fit.
+    The wait lets the cluster confirm registrations, because a context need not list a confirmed
+    branch. `RendezvousContext.encode` handles what still does not fit.
 
     Args:
         blocks_loop: Whether to wait on an event loop too, for a caller that blocks it anyway.
@@ -120,6 +125,8 @@ def context_with_space(*, blocks_loop: bool = False) -> RendezvousContext | None
     session = current_session()
     if session is None:
         return None
+    # The session follows several requests, as for a batch of messages, but a context continues only
+    # one. The earlier requests of a cookie, which set `patience_s`, are not such a loss.
     if session.earlier is not None and session.earlier.patience_s is None:
         report_drop("message", "several_requests")
     if blocks_loop or asyncio._get_running_loop() is None:  # noqa: SLF001 - it does not raise
@@ -142,9 +149,10 @@ async def context_to_send_async() -> RendezvousContext | None:
 
 
 def wait_until(is_done: Callable[[], bool], timeout_s: float) -> bool:
-    """Blocks until registrations in the background make a condition true. False: it timed out."""
+    """Blocks until background registrations make `is_done` true. Returns False on a timeout."""
     if is_done():
         return True
+    # Registrations may be delayed on purpose. These hooks send them now.
     for hurry in hurry_hooks:
         hurry()
     deadline_s = monotonic() + timeout_s
@@ -163,7 +171,8 @@ def _is_ready_to_send(session: Session) -> bool:
     """Returns whether the context fits, or a wait for registrations would not help."""
     if not session.is_registering:
         return True
-    # Until an outage is known, only the first message of a request waits.
+    # If an earlier message has already left with a summary in place of the unconfirmed branches,
+    # the cluster is slow, and further messages do not wait for it again.
     is_in_vain = session.is_summarised or session.is_cluster_down
     return is_in_vain or session.context.fits
 
@@ -171,7 +180,8 @@ def _is_ready_to_send(session: Session) -> bool:
 def _fitting(session: Session, context: RendezvousContext) -> RendezvousContext:
     """Returns a context that fits into a header.
 
-    Leaving branches out could hide a write, so a single branch stands for those that do not fit.
+    Leaving branches out could hide a write, so one summary branch stands for those that do not fit.
+    If that is not enough, the context names `UNCONFIRMED`, a branch that never closes.
     """
     context = session.shorten(context)
     if context.fits:
@@ -216,7 +226,7 @@ def _read(headers: Headers, on_dropped: DropHook | None) -> tuple[RendezvousCont
 
 
 def _lineage_for_caller(lineage: Lineage, received: RendezvousContext) -> Lineage:
-    """Returns the markers for a response. The caller still has all that it has sent."""
+    """Returns the lists of markers for a response. They may omit what the caller has sent."""
     markers, sent = lineage.markers, received.lineage or Lineage()
     if len(sent.markers) > ECHOED_MAX:
         known = dict(sent.markers)
@@ -263,6 +273,7 @@ class IncomingCall:
         headers, self._paths, addresses, self._cookies, self._tokens, self._size = details
         self._on_dropped = on_dropped
         self._received, is_damaged = _read(headers, on_dropped) if headers else (None, False)
+        # `_sent` keeps the caller's context for `absorb`, even if the policy refuses it below.
         self._sent, is_unreadable = self._received, is_damaged
         if self._received and admission and not admission.accepts(self._received, addresses):
             self._received, is_damaged = None, True
@@ -286,7 +297,9 @@ class IncomingCall:
             return
         self.session.paths = self._paths
         self._admit(admission, self.session, self._paths)
-        # At the edge, an unreadable context starts a new request. Strangers get no checkpoint.
+        # An unreadable context has started a new request, which knows none of the caller's writes.
+        # Its reads therefore wait for a checkpoint, a new marker that follows all earlier commits.
+        # That costs a write on the primary, so only a trusted caller can cause it.
         if is_unreadable and self.session.is_blank and admission.accepts(_ANY_CONTEXT, addresses):
             self.session.follow_unknown()
 
@@ -341,7 +354,7 @@ class IncomingCall:
         )
 
     def response_headers(self) -> dict[str, str]:
-        """Returns the header for the response if there is something that the caller does not know.
+        """Returns the context header if the call has added branches, markers or a newer revision.
 
         A caller that has sent no context gets none. If too many registrations are in flight, the
         header has one branch in their place. Never blocks.

@@ -1,5 +1,8 @@
 """The signed cookie that lets a browser's next requests see the writes of its earlier ones.
 
+A browser sends no context, so `IncomingCall` in `calls.py` reads this cookie when a request
+arrives, and sets it if the request has written. A `Session` is a request's state in this process.
+
 Each HTTP request is a separate Rendezvous request, so a stuck write cannot delay a user for long.
 The cookie has one line for each recent request that wrote, with its expiry and its context:
 
@@ -11,16 +14,17 @@ wait for writes that do not exist. Browsers store these values, so every release
 
 A response carries the value in up to three places:
 
-- The cookie `rendezvous`. Its *stamps* (`cookie_stamps.py`) reveal if a parallel response has
-  overwritten it.
+- The cookie `rendezvous`. Its *stamps*, which are random tags in further cookies, reveal if a
+  parallel response has overwritten it. See `cookie_stamps.py`.
 - The *backup cookie*, whose name depends on the secret. A *neighbour*, which is an application with
   another secret on the same host name, overwrites `rendezvous` but not the backup.
 - The *token*, a header for API clients that keep no cookies.
 
 The cookies must fit into the browser's next request. A server refuses a request whose headers are
-too long, and no response could then shrink the cookies. A write that does not fit is replaced by a
-sign of the loss. A request with that sign gets fresh reads: it waits for a checkpoint, which covers
-all earlier commits. A response without space for even that sign reports the loss itself.
+too long, and no response could then shrink the cookies. So if a write does not fit, the cookies
+only say that a write is missing. The next request then gets *fresh reads*: it commits a
+*checkpoint*, a marker without data, on the primary. A replica that has the checkpoint has all
+earlier commits. If the response has no space for any cookie, `on_unsent` reports that.
 
 For example, a user saves an order. `extend` puts the order's marker into the first line, and
 `headers` sets the cookies. On the next page, `receive` makes the reads wait for that marker. A user
@@ -79,7 +83,8 @@ CUT = "cut"
 CUT_S = 60
 """For how long after a dropped request the line `cut` stays.
 
-The line turns on fresh reads. It must end soon, because it also makes `awaited` yield False.
+The line turns on fresh reads. It must expire soon, because it also makes `awaited`, the block that
+waits for the user's background jobs, report that those jobs may not have ended.
 """
 NO_SPACE = (
     "the other headers of a request or a response leave too little space for Rendezvous's"
@@ -106,7 +111,7 @@ class BrowserCookie:
     max_age_s: float
     """How long the cookie names a request."""
     is_standalone: bool = False
-    """Whether no node knows further writes of a request, so that only its markers matter."""
+    """Whether the application has no cluster. A line without markers is then of no use."""
     on_unsent: Callable[[], None] | None = field(default=None, repr=False, compare=False)
     """Called if a response has no space to report its write, so the next read may be stale."""
     _delivery: CookieDelivery = field(
@@ -114,7 +119,7 @@ class BrowserCookie:
     )
 
     def cover_unsent(self, request: RequestSize, session: Session) -> None:
-        """Gives a request fresh reads if it is so large that no cookie could have been added."""
+        """Turns on fresh reads if a request is so large that its browser may have got no cookie."""
         if request.may_lack_space(_SMALLEST_BYTES, _names(self.secret)):
             session.follow_unknown()
             session.follow((), patience_s=self.timeout_s)
@@ -162,6 +167,7 @@ class BrowserCookie:
         session.follow(sessions, patience_s=self.timeout_s)
         if (earlier := session.earlier) is None:
             return
+        # `is_cut` turns on fresh reads. `is_cut_recently` also affects `awaited`; see `CUT_S`.
         if lost_until_s > now_s:
             earlier.is_cut = True
             earlier.is_cut_recently = lost_until_s - self.max_age_s + CUT_S > now_s
@@ -178,8 +184,11 @@ class BrowserCookie:
             header: The `Cookie` header of the request.
             context: The context of the request.
             is_secure: Whether the request came with HTTPS.
-            is_finished: Whether nobody else knows the request, so that it gets no further writes.
+            is_finished: Whether no other service knows the request, so that the context lists all
+                of its writes.
         """
+        # The lineage is the context's list of markers. The new line keeps only this request's own
+        # markers. Older lines lose the markers that a newer marker has `replaced`.
         replaced: tuple[str, ...] = ()
         lineage = context.lineage
         if lineage and (lineage.replaced or lineage.earlier or lineage.earlier_requests):
@@ -208,8 +217,8 @@ class BrowserCookie:
         """Returns the headers that carry the result of `extend`, out of reach of shared caches.
 
         The cookies fit into the browser's next request. All headers fit into the buffer of a proxy
-        beside the application's headers. A caller that has sent a token gets the token first, and
-        any other caller gets the cookies first.
+        beside the application's headers. If space is short, the token has priority for a caller
+        that has sent a token, and the cookies have priority for any other caller.
 
         Args:
             set_cookie: The result of `extend`.
@@ -329,7 +338,7 @@ class BrowserCookie:
         return _abridged(_encoded(self.secret, [*kept, f"{cut_until_s} {CUT}"]))
 
     def _shortened(self, token: str, bytes_max: int, cut_s: int = CUT_S) -> tuple[str, int]:
-        """Returns a value of at most `bytes_max`, and the expiry of the markers that it has lost.
+        """Returns a value of at most `bytes_max`, and when the markers that it omits expire.
 
         Requests without markers are dropped first, then the oldest requests, and finally the
         markers of the newest request. The value is empty if not even that request's id fits. The
@@ -370,8 +379,8 @@ class BrowserCookie:
         """Reads Rendezvous's cookies in a `Cookie` header. Ignores damaged and foreign values.
 
         Returns:
-            The unexpired lines, newest first; the expiry of the line `cut`; and the end of the loss
-            that the stamps show. Both times are Unix seconds, or 0 if there is none.
+            The unexpired lines, newest first; the expiry of the line `cut`; and the expiry of the
+            writes that the stamps show to be missing. Both times are Unix seconds, or 0 for none.
         """
         if NAME not in header:
             return (), 0, 0
@@ -397,17 +406,18 @@ class _Line:
     expires_s: int
     context: RendezvousContext
     is_finished: bool
+    """Whether the line lists all writes of its request."""
 
     @property
     def names_writes(self) -> bool:
-        """False if later markers have replaced all markers of the line. A node may know more."""
+        """Whether the line still has markers. Without any, only a node can know its writes."""
         return not self.text.endswith(";m=")
 
     def shorter_texts(self) -> Iterator[str]:
         """Yields the line with only the markers of open transactions, and then without markers.
 
-        Open transactions stay longest, because no checkpoint covers them. The line itself must
-        stay, because earlier releases ignore a value without lines.
+        The markers of open transactions stay longest, because a checkpoint covers only commits. The
+        line itself must stay, because earlier releases ignore a value without lines.
         """
         if (lineage := self.context.lineage) and (still_open := lineage.uncommitted):
             committed = tuple(one for one, _ in lineage.markers if one not in still_open)
@@ -416,7 +426,7 @@ class _Line:
         yield f"{self.expires_s} {context.encode()}"
 
     def without(self, replaced: tuple[str, ...]) -> str:
-        """Returns the line without the markers that were replaced. Empty: nothing is left."""
+        """Returns the line without the `replaced` markers, or "" if no reader needs the line."""
         context, lineage = self.context, self.context.lineage
         if lineage is None:
             return self.text

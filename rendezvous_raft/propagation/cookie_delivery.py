@@ -2,6 +2,8 @@
 
 A wrapper around the application may keep only one `Set-Cookie` header, and a CDN may forward only
 the cookies that it knows. The middleware cannot see that happen, but a later request can reveal it.
+`cookie.py` calls `note` when it sets its cookie, and `lost` when a request brings cookies. A
+*token* is the signed value of Rendezvous's cookie, which lists the user's recent writes.
 
 For example, a login sets the application's cookie `session=4f9c…` beside the cookie `rendezvous`.
 The process remembers that the two left together. If a request then brings that session cookie
@@ -33,12 +35,15 @@ class CookieDelivery:
 
     def __init__(self) -> None:
         self._tokens: dict[int, str] = {}
-        """The key is the hash of `name=value`, because the application's cookies are secrets. An
-        empty value has arrived, or belongs to a cookie that several browsers share."""
+        """The token that left with each application cookie, by the hash of `name=value`.
+
+        Only the hash is stored, because the application's cookies are secrets. The token is empty
+        once it has reached the browser, or if several browsers share the cookie.
+        """
         self._seen: set[int] = set()
         """The same hash of each cookie that a request has brought."""
         self._first_lost = ""
-        """The first value that was lost, until it expires."""
+        """The first token that was lost. After it expires, the next lost token replaces it."""
 
     def note(self, own: Iterable[tuple[str, str]], received: str, token: str) -> None:
         """Remembers a response that sets Rendezvous's cookie.
@@ -51,7 +56,8 @@ class CookieDelivery:
         for name, text in own:
             if name.lower() == "set-cookie":
                 pair = text.partition(";")[0].strip()
-                # A request may bring an unchanged cookie although it has left before the response.
+                # An unchanged cookie proves nothing: the browser sends it even before this response
+                # arrives.
                 if len(pair.partition("=")[2]) >= VALUE_LENGTH_MIN and pair not in received:
                     is_shared = (key := hash(pair)) in self._tokens or key in self._seen
                     self._tokens[key] = "" if is_shared else token
@@ -81,7 +87,7 @@ class CookieDelivery:
         return lost
 
     def is_repeated(self, token: str, is_missing: Callable[[str, str], bool]) -> bool:
-        """Notes a result of `lost`. Returns whether another recent response was lost too."""
+        """Records a token from `lost`. Returns whether another recent token was lost too."""
         if not is_missing("", self._first_lost):
             self._first_lost = token
         return token != self._first_lost

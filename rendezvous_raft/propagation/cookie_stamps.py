@@ -1,5 +1,8 @@
 """Detects that one response has overwritten the cookie of a parallel one.
 
+The cookie `rendezvous` lists a user's recent writes, so an overwrite would hide a write.
+`cookie.py` calls `new_stamps` when it sets that cookie, and `lost_until_s` when it reads it.
+
 Each response that sets the cookie `rendezvous` also puts a *stamp*, a random tag, into 4 of the 16
 cookies `rendezvous-a` to `rendezvous-p`. Its cookie `rendezvous-seen` lists that stamp and all
 stamps of its request. A browser keeps the list and the cookie of the same response, the last one to
@@ -7,10 +10,12 @@ arrive. So a stamp that the list lacks belongs to a response whose writes the co
 
 For example, a browser sends two writes at once. One response puts the stamp X into a, b, c and d.
 The other arrives later, puts Y into c, d, e and f, and lists only Y. The next request brings X in a
-and b, but not in the list. That request gets fresh reads, which cover any number of lost writes.
+and b, but not in the list. That request therefore commits a *checkpoint*, a marker without data,
+and reads only once the replica has it. One checkpoint covers any number of lost writes.
 
-The list is `<expiry>.<end of a known loss, or 0>.<stamps>.<signature>`. The second field passes a
-loss on, because the next response lists X too. DESIGN.md compares this design with others.
+The list is `<expiry>.<expiry of the lost writes, or 0>.<stamps>.<signature>`. The next response
+lists X too, so only the second field still shows the loss to later requests. DESIGN.md compares
+this design with others.
 """
 
 from __future__ import annotations
@@ -26,7 +31,7 @@ SEEN = "rendezvous-seen"
 LETTERS = "abcdefghijklmnop"
 """How the names of the stamps end. Fixed names bound the cookies of any burst of requests."""
 COPIES = 4
-"""The cookies that get one response's stamp.
+"""How many cookies get one response's stamp.
 
 A parallel response overwrites all of them only if it makes the same choice, 1 of 1,820.
 """
@@ -43,10 +48,11 @@ _find_list = re.compile(
 
 
 def lost_until_s(header: str, secret: str, *, has_neighbour: bool) -> int:
-    """Returns when the writes expire that the cookie in a `Cookie` header lacks. 0: it has all.
+    """Returns when the writes that are missing from the cookie expire, or 0 if none is missing.
 
-    All applications on a host name share the stamps. With `has_neighbour`, another one has written
-    last, so the list has a signature that this one cannot check.
+    `header` is the request's `Cookie` header. All applications on a host name share the stamps.
+    `has_neighbour` says that an application with another secret has set the cookies last. The
+    list's signature cannot be checked then, so the list is accepted without that check.
     """
     if (found := _find_list(header)) is None:
         return 0

@@ -22,7 +22,7 @@ _log = Logger("rendezvous_raft.propagation.calls")  # as applications have confi
 def dropped_contexts() -> Counter | None:
     """Returns the counter of ignored contexts, in the default registry of `prometheus_client`.
 
-    None if the application has not installed this library, or has the counter from elsewhere.
+    Returns None if that library is not installed, or if the registry already has such a counter.
     """
     try:
         from prometheus_client import Counter  # noqa: PLC0415  the SDK does not require it
@@ -60,7 +60,7 @@ def report_drop(carrier: str, reason: str) -> None:
 
 
 def count_drop(carrier: str, count: int = 1) -> None:
-    """Increments the metric without a warning, as for a loss that a checkpoint repairs."""
+    """Increments the metric without a warning, for a loss that need not cause a stale read."""
     if (counter := dropped_contexts()) is not None:
         counter.labels(carrier).inc(count)
 

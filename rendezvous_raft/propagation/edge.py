@@ -3,7 +3,11 @@
 The *edge* is a service that users call directly. A context has no signature, because the services
 of an application share no secret. A context grants no privileges, but a forged one occupies a
 worker until its timeout. So `contexts_from` in the rules file can refuse the contexts of outside
-callers. Those callers still have the cookie and the token, which are signed.
+callers. Those callers can still pass on their own writes in Rendezvous's signed cookie, or in the
+*token*, a header with the same value.
+
+The instrumentation checks the caller when a context arrives. `wsgi.py` and `asgi.py` call
+`http_headers` when a response begins.
 """
 
 from __future__ import annotations

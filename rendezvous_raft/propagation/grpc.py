@@ -1,7 +1,8 @@
-"""Interceptors for gRPC servers and clients, synchronous and asyncio.
+"""Carries the context through gRPC calls, with interceptors for servers and clients.
 
-Clients send the current context as metadata. Servers return what the caller does not know yet as
-trailing metadata, also with an error, and the client adds it to its own context.
+Clients send the current context as metadata. Servers report their new writes in the trailing
+metadata, even if the call fails. The client adds those writes to its `Session`, which is the
+request's state in this process.
 
 Example:
     ```python
@@ -48,8 +49,8 @@ _HANDLERS = {
     (True, False): ("stream_unary", grpc.stream_unary_rpc_method_handler),
     (True, True): ("stream_stream", grpc.stream_stream_rpc_method_handler),
 }
-"""For each kind of method, by whether requests and responses are streams: the attribute with the
-function that handles it, and what makes a new handler."""
+"""Maps (requests are streamed, responses are streamed) to the name of the handler's attribute that
+has the application's function, and to gRPC's factory for such a handler."""
 
 
 class _Server:
@@ -85,7 +86,7 @@ class _Server:
         if getattr(function, "experimental_non_blocking", False):
             return handler  # It returns before it has done its work, as gRPC's health service does.
         metadata = details.invocation_metadata
-        # An interceptor does not know its peer.
+        # gRPC does not give an interceptor the peer's address, so only proxies' headers are used.
         addresses = (str(value) for key, value in metadata if key in ADDRESS_HEADERS)
         call = IncomingCall(
             CallDetails(metadata, (details.method,), addresses),
@@ -127,7 +128,9 @@ class AioServerInterceptor(_Server, grpc.aio.ServerInterceptor):
 def _within(call: IncomingCall, function: Handler, *, streams: bool) -> Handler:
     """Wraps a handler so that it runs within the call's request, and applies the call's hold.
 
-    The wrapper is the same kind of function, because asyncio servers treat each kind differently.
+    A *hold* delays each response, and the end of a stream, until the request's writes have
+    replicated. The wrapper is the same kind of function as the handler, because asyncio servers
+    treat each kind differently.
     """
 
     def held(response: object) -> object:
@@ -184,7 +187,7 @@ def _answering(call: IncomingCall, context: grpc.ServicerContext) -> Generator[_
 
 
 class _ServicerContext:
-    """A servicer context that adds what the caller does not know yet to the trailing metadata."""
+    """Wraps gRPC's servicer context, and adds the call's new writes to the trailing metadata."""
 
     def __init__(self, call: IncomingCall, context: Any) -> None:
         self._call = call
@@ -206,7 +209,7 @@ class _ServicerContext:
     def abort(
         self, code: grpc.StatusCode, details: str = "", trailing_metadata: Metadata = ()
     ) -> Any:
-        # An asyncio server sends the status at once.
+        # An asyncio server sends the status at once, so the metadata must be complete before.
         self.set_trailing_metadata(trailing_metadata or self._metadata)
         return self._context.abort(code, details)
 
@@ -255,7 +258,7 @@ class ClientInterceptor(
 
 
 class _Details(grpc.ClientCallDetails):
-    """Other metadata for a call. gRPC keeps the details that are missing here."""
+    """Replaces a call's metadata. gRPC takes all other details from the original call."""
 
     def __init__(self, metadata: Metadata) -> None:
         self.metadata = metadata
@@ -333,7 +336,8 @@ class _AioClientInterceptor:
         return call
 
     def _update(self, session: Session, call: grpc.aio.Call) -> None:
-        # The call has ended, so the coroutine returns without waiting. A task would be too late.
+        # The call has ended, so the coroutine returns without waiting. A separate task would update
+        # the session only after the caller has continued.
         try:
             call.trailing_metadata().send(None)
         except StopIteration as result:
@@ -359,9 +363,9 @@ class _StreamStream(_AioClientInterceptor, grpc.aio.StreamStreamClientIntercepto
 def aio_client_interceptors(
     *, on_dropped: DropHook | None = None, baggage: bool = False
 ) -> list[grpc.aio.ClientInterceptor]:
-    """Returns what `ClientInterceptor` does, for the channels of `grpc.aio`.
+    """Returns the equivalent of `ClientInterceptor` for a channel of `grpc.aio`.
 
-    They need one interceptor for each kind of method.
+    Such a channel needs one interceptor for each kind of method.
     """
     kinds = (_UnaryUnary, _UnaryStream, _StreamUnary, _StreamStream)
     hook = counting_drops("grpc", on_dropped)

@@ -9,7 +9,8 @@ leave 6 KiB.
 `combined` orders the headers. Some wrappers around an application keep only the first or the last
 `Set-Cookie` header, and that one must be the application's.
 
-Throughout, `own` means the headers that the application has given its response.
+The HTTP middleware and `cookie.py` use this module before they add headers. Throughout, `own` means
+the headers that the application has given its response.
 """
 
 from __future__ import annotations
@@ -25,9 +26,12 @@ REQUEST_BUFFER_BYTES = 4_096
 COOKIE_HEADER_BYTES = 8_190 - len("Cookie: \r\n")
 """By default, gunicorn, nginx and Apache refuse a request with more bytes of cookies."""
 ESTIMATE_ERROR_BYTES = 64
-"""These servers count a header differently, so a slightly longer one proves no higher limit."""
+"""How far a header may exceed the default limit before the limit is assumed to be raised.
+
+Each server measures a header slightly differently.
+"""
 FORM_HEADERS_BYTES = 256
-"""What a form's request has beyond that of the next page, such as `Origin` and `Content-Type`."""
+"""How much larger a form's POST is than the next GET, due to headers such as `Origin`."""
 SERVER_HEADERS_BYTES = 256
 """Space for the status line, and for headers that the server adds later, such as `Date`."""
 REPEATED_BYTES_MAX = 1_024

@@ -1,7 +1,8 @@
-"""The formats of AWS Lambda: batches of records, reports of failures, and responses to HTTP.
+"""Reads the events of AWS Lambda, and builds its failure reports and HTTP responses.
 
 Each record of a batch may belong to another request. So `serverless.py` splits a batch with these
-functions, and calls the application's handler once for each record.
+functions, and calls the application's handler once for each record. An *answer* is the value that
+the handler returns.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ from rendezvous_raft.propagation.messages import WRAPPERS_MAX, parse_json
 Json: TypeAlias = Any
 
 _WINDOW_ENDS = ("isFinalInvokeForWindow", "isWindowTerminatedEarly")
+"""The flags of the last event in a *tumbling window*, a period over which a handler aggregates the
+records of a stream."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,13 +32,16 @@ class Record:
 
     content: Json
     alone: Mapping[str, Json]
-    """The fields that turn the event into one with only this message."""
+    """The fields to overwrite in the batch's event, so that the event has only this record."""
     sequence: str | None
-    """Later records of the same sequence must not overtake this one. None: they may."""
+    """The name of the group of records that must be handled in order, such as a Kafka partition.
+
+    The name is empty if the whole batch is one group. It is None if the order does not matter.
+    """
 
     @property
     def identifier(self) -> Json:
-        """The name by which Lambda can repeat the record. None: it only repeats whole events."""
+        """The id by which Lambda can retry this record, or None if it retries only whole events."""
         match self.content:
             case (
                 {"messageId": str(name)}
@@ -48,10 +54,10 @@ class Record:
         return None
 
     def failure(self) -> dict[str, Json]:
-        """Returns the entry of `batchItemFailures` that makes Lambda repeat the record.
+        """Returns the entry of `batchItemFailures` that makes Lambda retry the record.
 
         Raises:
-            InvalidArgument: It has no identifier.
+            InvalidArgument: The record has no identifier.
         """
         if self.identifier is None:
             raise InvalidArgument.for_field(
@@ -63,8 +69,9 @@ class Record:
 def records_of(event: Json) -> list[Record]:
     """Returns the records of a batch, and none for other events."""
     match event:
+        # An event with a context at its top level belongs to one request, so it is not split.
         case {"Records": [*records]} if not {CONTEXT_HEADER, CONTEXT_HEADER_JMS} & event.keys():
-            # Only the last record ends a tumbling window.
+            # The handler must see a window end only once, so all earlier records clear the flags.
             early: dict[str, Json] = {name: False for name in _WINDOW_ENDS if name in event}
             return [
                 Record(
@@ -85,7 +92,7 @@ def records_of(event: Json) -> list[Record]:
 
 
 def cannot_carry_context(record: Json) -> bool:
-    """Returns whether no sender could have added a context, as to the event of a deleted item."""
+    """Returns whether a record has no place for a context, such as the event of a deletion."""
     return all(map(_has_no_sender, _unwrapped(record)))
 
 
@@ -108,6 +115,7 @@ def is_about_marker(record: Json) -> bool:
 
 
 def _names_marker(event: Json) -> bool:
+    """Returns whether an S3 event, sent directly or through EventBridge, has a marker's key."""
     match event:
         case {"s3": {"object": {"key": str(key)}}} | {
             "source": "aws.s3",
@@ -124,14 +132,17 @@ def with_headers(event: Json, answer: Json, headers: Mapping[str, str]) -> Json:
     if not headers or not isinstance(event, Mapping):
         return answer
     if not isinstance(answer, Mapping) or "statusCode" not in answer:
-        # Format 2.0 takes any other answer for the body. That of an authorizer is no response.
+        # With payload format 2.0, API Gateway uses an answer without `statusCode` as the body. Such
+        # an answer needs a full response around it to carry headers. An event with `routeArn` calls
+        # an authorizer, whose answer is not an HTTP response.
         if event.get("version") != "2.0" or "requestContext" not in event or "routeArn" in event:
             return answer
         if isinstance(answer, bytes):
             return answer
         body = answer if isinstance(answer, str) else json.dumps(answer, default=_number)
         answer = {"statusCode": 200, "headers": {"content-type": "application/json"}, "body": body}
-    # A load balancer can be set to know only the headers that may have several values.
+    # A load balancer may be configured to use only `multiValueHeaders`. So the response uses the
+    # same field as the request.
     several = {name: [value] for name, value in headers.items()}
     for name, new in (("headers", headers), ("multiValueHeaders", several)):
         if event.get(name):
@@ -140,7 +151,7 @@ def with_headers(event: Json, answer: Json, headers: Mapping[str, str]) -> Json:
 
 
 def _sequence(record: Json) -> str | None:
-    """Returns None for a standard SQS queue, which keeps no order. Other batches are in order."""
+    """Returns `Record.sequence`: None for a standard SQS queue, which keeps no order, else ""."""
     match record:
         case {"messageId": _} if not str(record.get("eventSourceARN")).endswith(".fifo"):
             return None
@@ -168,7 +179,7 @@ def _unwrapped(record: Json, wrappers_left: int = WRAPPERS_MAX) -> list[Json]:
 
 
 def _number(value: object) -> float:
-    """Converts the numbers of DynamoDB, which Lambda accepts in an answer."""
+    """Converts a `Decimal` from DynamoDB for JSON, because Lambda accepts those in an answer."""
     if not isinstance(value, Decimal):
         raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
     return int(value) if value == value.to_integral_value() else float(value)

@@ -1,14 +1,20 @@
-"""Messages of queues, streams and functions: how they carry the context.
+"""Carries the context in messages of queues and streams, and in events of AWS Lambda.
 
 The sender of a message adds the context:
 
 | function | for |
 |---|---|
-| `context_headers` | RabbitMQ, Kafka and others whose headers may have hyphens |
+| `context_headers` in `calls.py` | RabbitMQ, Kafka and others whose headers may have hyphens |
 | `context_fields` | STOMP, Redis streams, items of DynamoDB, events of EventBridge, JSON |
 | `message_attributes` | SNS and SQS |
 
 The receiver passes whatever it has received to `find_context`, and the result to `use_context`.
+
+A context that does not fit or cannot be read increments `rendezvous_context_dropped_total`.
+
+The *original Rendezvous* is the research system that this project is named after. Its Lambda
+functions send two fields in place of a context: `rid` has the request's id, and `rv_acsl` has the
+*zone*, which names a parallel part of the request. See docs/compat.md.
 """
 
 from __future__ import annotations
@@ -39,18 +45,18 @@ WRAPPERS_MAX = 5
 def context_fields(*, compat: bool = False, timeout: float = 10.0) -> dict[str, str]:
     """Returns the field that carries the current context: `{"rendezvous_context": "…"}`.
 
-    Outside of a request, there is none. Its name has no hyphen, so it fits where `context_headers`
-    does not.
+    Outside of a request, the result is empty. The field's name has no hyphen, so it also works
+    where `context_headers` does not, as in STOMP and the Java Message Service (JMS).
 
     Args:
-        compat: Also return `rid` and `rv_acsl`, for functions of the original Rendezvous. They know
-            nothing of registrations in flight, so this blocks until all are confirmed. With
-            asyncio, call it through `asyncio.to_thread`.
-        timeout: How many seconds it blocks for that.
+        compat: Also return `rid` and `rv_acsl`, for receivers that use the original Rendezvous.
+            Those receivers do not wait for registrations in flight, so the call blocks until the
+            cluster has confirmed them all. With asyncio, call it through `asyncio.to_thread`.
+        timeout: How many seconds the call waits for those confirmations.
 
     Raises:
         DeadlineExceeded: With `compat`, a registration is not confirmed. Send no message.
-        InvalidArgument: With `compat`, the request must be in a zone.
+        InvalidArgument: With `compat`, the request is not in a zone.
         LimitExceeded: Too many registrations are in flight. See `RendezvousContext.encode`.
     """
     session = current_session()
@@ -70,6 +76,7 @@ def context_fields(*, compat: bool = False, timeout: float = 10.0) -> dict[str, 
                 " made the write, call `wait_request` first"
             )
         fields = {"rid": session.request_id, "rv_acsl": f"{session.zone}/0"}
+    # This may wait briefly for registrations, because confirmed branches take no space.
     context = context_with_space()
     return {} if context is None else {CONTEXT_HEADER_JMS: context.encode(), **fields}
 
@@ -80,10 +87,11 @@ def message_attributes(
     """Returns the attributes for a message of SNS or SQS, with the current context among them.
 
     A message has at most 10 attributes. If the application needs all of them, the message is sent
-    without the context. Its reader then decides what to do without one (`on_missing`).
+    without the context, and its receiver cannot wait for the request's writes.
 
     Args:
-        attributes: The application's own attributes. They are never replaced.
+        attributes: The application's own attributes. The result keeps all of them, except that the
+            current context replaces an older context.
         on_dropped: Called with `attributes_full` if there is no space for the context.
 
     Raises:
@@ -148,6 +156,7 @@ def _as_mapping(message: Any) -> Mapping[Any, object] | None:
     pairs = header_pairs(message)
     if not isinstance(pairs, Iterable):
         return None
+    # A plain list of pairs, which has no `items`, follows Kafka's convention for repeated headers.
     return _from_pairs(pairs, last_may_win=not hasattr(message, "items"))
 
 
@@ -160,7 +169,7 @@ class _RepeatedFields(dict[Any, object]):
 
 
 def _from_pairs(pairs: Iterable[object], *, last_may_win: bool) -> dict[Any, object] | None:
-    """Returns the headers, or None if they are no pairs.
+    """Returns the headers as a dict, or None if an element is not a name with a value.
 
     With `last_may_win`, the last context counts if the contexts cannot be merged. In Kafka's lists
     of headers, a producer replaces a header by appending another one.
@@ -195,7 +204,8 @@ def _carriers(message: object, wrappers_left: int) -> Iterator[Mapping[Any, obje
             inner = [parse_json(data, is_base64=True)]
         case {"detail-type": _, "detail": {**detail}}:  # EventBridge
             yield detail
-            inner = [detail] if "eventSource" in detail else []  # a record that a pipe passes on
+            # EventBridge Pipes wraps the record of a queue or stream in `detail`.
+            inner = [detail] if "eventSource" in detail else []
         case {"Records": [only]}:
             yield message
             inner = [only]
@@ -241,7 +251,8 @@ def _plain(value: Any) -> object:
 def _context_of_the_original(fields: Mapping[Any, object]) -> RendezvousContext | None:
     """Reads the fields that the functions of the original Rendezvous put into their messages.
 
-    It leaves out the zone in `rv_acsl`. Waits in that zone would ignore the writes of the sender.
+    The result omits the sender's zone, because a wait within that zone would ignore the sender's
+    writes.
     """
     match fields:
         case {"rid": str(request_id), "rv_acsl": str()}:

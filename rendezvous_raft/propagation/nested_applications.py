@@ -6,14 +6,15 @@ inner middleware must find the owner, or Flask's writes would belong to a second
 
 Within one protocol, a key in the WSGI environment or ASGI scope shows that there is an owner.
 Bridges between WSGI and ASGI drop that key, and so do clients that call an application within its
-process. They keep the current session, so the inner middleware finds the owner through the session.
-But other users' calls can inherit that session too, and must not join the owner's call:
+process. They keep the current *session*, the request's state in a context variable. So the inner
+middleware finds the owner through the session. But other users' calls can inherit that session too,
+and must not join the owner's call:
 
 | the call | what tells it apart |
 |---|---|
 | is the next one on a connection of uvicorn | the owner has begun its response |
 | reaches a server that the request has started | it names another port |
-| runs in a worker thread that the request has started | the thread has only borrowed the session |
+| runs in a worker thread that the request has started | the session is marked as `_Borrowed` |
 """
 # ruff: noqa: SLF001 - each release freezes the public members of a session
 
@@ -75,7 +76,7 @@ class CallOwner:
             call.session._progress.owner = ref(self)
 
     def note_response(self) -> None:
-        """Notes that the response begins, so that it can name no further writes."""
+        """Stops inner calls from joining, because the headers could no longer name their writes."""
         if self.call.session is not None:
             self.call.session._progress.owner = None
 
@@ -83,13 +84,14 @@ class CallOwner:
 def is_marked(request: Mapping[str, Any]) -> bool:
     """Returns whether an outer middleware serves this very environment or scope.
 
-    The key is not enough, because a dispatcher may offer a call to one application after another.
+    The key alone proves nothing: a dispatcher may offer one call to several applications in turn,
+    and the key remains after the first has returned. So a session must be current too.
     """
     return IN_REQUEST in request and entered_session() is not None
 
 
 def enclosing_call(request: Mapping[str, Any]) -> IncomingCall | None:
-    """Returns the call on whose behalf this process has built an environment or scope."""
+    """Returns the outer application's call if this environment or scope is nested in one."""
     block = _current.get()
     if block is None or isinstance(block, _Borrowed):
         return None

@@ -1,4 +1,12 @@
-"""Middleware for WSGI applications: Flask, Django and others."""
+"""Runs each call to a WSGI application, such as Flask or Django, within its caller's request.
+
+The application or `rendezvous run` installs the middleware. `IncomingCall` reads the caller's
+context or cookie, and provides the `Session`, which is the request's state in this process. The
+call may also have a *hold*, which delays the response until the request's writes have replicated.
+
+If applications are nested, only the outermost middleware, the `CallOwner`, adds headers. The inner
+ones pass the call on. See `nested_applications.py`.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +42,9 @@ _is_sent = re.compile(
 class ContextMiddleware(NestableMiddleware[WSGIApplication]):
     """Makes the context of each HTTP request the current one in the application.
 
-    It is also the current one while a streamed response is produced. Threads that the application
-    starts need `bind_context`. The response returns what the caller does not know yet. It cannot
-    return what is registered after its headers were sent.
+    The context also applies while a streamed response is produced. Threads that the application
+    starts need `bind_context`. A response header tells the caller about the application's writes.
+    That header cannot include writes that happen after the headers were sent.
 
     Args:
         app: The application.
@@ -85,7 +93,8 @@ class ContextMiddleware(NestableMiddleware[WSGIApplication]):
             raise
         if call.hold is not None:  # A server sends the headers only with the body.
             call.hold.wait()
-        # Servers treat these bodies in a special way, and nothing is computed while they are sent.
+        # Lists and real files stay unwrapped, so that the server can use their length or
+        # `sendfile`. No application code runs while they are sent, so the request can end now.
         is_wrapped = isinstance(file_wrapper, type) and isinstance(body, file_wrapper)
         if (
             isinstance(body, (list, tuple, bytes))
@@ -164,8 +173,9 @@ class _RequestSteps:
     Only Rendezvous's context variable changes around a step. A copy of all context variables would
     lose what the application keeps in them, such as Django's cache connections.
 
-    A generator may yield within a block of its own, such as `use_context`. That block continues in
-    the next step, and does not apply to the server in between.
+    That variable holds a `_Block`: the innermost `with` block that has chosen a session. A
+    generator may yield within such a block, for example `use_context`. That block continues in the
+    next step, and does not apply to the server in between.
     """
 
     __slots__ = ("_block",)

@@ -125,6 +125,7 @@ def _of_command(database: str, fields: Mapping[str, Any]) -> CallEffects:
 
 
 def _of_pipeline(place: Namespace, pipeline: object) -> CallEffects:
+    """Returns the effects of an aggregation. A join may read any collection of the database."""
     effects = CallEffects(read=place)
     for stage in pipeline if isinstance(pipeline, list | tuple) else ():
         for name, value in stage.items() if isinstance(stage, Mapping) else ():

@@ -1,14 +1,19 @@
 """Commits checkpoints on the primary of a MongoDB replica set, through the application's clients.
 
-A checkpoint is a marker without data. A secondary that has the checkpoint also has every earlier
-write, which is the evidence that a fresh read needs.
+A *fresh read* must see everything that was committed before its request began. For such a read,
+`tracking/checkpoints.py` asks `MongoDbCheckpointWriter` for a *checkpoint*, a marker without data.
+A secondary that has the checkpoint also has every earlier write.
 
-Rendezvous creates no client of its own. For example, an application reads through a direct
-connection to a secondary, and writes through a second client. The writer tries the reading client,
-finds that it reaches no primary, and uses the second one. It writes only to a primary of the
-reader's own replica set.
+Rendezvous creates no client. For example, an application reads through a direct connection to a
+secondary, and writes through a second client. `commit` tries the reading client, finds that it
+reaches no primary, and uses the second one. It writes only to a primary with the same `origin_text`
+as the read's server, which means the same replica set and database.
 
-`on_primary` keeps a frozen primary from stalling the read, and still gives a distant one its time.
+`on_primary` gives up on a primary that sends nothing, but waits longer for a distant primary that
+keeps answering. `note_answer` reports such progress to the reads that wait for the checkpoint.
+
+The same coroutines serve synchronous and asyncio clients. `resolved` awaits a result only if it is
+awaitable, and `run_now` runs a synchronous client's coroutine without an event loop.
 """
 
 from __future__ import annotations
@@ -38,12 +43,15 @@ from rendezvous_raft.tracking.sources import NoCheckpoint
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 ROUND_TRIPS_MAX = 16
-"""The round trips of a login, a checkpoint and the deletion of old markers. A step gets that much
-extra time, or else fresh reads far from the primary would never get their checkpoint."""
+"""The most round trips that a login, a checkpoint and the deletion of old markers take together.
+
+If they would use half of the timeout or more, `on_primary` adds their duration to the timeout.
+Otherwise a read far from the primary would never get its checkpoint.
+"""
 
 ResultT = TypeVar("ResultT")
 _tasks: set[asyncio.Task[Any]] = set()
-"""Keeps the logins and steps alive that outlast their request."""
+"""References to the tasks of `_in_background`, so that they are not collected while they run."""
 
 
 @dataclass(slots=True)
@@ -57,6 +65,7 @@ class MongoDbCheckpointWriter:
     clients: WeakValueDictionary[int, Any]
     """The application's clients. The reading one may be read-only, or reach only one member."""
     notes_of: Callable[[MarkerCollection], Awaitable[DatabaseNotes]]
+    """Returns the cached facts about a database, such as its primary's clock for new ids."""
 
     @property
     def key(self) -> Hashable:
@@ -76,12 +85,14 @@ class MongoDbCheckpointWriter:
                 if branch_id := await on_primary(client, self.read.member, write, timeout_s):
                     return branch_id
             except PyMongoError as error:
+                # `is_silent` tells the read that a fallback to this primary would stall too.
                 failures.append(NoCheckpoint(f"{error!s:.200}", is_silent=error.timeout))
                 if error.timeout and client is self.read.client:
                     break
         raise NoCheckpoint.of_all(failures)
 
     def _candidates(self, rule: Rule) -> Iterator[Any]:
+        """Yields the reading client, and then the other usable clients of the rule's servers."""
         own, database = self.read.client, self.read.database
         yield own
         others = [one() for one in self.clients.valuerefs()] if self.read.origin_text() else []
@@ -101,10 +112,12 @@ class MongoDbCheckpointWriter:
             return ""
         notes = await self.notes_of(markers)
         branch_id = branch_prefix(rule.service) + notes.clock.ulid()
+        # In a small replica set, a majority read sees the checkpoint only after the primary has
+        # synced its journal. Requesting that sync avoids waiting for the periodic one.
         journals = notes.needs_journal and self.is_majority
         await replace(markers, journals=journals).insert([branch_id])
-        note_primary(str(member.description.election_id))
-        if not notes.is_tidy:
+        note_primary(str(member.description.election_id))  # A new id reveals a failover.
+        if not notes.is_tidy:  # The deletion of old markers is due.
             note_answer()
             await markers.tidy(notes)
         return branch_id
@@ -112,6 +125,7 @@ class MongoDbCheckpointWriter:
 
 async def primary_of(client: Any) -> Any:
     """Returns the `Server` that gets the writes of a client. A direct client has only one."""
+    # `_select_server` is patched. `suppress` turns the instrumentation off for this call.
     with suppress():
         select = client._select_server  # noqa: SLF001
         return await resolved(select(writable_server_selector, None, "insert"))
@@ -120,16 +134,17 @@ async def primary_of(client: Any) -> Any:
 async def on_primary(
     client: Any, reader: Any, step: Callable[[Any], Awaitable[ResultT]], timeout_s: float
 ) -> ResultT:
-    """Runs a step with the `primary_of` a client, unless that server is silent for `timeout_s`.
+    """Runs `step` on a client's primary. Gives up if that server sends nothing for `timeout_s`.
 
-    The time limit of pymongo covers a whole block, and discards a login that exceeds it. So a
-    login, and a step at a distant primary, run in the background with a longer limit. A login that
-    ends late leaves its connection in the client's pool.
+    `pymongo.timeout` limits a whole block, and discards a login that exceeds the limit. So a login
+    runs in the background, with `EXTENSION_S_MAX` more seconds. If the caller gives up first, the
+    login still leaves its connection in the client's pool. For a distant primary, `step` also runs
+    in the background with a longer limit.
 
     Args:
         client: A client of the application.
         reader: The `Server` of the read. It names the primary before a new client has found it.
-        step: Gets the `Server` of the primary.
+        step: The operation to run. Its argument is pymongo's `Server` for the primary.
         timeout_s: How long the primary may send nothing.
 
     Raises:
@@ -164,7 +179,10 @@ async def on_primary(
 async def _in_background(
     client: Any, work: Coroutine[Any, Any, ResultT], address: tuple[str, int], timeout_s: float
 ) -> ResultT:
-    """Returns the result of some work, or leaves it running if its server falls silent."""
+    """Runs `work` in a task or thread, and returns its result.
+
+    Raises `NetworkTimeout` if the server sends nothing for `timeout_s`. The work then continues.
+    """
     result: Future[ResultT] | asyncio.Task[ResultT]
 
     def run() -> None:
@@ -183,6 +201,7 @@ async def _in_background(
         except RuntimeError:  # The process is exiting, or has too many threads.
             with timeout(timeout_s):
                 return await work
+    # `wait_for_login` suits any work: it waits while the server keeps sending data.
     if not await wait_for_login(result, *address, timeout_s):
         raise NetworkTimeout(f"no primary has answered within {timeout_s:g} s")
     return result.result()

@@ -15,6 +15,14 @@ the marker also has the data. For example, a request calls `insert_one` and then
 
 The marker of a transaction follows the commit, because a refused marker within the transaction
 would abort it.
+
+`Session` is a Rendezvous request's state in this process, and is unrelated to pymongo's
+`ClientSession`. A `Write` tracks the branches of a call or transaction in one database. Its
+*origin* is a short text in the context that identifies that database. A *checkpoint* is a marker
+without data, which proves that a secondary has all earlier writes.
+
+The same coroutines serve both kinds of client. `resolved` awaits a result only if it is awaitable,
+and `run_now` runs a synchronous client's coroutine without an event loop.
 """
 
 from __future__ import annotations
@@ -86,8 +94,9 @@ class _Writes:
     member: Any = None
     """The `Server` of pymongo that has executed the writes."""
     attempts: int = 0
+    """How often pymongo has selected a server for the writes. A retry selects again."""
     may_be_lost: bool = False
-    """Whether the application has an acknowledgement that a failover can void."""
+    """Whether a failover can roll back the writes after their acknowledgement, as with `w=1`."""
     may_be_committed: bool = False
     """Whether a commit has ended with an unknown outcome."""
     journals: bool = False
@@ -134,7 +143,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         """The primaries that may have acknowledged writes of this process without a majority. On
         any other primary, a majority read need not wait for the markers of those writes."""
         self._notes: dict[str, DatabaseNotes] = {}
-        """By the identity of a primary and its database."""
+        """The cached id, clock and cleanup state of each database, by its primary and its name."""
         self._seen: WeakKeyDictionary[Session, dict[str, SeenMarkers]] = WeakKeyDictionary()
         self._backoffs: WeakKeyDictionary[Session, Backoff] = WeakKeyDictionary()
         """For each request whose primary has not answered, when its reads may fall back again.
@@ -147,7 +156,10 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         same hosts are equal even if their users differ."""
 
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
-        """Yields the functions of pymongo to patch, each with its hook."""
+        """Yields the functions of pymongo to patch, each with its hook.
+
+        A hook in `Always` also runs outside of requests.
+        """
         public = [
             ("collection.{}Collection", (*WRITES, *READS, *calls.DEFINITIONS), calls.of_collection),
             ("database.{}Database", calls.DATABASE_METHODS, calls.of_database),
@@ -222,6 +234,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         return await self._within(_Call(effects, collection), partial(original, cursor))
 
     async def _within(self, call: _Call, execute: Callable[[], Any]) -> Any:
+        """Runs pymongo's code with `call` as the current call, so that `_select` can find it."""
         token, call.runner = self._call.set(call), _runner()
         try:
             return await resolved(execute())
@@ -242,8 +255,10 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         if call is None or call.runner != _runner():
             return member
         request, place = current_session(), call.effects.read
+        # In observe mode, Rendezvous only reports stale reads. The report names the collection.
         if place and self.reader.observes:
             observations.name_data(".".join(filter(None, place)))
+        # An unprotected read of a secondary increments `rendezvous_reads_without_evidence_total`.
         if place and (request is None or request.unprotected):
             is_replica = _is_replica(member, selector)
             unprotected.note_read(self._rules_for(_address(member), place), is_replica=is_replica)
@@ -270,6 +285,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             if acknowledgers != "majority":  # the default of the server may be 1
                 self._ahead_of_majority.add(_writer(writes.member))
             await self._begin(writes, call.effects.written)
+            # The writes of a transaction stay uncommitted after this call returns.
             for write in () if writes is call.writes else writes.by_database.values():
                 write.stays_open()
         return member
@@ -284,7 +300,9 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             if not snapshot.is_taken and place is None:
                 snapshot.taken_s = clock.monotonic()  # a write never waits; later reads are checked
             elif not snapshot.is_taken and place is not None:
-                place = place[0], None  # the first call fixes what all later ones see
+                # The first read takes the snapshot for all later reads, so it waits for
+                # the writes to every collection.
+                place = place[0], None
         if place is None:
             return False
         level = "local" if call.owner.read_concern.level in (None, "local") else "majority"
@@ -297,7 +315,8 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         is_majority = session.options.snapshot if snapshot else level == "majority"
 
         async def fall_back(_rule: Rule, left_s: float) -> bool:
-            # The members of a replica set name their primary, and all get the same user.
+            # A fallback needs no further proof: the replica set names its own primary, and the
+            # client logs in to every member as the same user.
             topology = client._topology.description  # noqa: SLF001 - the public one opens it
             has_primary = topology.topology_type == TOPOLOGY_TYPE.ReplicaSetWithPrimary
             if member.description.is_writable or call.effects.written or not has_primary:
@@ -346,7 +365,8 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         """Returns the markers that the current request has seen on a member.
 
         pymongo hides its connections, so the member's process id and election id reveal a restart
-        or a failover. With `is_behind`, having written to the member is no evidence.
+        or a failover. `is_behind` says that the read may miss even this process's writes to the
+        member, so the read must check for their markers too.
         """
         member, session = markers.member.description, current_session()
         assert session is not None  # noqa: S101 - hooks run only within a request
@@ -358,6 +378,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         return seen_by_server.get(key) or seen_by_server.setdefault(key, SeenMarkers(identity))
 
     def _snapshot(self, session: Any) -> Snapshot:
+        """Returns the record of when a `ClientSession` took its current snapshot."""
         is_first = session._starting_transaction or (  # noqa: SLF001
             session.options.snapshot and session._snapshot_time is None  # noqa: SLF001
         )
@@ -409,6 +430,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             writes.by_database[key].add(rules)
 
     async def _notes_of(self, markers: MarkerCollection) -> DatabaseNotes:
+        """Returns a database's cached `DatabaseNotes`, or reads them if they have expired."""
         identity = self._seen_markers(markers).identity
         notes = self._notes.get(identity)
         if notes is None or clock.monotonic() >= notes.expires_s:
@@ -496,13 +518,17 @@ def _may_match(database: str, pattern: str) -> bool:
 
 
 def _distrusting(rule: Rule) -> Rule:
-    """Returns a copy without `trust_connection`. The constructor would refuse a `fresh` one."""
+    """Returns a copy of a rule without `trust_connection`, so that no marker check is trusted.
+
+    It bypasses the constructor, which refuses that setting together with `fresh`.
+    """
     other = copy(rule)
     object.__setattr__(other, "trust_connection", False)
     return other
 
 
 def _is_replica(member: Any, selector: Any) -> bool:
+    """Returns whether a read goes to a secondary, or to a router that may choose one."""
     is_routed = member.description.server_type in _ROUTERS and getattr(selector, "mode", None)
     return bool(is_routed) or not member.description.is_writable
 
@@ -553,7 +579,10 @@ async def _next_change(original: Hook, stream: Any) -> Any:
 
 
 def _withdraw(writes: _Writes) -> None:
-    """Ends writes that have changed nothing. Those that a reader may await still get markers."""
+    """Ends writes that have changed nothing.
+
+    If a reader may already be waiting for a write, that write stays and still gets its marker.
+    """
     for key, write in list(writes.by_database.items()):
         write.rolled_back()
         if not write.is_awaited:
@@ -576,7 +605,8 @@ async def _mark(
 ) -> None:
     """Writes the markers and ends the writes. Raises only if it is cancelled."""
     pending, writes.by_database = writes.by_database, {}
-    # After these errors, another request would only delay the application.
+    # After a lost connection or a cancellation, an attempt now would only delay the application.
+    # `marker_failed` retries in the background.
     failure = error if isinstance(error, ConnectionFailure) or _is_cancellation(error) else None
     primary = writes.member.description.address if writes.may_be_lost and not error else None
     for (database, _), write in pending.items():

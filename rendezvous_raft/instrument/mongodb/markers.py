@@ -8,6 +8,9 @@ a time before which all writes count as visible.
 A writer stores a horizon before it deletes the markers that the horizon covers. So a member that
 has a write always shows one of the two. For example, a message arrives after two hours, and
 `find_markers` misses its marker. `explain` then finds a later horizon, and the read goes ahead.
+
+`instrumentor.py` and `checkpoint_writer.py` call this module after writes and before reads. The
+coroutines also serve synchronous clients, because `resolved` awaits only what is awaitable.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ from rendezvous_raft.tracking.writes import ServerClock
 
 NOTES_S = 60.0
 """How often a writer reads a database's notes. That takes two round trips, too many for each write.
-It must recur, because the deletion of old markers follows it."""
+The reading must recur, because it also triggers the deletion of old markers."""
 NOTES_MAX = 100
 """Bounds the answer to the query for notes. A database normally has only a few."""
 _BAD_VALUE = 2
@@ -53,13 +56,17 @@ class DatabaseNotes:
     """What a writer remembers about a database for `NOTES_S`: its notes and its primary's clock."""
 
     ids: list[str] = field(default_factory=list)
+    """The `_id` of each note, which is also its whole content."""
     clock: ServerClock = field(default_factory=ServerClock)
     expires_s: float = 0.0
     is_tidy: bool = False
     """Whether writes can skip `MarkerCollection.tidy` until the notes expire."""
     needs_journal: bool = False
-    """Whether a majority may need the primary's journal, which is otherwise synced only every
-    100 ms. Two secondaries that vote are a majority without it, and they sync at once."""
+    """Whether majority reads see a marker only after the primary has synced its journal.
+
+    That is the case with one or two members. Unless a write asks for a sync, the primary syncs only
+    every 100 ms. With more members, the secondaries form a majority, and they sync at once.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +82,11 @@ class MarkerCollection:
     session: Any = None
     """The application's `ClientSession`, if the marker check must use that session's snapshot."""
     collection: str | None = None
-    """In a snapshot: the collection that is read, in whose documents a shim stores its markers."""
+    """For a read in a snapshot, the collection that the application reads.
+
+    The SDK's MongoDB shim stores its markers in the application's documents, so the check searches
+    that collection too.
+    """
     journals: bool = False
     """Whether a write waits for the member's journal. See `DatabaseNotes.needs_journal`."""
 
@@ -103,7 +114,11 @@ class MarkerCollection:
         return found
 
     async def explain(self, _: object, missing: Mapping[str, str]) -> dict[str, AbsenceReason]:
-        """Returns why each marker is missing, such as lag or deletion, given its origin."""
+        """Returns why each marker is missing, such as lag or deletion.
+
+        `missing` maps each branch id to its *origin*, the identity of the database that was
+        written.
+        """
         notes = await self._notes()
         return self.origin(notes).explain(missing, horizon.latest(notes))
 
@@ -122,7 +137,10 @@ class MarkerCollection:
         await self._command({"ping": 1})
 
     async def read_notes(self) -> DatabaseNotes:
-        """Returns what a writer needs. The write itself reports a member that does not answer."""
+        """Reads the notes and the member's clock.
+
+        Ignores pymongo's errors, because the write that follows reports an unreachable member.
+        """
         notes = DatabaseNotes(expires_s=clock.monotonic() + NOTES_S)
         try:
             notes.ids = await self._notes()
@@ -136,7 +154,11 @@ class MarkerCollection:
         return notes
 
     async def tidy(self, notes: DatabaseNotes) -> None:
-        """Stores the notes that are due, and deletes some markers behind the horizon."""
+        """Stores a missing id of the data, and deletes a batch of old markers if that is allowed.
+
+        The note `MONGODB_HORIZON_ALLOWED` allows it, and says that the monitors understand
+        horizons.
+        """
         notes.is_tidy = True
         try:
             if not horizon.origin_ids(notes.ids):
@@ -148,6 +170,7 @@ class MarkerCollection:
             _log.warning("Old markers in %s are not deleted: %s", self.database, error)
 
     async def _delete_some(self, notes: DatabaseNotes) -> int:
+        """Raises the horizon if due, deletes a batch of older markers, and returns their number."""
         now_ms, latest = notes.clock.now_ms(), horizon.latest(notes.ids)
         if horizon.is_due(latest, now_ms):
             await self._delete(horizon.superseded(notes.ids))
@@ -204,6 +227,7 @@ class MarkerCollection:
             options = {"session": session, "client": client, "publish_events": False}
             return used.command(self.database, command, preference, **options)
 
+        # `suppress` keeps the instrumentation from treating this command as the application's.
         with suppress():
             if connection is not None:
                 return await resolved(send(connection))

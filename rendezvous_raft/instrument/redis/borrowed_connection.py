@@ -1,14 +1,16 @@
 """Sends Rendezvous's commands on the application's Redis connection, without disturbing it.
 
 A marker must follow its write on the same connection, and a marker check must ask the server that
-will answer the read. So both borrow the application's connection.
+will answer the read. So `instrumentor.py` borrows the application's connection for both.
 
 Redis matches answers to commands only by their order. The answer to every added command must
 therefore be read before the application reads its next one, or else the connection must be closed.
 For example, if a task is cancelled while the `OK` for a marker is in flight, `receive` disconnects.
 Otherwise the application's next `GET` would return that `OK`.
 
-The coroutines serve both synchronous and asyncio connections. See `tracking/sync_async.py`.
+The coroutines serve both synchronous and asyncio connections. `resolved` awaits a result only if it
+is awaitable. On a synchronous connection nothing suspends, so `run_now` can run the coroutine
+without an event loop.
 """
 
 from __future__ import annotations
@@ -24,11 +26,15 @@ from rendezvous_raft.instrument.redis.commands import Command, name_of, text, wo
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 _IN_DATABASE = "redis.call('SELECT', ARGV[1]) return redis.call(unpack(ARGV, 2))"
-"""The SELECT of a script ends with the script, so the connection keeps its database."""
+"""A Lua script that runs one command in another database, and returns the command's answer.
+
+The SELECT of a script ends with the script, so the connection keeps its database.
+"""
 _OCCUPYING = frozenset(
     {"MONITOR", "MULTI", "PSUBSCRIBE", "PSYNC", "QUIT", "SSUBSCRIBE", "SUBSCRIBE", "SYNC"}
 )
 _MODAL = _OCCUPYING | {"CLIENT", "DISCARD", "EXEC", "RESET", "SELECT"}
+"""The commands that can change a `ConnectionMode`."""
 
 
 class ConnectionOccupied(redis.RedisError, RuntimeError):
@@ -108,7 +114,7 @@ class BorrowedConnection:
         return self.socket is not None
 
     def addressed(self, command: Command, database: int | None) -> Command:
-        """Returns a command that runs in a database. None: that of the connection's settings."""
+        """Returns a command that runs in `database`, or for None in the configured database."""
         database = self.database if database is None else database
         if database == self.database and not self.mode.has_selected:
             return command
@@ -173,7 +179,7 @@ class CommandAppender(_ConnectionProxy):
 
     @staticmethod
     def fits(connection: Any) -> bool:
-        """Returns False if the connection does more than send a command, such as caching."""
+        """Returns whether commands can be added, which needs redis-py's plain `send_command`."""
         name = getattr(connection.send_command, "__qualname__", "")
         return name == "AbstractConnection.send_command"
 
@@ -226,6 +232,7 @@ def _pack(commands: Sequence[Command]) -> bytes:
 
 
 def _without_cache(connection: Any) -> Any:
+    """Returns the real connection behind the wrapper of redis-py's client-side cache."""
     return getattr(connection, "_conn", connection)
 
 

@@ -1,18 +1,20 @@
 """Finds the primary behind a Redis connection, and commits checkpoints there.
 
-A checkpoint is a marker without data. A replica that has the checkpoint also has every earlier
-write, which is the evidence that a fresh read needs. That holds only for the replica's own primary.
-So the writer compares their answers to `INFO replication`, and asks the primary again in the
-checkpoint's packet.
+A *fresh read* must see everything that was committed before its request began. For such a read,
+`tracking/checkpoints.py` asks `RedisCheckpointWriter` for a *checkpoint*, a marker without data. A
+replica that has the checkpoint also has every earlier write, but only if the checkpoint comes from
+the replica's own primary. So the writer compares the replication ids (`Role.histories`) of both
+servers, and repeats `INFO replication` in the checkpoint's packet to notice a failover.
 
 For example, a fresh read goes to a replica that names 10.0.1.20:6379 as its primary. The writer
-connects there with the login of the application's pool for that address, advances a counter, and
-keeps the connection for the next checkpoint. If that fails, it tries the addresses of the
-application's other pools, and then the rule's `primary`.
+connects there with the login of the application's pool for that address. It raises a *counter*, the
+key that serves as a marker in Redis, and keeps the connection for the next checkpoint. If that
+fails, it tries the addresses of the application's other pools, and then the rule's `primary`.
 
-Rendezvous opens that connection itself, so it takes no place in a pool and has its own time limit.
-The connection blocks, so with asyncio a thread uses it: a connection for asyncio would end with its
-event loop. The limit applies to each answer, so a login at a distant primary may take longer.
+Rendezvous opens that connection itself, outside of any pool and with its own timeout. The timeout
+applies to each answer, so a login at a distant primary may take longer in total. The connection is
+synchronous, because an asyncio connection would end with its event loop. So `run_now` runs its
+coroutines without a loop, and an asyncio application does that in a thread.
 """
 
 from __future__ import annotations
@@ -55,6 +57,11 @@ class _PrimaryConnection:
     role: Role = field(default_factory=Role)
 
     async def commit(self, rule: Rule) -> str:
+        """Commits a checkpoint and returns its branch id. Raises if the primary has changed.
+
+        `note_answer` tells the waiting reads that the primary is alive, so that they keep waiting.
+        `note_primary` records which primary has the checkpoint, so that a failover is noticed.
+        """
         borrowed, place = BorrowedConnection(self.connection), MarkerPlace.of(rule)
         history = history_of(f"{self.role.histories[0]}/{borrowed.database}")
         await history.origin(borrowed, place, self.role)  # deletes old counters
@@ -87,6 +94,7 @@ class RedisPrimaries:
     pools: WeakValueDictionary[int, Any] = field(default_factory=WeakValueDictionary)
     """The application's pools, connected or not. They supply addresses and logins."""
     idle: dict[Hashable, _PrimaryConnection] = field(default_factory=dict)
+    """The connections that have committed a checkpoint, kept for the next one."""
 
     def close(self) -> None:
         """Closes the idle connections. After a fork, redis-py leaves them open for the parent."""
@@ -116,7 +124,7 @@ class RedisCheckpointWriter:
     async def is_primary(self, _rule: Rule) -> bool:
         """Returns whether the call is sure to run on the primary, and so needs no checkpoint.
 
-        Only a call that writes is, because a proxy can send a read elsewhere without any sign.
+        Only a call that writes is sure to, because a proxy can silently send a read to a replica.
         """
         return self.is_write
 
@@ -130,7 +138,11 @@ class RedisCheckpointWriter:
         silent: set[str] = set()
 
         def attempt(primary: _PrimaryConnection, reader: Role | None) -> str:
-            """Returns no id on failure. With `reader`, it first confirms the choice of primary."""
+            """Commits a checkpoint and returns its id, or records the failure and returns "".
+
+            With `reader`, the role of the read's server, it first checks that this server
+            replicates `primary`.
+            """
             borrowed = BorrowedConnection(primary.connection)
             try:
                 if reader is not None:
@@ -170,7 +182,7 @@ class RedisCheckpointWriter:
         raise NoCheckpoint.of_all(failures)
 
     def _candidates(self, rule: Rule, role: Role, timeout_s: float) -> Iterator[Any]:
-        """Yields connections that are not open yet, the most likely one first."""
+        """Yields an unopened connection to each possible primary, the most likely one first."""
         likely, database = role.primary or self.borrowed.address, self.borrowed.database
         routes: list[tuple[str, Any]] = []
         for pool in (*filter(None, [one() for one in self.known.pools.valuerefs()]), self.pool):
@@ -195,7 +207,8 @@ async def _role_of_primary(borrowed: BorrowedConnection, reader: Role) -> Role:
     role = Role.of(await borrowed.ask(("INFO", "replication")))
     if role.is_replica or not role.histories:
         raise NoCheckpoint("it is a replica")
-    # A promoted replica keeps the former id as its second one.
+    # A promoted replica keeps the former replication id as its second id. A reader that has lost
+    # the link to its primary may know only that former id.
     is_followed = role.histories[0] == next(iter(reader.histories), "")
     may_be_followed = reader.is_cut_off and not set(role.histories).isdisjoint(reader.histories)
     if not (is_followed or may_be_followed or borrowed.address == reader.primary):

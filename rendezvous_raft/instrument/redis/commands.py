@@ -68,9 +68,9 @@ _WITH_COUNTED_KEYS = {
 WRITES = frozenset(_CHANGING.split()) | {"MIGRATE", "MSETEX", "XGROUP"}
 """The commands that change keys. A test compares all of these tables with a server."""
 KEYS = {name: keys for names, keys in _WITH_SEVERAL_KEYS.items() for name in names.split()}
-"""Where the keys are among the words of a command. In all others, the first argument is the key."""
+"""The positions of the keys in commands with several keys. The default is the first argument."""
 COUNTED = {name: place for names, place in _WITH_COUNTED_KEYS.items() for name in names.split()}
-"""Where a command has the number of its keys, which follow it."""
+"""The position of the argument `numkeys` in commands that have one. The keys follow it."""
 BLOCKING = frozenset(
     {"BLMOVE", "BLMPOP", "BLPOP", "BRPOP", "BRPOPLPUSH", "BZMPOP", "BZPOPMAX", "BZPOPMIN"}
 ) | {"XREADGROUP"}
@@ -89,6 +89,7 @@ _ANY_KEY = frozenset(_READING_ANY_KEY.split())
 _REPEATABLE = READS - _ANY_KEY - {"MEMORY", "OBJECT", "TOUCH", "WATCH", "XREAD"}
 """The reads whose result may be discarded, because sending them again changes nothing."""
 _ANYWHERE = frozenset(_WITH_KEYS_ANYWHERE.split())
+"""The commands whose keys are not located exactly. Every argument counts as a possible key."""
 
 
 class CommandEffects(NamedTuple):
@@ -107,7 +108,7 @@ class CommandEffects(NamedTuple):
     may_block: bool = False
     """A command blocks, or is unknown."""
     is_unrepeatable: bool = False
-    """A command does more than read the keys that it names."""
+    """A command does more than read the keys that it names, so it must not be sent twice."""
 
 
 def effects_of(commands: Sequence[Command]) -> CommandEffects:
@@ -132,6 +133,7 @@ def keys_of(commands: Iterable[Command], *, written: bool) -> Iterator[str]:
 def _effects_of(command: Command) -> CommandEffects:
     effects = _EFFECTS.get(name := name_of(command), _UNKNOWN)
     if effects.has_script:
+        # A script whose `numkeys` is 0 names no keys, so it may write any key.
         return effects._replace(writes_any=list(map(text, words_of(command)[2:3])) == ["0"])
     if effects.writes and name in _STORING:
         stores = any(text(one).upper() in {"STORE", "STOREDIST"} for one in words_of(command)[2:])

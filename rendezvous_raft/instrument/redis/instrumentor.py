@@ -14,8 +14,16 @@ For example, a request runs `SET post:1 hello` on the primary, and `GET post:1` 
 3. Otherwise the replica lags. The hook discards the result, waits in `tracking/reads.py`, and sends
    the read again. Redis reads never fall back to the primary.
 
-A Redis Cluster has no common order. Its writes are refused, or increment the metric of reads
-without evidence, unless a plain client uses the cluster's only shard.
+The shards of a Redis Cluster have no common order. So a write to a cluster is refused, or
+increments `rendezvous_reads_without_evidence_total`. The exception is a plain client on a cluster
+with only one shard.
+
+A `Session` is a request's state in this process, and a `Write` tracks the branches of one call. The
+*origin* of a write is a short text in the context that says which database has taken it. A
+*checkpoint* is a marker without data, which proves that a replica has all earlier writes.
+
+The same coroutines serve both kinds of client. `resolved` awaits a result only if it is awaitable,
+and `run_now` runs a synchronous client's coroutine without an event loop.
 """
 
 from __future__ import annotations
@@ -92,8 +100,9 @@ server."""
 _CHECKPOINT = "rendezvous_checkpoint"
 """The option with which `checkpoint` passes a list for its rules through redis-py."""
 _CHECKPOINTING = CommandEffects(writes_any=True, is_unrepeatable=True)
+"""The effects assumed for a checkpoint's PING, so that it gets a marker for each rule."""
 _UNPROVEN = object()
-"""Stands for the result of a read that has no evidence yet. None is a valid result."""
+"""Replaces the result of a read that may have missed a write. None would be a valid result."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,7 +114,7 @@ class RedisRule(Rule):
     marker_database: int | None = None
     """The database for the markers, which the monitors watch. None: that of the client."""
     marker_ttl: float = MARKER_TTL_S
-    """Seconds for which a counter outlasts its last write, if no horizon replaces it before."""
+    """Seconds after its last write at which a counter expires. Writers may delete it earlier."""
     _place: MarkerPlace = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -127,6 +136,7 @@ class _PeerState:
     # A proxy can send a connection's reads to another server without any sign. So even the
     # connection that has written must check for the markers.
     seen: SeenMarkers = field(default_factory=lambda: SeenMarkers(is_direct=False))
+    """The markers that this socket has seen, so that later reads need not check for them."""
     role: Role = field(default_factory=Role)
     asked_s: float = float("-inf")
     """When the connection last asked for `role`."""
@@ -139,6 +149,7 @@ class _Call:
     """One attempt of redis-py to execute a command or a pipeline."""
 
     store: Any
+    """The application's `Redis` or `Pipeline` object."""
     connection: Any
     commands: Sequence[Command]
     send: Callable[[Any], Any]
@@ -176,9 +187,9 @@ class RedisInstrumentor(OrderedInstrumentor):
     def __init__(self, rules: Iterable[Rule], **clients: Any) -> None:
         super().__init__(rules, **clients)
         self._peers: WeakKeyDictionary[object, _PeerState] = WeakKeyDictionary()
-        """By socket: behind one address, there may be several servers."""
+        """The state is kept for each socket, because one address may lead to several servers."""
         self._role_queries: defaultdict[str, RoleQuery] = defaultdict(RoleQuery)
-        """By address."""
+        """For each address, the object that asks whether its server is a primary or a replica."""
         self._used_on: set[tuple[str, str]] = set()
         """Pairs of a service and a server on which this process has used the service's keys."""
         self._primaries = RedisPrimaries()
@@ -187,7 +198,8 @@ class RedisInstrumentor(OrderedInstrumentor):
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
         """Yields the functions of redis-py to patch, each with its hook.
 
-        Most hooks also run outside of requests, because an earlier SELECT matters to a request.
+        `Always` makes a hook run outside of requests too. Most hooks need that, because an earlier
+        SELECT decides which database a request uses.
         """
         for client in (redis.client, redis.asyncio.client):
             yield client.Redis, "_send_command_parse_response", Always(self._command)
@@ -235,6 +247,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         return self._begin(call)
 
     def _begin(self, call: _Call) -> Any:
+        """Runs a call with the instrumentation, unless a `suppress()` block has turned that off."""
         before, after = track_mode(call.connection, call.commands)
         if is_suppressed():
             return call.send(call.connection)
@@ -245,10 +258,14 @@ class RedisInstrumentor(OrderedInstrumentor):
         return steps if call.is_async else run_now(steps)
 
     async def _execute(self, call: _Call, session: Session | None, after: ConnectionMode) -> Any:
-        """Waits for what a call reads, executes the call, and marks what it writes."""
+        """Waits for what a call reads, executes the call, and marks what it writes.
+
+        `after` is the mode that the call's own commands, such as MULTI, leave the connection in.
+        """
         borrowed, effects = call.borrowed, call.effects
         read, call.written = self._rules_for(call)
         self._sentinel.check(call.store.connection_pool, borrowed, call.commands)
+        # In observe mode, Rendezvous only reports stale reads. The report names the key's prefix.
         if self.reader.observes:
             keys = keys_of(call.commands, written=False)
             prefix, colon, _ = next(iter(keys), "").partition(":")
@@ -286,7 +303,10 @@ class RedisInstrumentor(OrderedInstrumentor):
         return await self._hide_markers(call, result) if effects.reads_any else result
 
     async def _count_read(self, call: _Call, named: list[Rule]) -> None:
-        """Counts a read that no request protects. `named` has the rules of the keys it names."""
+        """Counts an unprotected read of a replica in `rendezvous_reads_without_evidence_total`.
+
+        `named` has the rules for the keys that the read names.
+        """
         rules = self.select(call.borrowed.server) if call.effects.reads_any else named
         # A proxy may hang up on INFO, which would end a SELECT or a WATCH.
         if rules and call.borrowed.mode is DEFAULT_MODE and not call.is_watching:
@@ -384,7 +404,8 @@ class RedisInstrumentor(OrderedInstrumentor):
         if effects.writes_any:
             written = self.select(server)
         elif effects.has_script:
-            # A server that has only locks or queues may have no monitor that closes a branch.
+            # A script may write any key, but gets markers only for services that have used this
+            # server. A server with only locks or queues may have no monitor to close a branch.
             written = [one for one in self.select(server) if (one.service, server) in self._used_on]
         return read, written
 
@@ -412,7 +433,9 @@ class RedisInstrumentor(OrderedInstrumentor):
         peer.role, peer.asked_s = role, now_s
         if role.histories:
             peer.seen.identity = "" if role.is_replica else _identity(role, borrowed)
-        elif not peer.seen.identity:  # a failover ends the socket at least
+        elif not peer.seen.identity:
+            # The server names no replication id, so this socket gets a random identity.
+            # A failover ends the socket, and so changes the identity too.
             peer.seen.identity = ServerClock().ulid()
         return role
 
@@ -434,7 +457,8 @@ class RedisInstrumentor(OrderedInstrumentor):
                 raise ConnectionError(str(error)) from error
 
         async def explain(rule: Rule, missing: Mapping[str, str]) -> dict[str, AbsenceReason]:
-            # An earlier description may only prolong a wait. Any other reason could end the wait.
+            # The cached identity is trusted only if it says that the server lags, which just
+            # prolongs the wait. Any other reason could end the wait, so the server is asked again.
             place, lagging = MarkerPlace.of(rule), dict.fromkeys(missing, AbsenceReason.LAGGING)
             if place not in peer.data or peer.data[place].explain(missing, "") != lagging:
                 role = await self._role(borrowed, 0.0)
@@ -442,6 +466,7 @@ class RedisInstrumentor(OrderedInstrumentor):
             return peer.data[place].explain(missing, "")
 
         async def has_lost(rule: Rule, branch_ids: Sequence[str]) -> bool:
+            """Returns whether replication is unlikely to bring the missing markers."""
             role = await self._role(borrowed, ROLE_S)
             is_primary = bool(role.histories) and not role.is_replica
             return is_primary or await redis_markers.are_evicted(borrowed, rule, branch_ids)
@@ -469,6 +494,7 @@ class RedisInstrumentor(OrderedInstrumentor):
     def _command_in_cluster(
         self, original: Hook, store: Any, /, *command: Any, **options: Any
     ) -> Any:
+        """Refuses a cluster client's write to covered keys, or reports it if no rule may fail."""
         nodes = getattr(store, "cluster_client", getattr(store, "_client", store)).nodes_manager
         written = list(keys_of([command], written=True))
         servers = nodes.startup_nodes if written else ()
@@ -480,7 +506,10 @@ class RedisInstrumentor(OrderedInstrumentor):
         return original(store, *command, **options)
 
     def _count_write_to_cluster(self, rule: Rule) -> None:
-        """Counts a write as a read without evidence, because no later read will know of it."""
+        """Reports a write that gets no marker, because later reads cannot know that they miss it.
+
+        It increments `rendezvous_reads_without_evidence_total`, or adds to observe mode's report.
+        """
         if self.reader.observes:
             finding = observations.Finding.UNTRACKED
             observations.note(finding, rule.service, place_in_application(), NO_CLUSTER)
@@ -534,7 +563,7 @@ class _MarkerWriter:
         self.appender = CommandAppender(call.connection, _addressed(call.borrowed, self._steps))
 
     async def end_together(self, error: BaseException | None, *, is_rejected: bool) -> None:
-        """Takes the answers to the markers that `appender` has sent."""
+        """Reads the answers to the markers in the call's own packet, and ends the `Write`."""
         if is_rejected or not self.appender.is_sent:
             self.write.rolled_back()
         if not self.appender.is_sent:
@@ -550,6 +579,7 @@ class _MarkerWriter:
             await self._end(error, partial(_mark, self._borrowed, self._steps))
 
     async def _end(self, error: BaseException | None, mark: Callable[[], Any]) -> None:
+        """Completes the markers with `mark`, or schedules a retry. `error` is the call's error."""
         if error is not None and not self._borrowed.is_connected:
             self._identity = ""  # nothing was acknowledged, so a failover loses nothing
             self.write.marker_failed(error, self._on_new_connection())
@@ -557,7 +587,8 @@ class _MarkerWriter:
         try:
             await mark()
         except BaseException as failure:
-            # A server that was not known as a primary, and is a replica, has changed nothing.
+            # The server has turned out to be a replica and was not known as a primary, so the call
+            # cannot have written anything.
             if isinstance(failure, ReadOnlyError) and not self._identity:
                 self.write.rolled_back()
             self.write.marker_failed(
@@ -578,6 +609,7 @@ class _MarkerWriter:
         return partial(_mark_on_new_connection, self._pool, self._identity, steps)
 
     def _plan(self, *, uses_counter: bool) -> list[_Step]:
+        """Returns the commands that store and announce the markers, and repair after a flush."""
         steps: list[_Step] = []
         for rule, branch_id in self.write.markers:
             place = MarkerPlace.of(rule)
@@ -634,13 +666,14 @@ def _addressed(borrowed: BorrowedConnection, steps: list[_Step]) -> list[Command
 
 
 async def _check_marks(borrowed: BorrowedConnection, steps: list[_Step]) -> None:
+    """Reads the answers to the steps, and raises only if a marker itself has failed."""
     for answer, (_, _, is_proof) in zip(await borrowed.receive(len(steps)), steps, strict=True):
         if is_proof and isinstance(answer, Exception):
             raise answer
 
 
 def _is_answered(call: _Call, error: BaseException | None) -> bool:
-    """Returns whether redis-py has left no answer unread, unless it has disconnected."""
+    """Returns False if a failed call may have left unread answers on an open connection."""
     if error is None or isinstance(error, redis.ResponseError | redis.DataError):
         return True
     return isinstance(error, Exception) and not call.is_pipeline
@@ -661,6 +694,7 @@ def _is_rejected(call: _Call, error: BaseException | None) -> bool:
 
 
 def _was_caught_within(cause: BaseException, error: BaseException) -> bool:
+    """Returns whether `cause` was caught within the call that has raised `error`."""
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
     return cause.__traceback__ is not None and cause.__traceback__.tb_frame in frames
 

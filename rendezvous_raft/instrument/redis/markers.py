@@ -2,10 +2,11 @@
 
 A key for each write would fill the server's memory. So the marker of a write is a value of a
 *counter*, a key that many writes reuse. A branch id contains the counter's name and that value.
-`protocol/counters.py` has the format.
+`protocol/counters.py` has the format. `instrumentor.py` and `checkpoint_writer.py` call this
+module, and pass the connection to use as a `BorrowedConnection`.
 
 The invariant: a server whose counter has reached a value has every write that used this counter
-with that value or a lower one. Two rules keep it true:
+with that value or a lower one. Two rules ensure that:
 
 - A counter belongs to one process and serves one write at a time, so its values arrive in order.
 - A counter belongs to one *history*: one replication id of the primary. A failover can lose writes,
@@ -19,8 +20,11 @@ A counter is not tied to a connection, so an application that connects for each 
 more counters than one with a pool. Beside the counters, a server has three keys called *notes*:
 
 - a random id of the data, which helps to tell a lagging replica from an unrelated server;
-- the horizon, a time before which all writes count as visible, so that old counters can go;
-- the registry, which lists the counters by age.
+- the *horizon*, a time before which all writes count as visible, so old counters can be deleted;
+- the *registry*, which lists the counters by age.
+
+A context names each marker with its *origin*, a short text that says where the write went. The
+origin is made from the replication id, the database number and the random id.
 """
 
 from __future__ import annotations
@@ -53,7 +57,7 @@ owners, which bounds the server's memory."""
 SEQUENCE_BITS = 10
 """The low bits of a counter's value, which number its writes within one millisecond."""
 STREAM_ENTRIES_MAX = 1_000
-"""Bounds the memory of the monitors' change feed. Their probes find the markers that it drops."""
+"""Bounds the stream that announces markers to monitors. Monitors find trimmed ones by polling."""
 HISTORIES_MAX = 1_000
 """How many primaries a process remembers, which bounds its memory."""
 
@@ -81,7 +85,7 @@ class Role(NamedTuple):
     """Its replication id, and the one before a failover. Empty: the server does not say."""
     is_replica: bool = False
     is_cut_off: bool = False
-    """Whether it is a replica without a link, whose primary may have begun another history."""
+    """Whether the server is a replica whose link is down. Its primary may have a newer history."""
     primary: str = ""
     """`host:port` of the server that a replica follows."""
     has_info: bool = False
@@ -116,9 +120,11 @@ class RoleQuery:
         self._backoff, self._has_answered = Backoff(), False
 
     async def ask(self, borrowed: BorrowedConnection) -> Role:
-        """Returns the answer, or an empty role. It may connect again."""
+        """Returns the server's role, or an empty role if INFO fails. May reconnect."""
         if self._backoff.is_active:
             return Role()
+        # `borrowed.loss` is the error that last broke the connection. If it changes, the latest
+        # command has broken the connection.
         loss, role = borrowed.loss, await Role.ask(borrowed)
         is_frozen = self._has_answered and isinstance(borrowed.loss, redis.TimeoutError)
         if borrowed.loss is not loss and not is_frozen:
@@ -170,7 +176,7 @@ class PrimaryHistory:
         self._idle: list[MarkerCounter] = []
         self._backoff = Backoff()
         self._notes: dict[MarkerPlace, tuple[str, float]] = {}
-        """The origin of writes, and when to ask again."""
+        """For each place, the origin of its writes, and when to read its notes again."""
 
     def take(self, now_ms: int) -> MarkerCounter:
         """Returns a counter that no write uses. The time is that of `clock`."""
@@ -247,7 +253,7 @@ class PrimaryHistory:
 
 @lru_cache(HISTORIES_MAX)
 def history_of(_identity: str) -> PrimaryHistory:
-    """Returns the history of a primary's `SeenMarkers.identity`.
+    """Returns this process's state for a primary, given its replication id and database.
 
     Two threads may each create one, which is harmless because they share no counter.
     """
@@ -261,17 +267,17 @@ its connection, and the next connection must still restore the same id after a f
 
 
 def origin_command(place: MarkerPlace, origin: str) -> Command:
-    """Returns the command that stores a missing id of the data: the origin's, or a new one.
+    """Returns the command that stores the data's random id, unless the server has one.
 
-    Without INFO, only this id tells a lagging replica from another shard, so it must outlast a
-    flush.
+    The id comes from `origin` if that has one, and is new otherwise. Without INFO, only this id
+    tells a lagging replica from another shard, so the same id must be restored after a flush.
     """
     stored = origin.rpartition(".")[2] or _random_digits(ID_LENGTH)
     return "SET", place.prefix + counters.ORIGIN, stored, "NX"
 
 
 def lone_marker(branch_id: str, place: MarkerPlace) -> Command:
-    """Returns the command for a marker that proves only its own write, on whichever primary."""
+    """Returns the SET of a marker with its own key. Unlike a counter, it is safe on any primary."""
     return "SET", marker_key(branch_id, place.prefix), clock.time_ns() // 10**6, "EX", place.ttl_s
 
 
@@ -297,11 +303,12 @@ async def find_markers(
 
 
 async def are_evicted(borrowed: BorrowedConnection, rule: Any, branch_ids: Sequence[str]) -> bool:
-    """Returns whether the server has had the counters of all these writes, and has none of them.
+    """Returns whether the server has evicted the counters of all these writes.
 
-    Without this question, each such read would wait for its whole timeout. The registry does not
-    expire, so it outlasts the counters. The answer is no evidence for a read: a later write may
-    have set a counter again on the primary.
+    A counter was evicted if the registry, which never expires, lists it and its key is missing.
+    Without this check, each read of such a write would wait for its whole timeout. True does not
+    prove that the server has the writes, because a later write may have set the counter again on
+    the primary.
     """
     place = MarkerPlace.of(rule)
     names = {one[-counters.NAME_LENGTH :] for one in branch_ids}

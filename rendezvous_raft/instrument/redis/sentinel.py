@@ -4,10 +4,12 @@ A rule can list addresses, but under Sentinel the application does not choose th
 or a replaced machine, a write can get no marker, and a read can skip its marker check.
 
 An application may also use Sentinel for data that it leaves unprotected on purpose, such as a task
-queue on a primary. So only these calls to an uncovered server are counted and logged:
+queue on a primary. The instrumentor passes each call to `check`, but only these calls to an
+uncovered server increment `rendezvous_reads_without_evidence_total` and cause a warning:
 
 - a read through `slave_for` whose keys and database number match a rule;
-- any call, once a rule has covered another server of the same group.
+- any call, once a rule has covered another server of the same *group*, which is a primary and its
+  replicas under one Sentinel service name.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ _log = Logger(__name__)
 
 
 class SentinelCoverage:
-    """Compares the servers that Sentinel chooses with an instrumentor's rules. Sends nothing."""
+    """Compares the servers that Sentinel chooses with the rules, without any command to Redis."""
 
     def __init__(self, instrumentor: OrderedInstrumentor) -> None:
         self._instrumentor = instrumentor
@@ -41,7 +43,7 @@ class SentinelCoverage:
         """For each `Sentinel` client, the groups and databases in which a rule has applied."""
 
     def check(self, pool: Any, connection: BorrowedConnection, commands: Sequence[Command]) -> None:
-        """Counts a call that is about to use an uncovered server, if Sentinel has chosen it."""
+        """Reports a call if Sentinel has connected it to a server that no rule covers."""
         sentinel = getattr(pool, "sentinel_manager", None)
         if sentinel is None or not connection.is_connected:  # Connecting chooses the server.
             return
@@ -57,6 +59,7 @@ class SentinelCoverage:
     def _reads_rule_data(self, commands: Sequence[Command], database: int) -> bool:
         """Returns whether a rule would protect these reads if it listed the server's address."""
         rules = self._instrumentor.active_rules
+        # A command such as SCAN may read any key, so every rule could apply to it.
         if not effects_of(commands).reads_any:
             rules = self._instrumentor.matching(keys_of(commands, written=False))
         patterns = (one.partition("/")[2] or "*" for rule in rules for one in rule.servers)
