@@ -1,19 +1,25 @@
 """Finds the primary of a SQL replica, and commits checkpoints there.
 
-A checkpoint is a marker without data. A replica that shows it also has every earlier commit, which
-is the evidence for a fresh read. `tracking/checkpoints.py` decides when a read needs one.
+A *fresh read* must see all earlier commits, including those of other requests. So it waits for a
+*checkpoint*, which is a marker without data: a replica that shows the checkpoint also has every
+earlier commit. Before such a read, `tracking` calls `is_primary` to learn whether the read needs a
+checkpoint, and then `commit`. `fallback/read.py` searches the same servers with `rival_of`.
 
 The invariant is that a checkpoint never goes to a server that follows another one, because a
 writable replica would show the checkpoint at once. A wrong choice among real primaries is safe: the
 replica never shows that checkpoint, so the read times out.
 
 For example, an application has two shards, and reads the replica of the second. `commit` connects
-to each *candidate* among the application's servers, and drops the replicas. The replication proof
-rules out the first primary and confirms the second, which gets all checkpoints for `CHOICE_S`.
+to each *candidate*, a server that may be the primary, and drops the replicas.
+`replication_proof.py` compares the remaining candidates with the reader's server. That rules out
+the first primary and confirms the second, which gets all checkpoints for `CHOICE_S`. A rule can
+also name servers: `pairs` lists primaries with their replicas, and `primary` adds a candidate.
 
 A checkpoint runs on a connection from `pool/primary_pool.py`, so it joins no transaction of the
-application. That connection comes from the application's factory for the primary, because the
-replica's user often may not write. No statement of the application ever runs on it.
+application. A *factory* opens that connection: a Django database, a SQLAlchemy engine, or a
+`RepeatedCall` of a driver's `connect`. A `Target` is an address with a factory, normally the
+application's factory for that address, because the replica's user often may not write. A server's
+*identity* is a text that tells it from other servers, even behind one address.
 
 A waiting server process does not notice that its client has gone, so checkpoints that time out
 could fill the server. Therefore a checkpoint waits for no synchronous standby of PostgreSQL, the
@@ -60,17 +66,14 @@ from rendezvous_raft.tracking.sources import AbsenceReason, NoCheckpoint, SeenMa
 from rendezvous_raft.tracking.sync_async import run_now
 
 CHOICE_S = 5.0
-"""How long a process relies on what it knows about a server's role. Asking takes more statements
-than a checkpoint does, but reads must be fresh again soon after a failover."""
+"""How long a process remembers that a server is a primary. Checking again takes more statements
+than a checkpoint does, but the process must find the new primary soon after a failover."""
 LOCK_S_MAX = 3_600
 """The longest wait of a checkpoint for a lock. Servers refuse very large limits."""
 NAME_MS = 60_000
-"""The time in the id of a PostgreSQL checkpoint is rounded up to this, so that all processes
-compute the same id. The horizon needs a time in each id."""
+"""The time in the id of a PostgreSQL checkpoint is rounded up to a multiple of this, so that all
+processes compute the same id. Each id needs a time, because markers are deleted by their age."""
 
-# The number of finished transactions is the server's position, and ends the id of a checkpoint. If
-# the checkpoint of the previous position is visible, only that checkpoint has finished since. It
-# then serves again, for all processes, and an idle database gets no further write.
 _SHARED_CHECKPOINT = """WITH ids AS (
   SELECT head || upper(lpad(to_hex(ended & 68719476735), 9, '0')) AS this,
     head || upper(lpad(to_hex((ended - 1) & 68719476735), 9, '0')) AS previous
@@ -82,14 +85,23 @@ _SHARED_CHECKPOINT = """WITH ids AS (
 ), added AS (
   INSERT INTO {table} (branch_id) SELECT this FROM chosen WHERE found IS NULL ON CONFLICT DO NOTHING
 ) SELECT coalesce(found, this), set_config('synchronous_commit', 'local', true) FROM chosen"""
+"""Returns the id of a checkpoint that follows all commits, and inserts one only if necessary.
+
+The id has three parts: `head` (the service and the rounded time), seven hexadecimal digits of the
+server's start time, and nine of the number of finished transactions (the mask is 16**9 - 1).
+Suppose that n transactions have finished, and the checkpoint for n - 1 exists. Then the last
+transaction was that checkpoint's own, so all processes can reuse it, and an idle database gets no
+further write.
+"""
 _POSITION = (
     "SELECT txid_current_snapshot()::text,"
     " encode(timestamptz_send(pg_postmaster_start_time()), 'hex')"
 )
-"""Tells whether the last checkpoint still serves. On a quiet primary, planning the statement above
-would cost more than the rest of a fresh read, and asyncpg and poolers plan it each time."""
+"""Returns the current snapshot and the server's start time, which tell whether the last checkpoint
+can be reused. On a quiet primary, planning `_SHARED_CHECKPOINT` would cost more than the rest of a
+fresh read, and it is planned each time with asyncpg or behind a pooler."""
 _PREPARED = "rendezvous_checkpoint"
-# Both return a row for each statement on the markers that is stuck.
+# Both queries return a row for each statement on the marker table that has run for `seconds`.
 _STUCK_IN_POSTGRES = f"""SELECT pid::text
 FROM pg_catalog.pg_stat_activity WHERE datname = current_database() AND state = 'active'
   AND (query ~
@@ -103,7 +115,8 @@ FROM information_schema.processlist WHERE db <=> DATABASE() AND time >= ROUND({{
 ResultT = TypeVar("ResultT")
 _Step = Callable[["_Candidate"], Awaitable[ResultT]]
 _DOUBTFUL, _POSSIBLE, _PROVEN = range(3)
-"""How likely a candidate is the primary of the reader's server."""
+"""The ranks of a candidate: the replication proof has failed or could not run, has given no result,
+or has shown that the reader's server follows the candidate."""
 _is_bad_login = re.compile("authentication failed|Access denied for .*using password").search
 """Recognises a rejected user or password by the message, because libpq gives no error code."""
 _NO_DATABASE = {1044, 1049, "3D000"}
@@ -123,10 +136,10 @@ class _NoMarkers(NoCheckpoint):
 
 
 class SqlCheckpointWriter:
-    """The `CheckpointWriter` for one read. What outlasts the read is in `KnownPrimaries`.
+    """Commits checkpoints for one read. `KnownPrimaries` keeps the findings for later reads.
 
     Args:
-        owner: The instrumentor.
+        owner: The object that has hooked the driver, and keeps the state of the process.
         link: The application's connection, on which the read runs.
         internal: Runs Rendezvous's statements on that connection.
         identify: Asks that connection for its server's identity.
@@ -142,15 +155,19 @@ class SqlCheckpointWriter:
         self._owner, self._link, self._internal, self._identify = owner, link, internal, identify
         self._known, self._tracked = owner.primaries, owner.tracked(link)
         self.key = self._tracked.address
+        """The address of the reader's connection. Reads with the same key share checkpoints."""
         self._timeout_s = 0.0
         self._tried: set[tuple[str, str]] = set()
-        """Each server and user whose login has got an answer."""
+        """Each server and user whose login was accepted or refused, or whose connections were all
+        busy. `_untried` uses this to avoid a second login."""
 
     async def is_primary(self, rule: Rule) -> bool:
         """Returns whether the read itself goes to a primary, and so needs no checkpoint."""
         if not await self._follows_nobody(rule):
             return False
         is_named_replica = replication_proof.is_named_as_replica(rule, self.key)
+        # The server looks like a primary, but `pairs` may call it a replica. That doubt does not
+        # apply to a server that a fallback has proven to be the primary (`seen.is_primary`).
         if is_named_replica and not self._tracked.peer.seen.is_primary:
             if await self._has_named_primary(rule):
                 return False
@@ -160,8 +177,9 @@ class SqlCheckpointWriter:
     async def _has_named_primary(self, rule: Rule) -> bool:
         """Returns whether the primary that `pairs` names is another server, and takes writes.
 
-        The reader's server then needs that primary's checkpoint. A replica that only hides its
-        role will show the checkpoint. A promoted one will not, so its reads get counted.
+        The reader's server then needs that primary's checkpoint. A replica that only hides its role
+        will show the checkpoint. A promoted one will not, so its reads time out, and fail or
+        increment `rendezvous_reads_without_evidence_total`.
 
         After a failover, the former primary may stay silent for good. Only the first read waits
         for it, and further attempts run in the background.
@@ -184,7 +202,10 @@ class SqlCheckpointWriter:
         return False
 
     async def _ask_named(self, rule: Rule, named: NamedPrimary, targets: list[Target]) -> None:
-        """Updates `named`. Sends nothing on the application's connection."""
+        """Asks the primary that `pairs` names whether it takes writes, and updates `named`.
+
+        This can run in the background, because it sends nothing on the application's connection.
+        """
         identity, began_s = self._tracked.peer.seen.identity, clock.monotonic()
         answer, is_silent, self._timeout_s = False, False, checkpoints.ANSWER_S
         for target in self._untried(targets):
@@ -203,24 +224,34 @@ class SqlCheckpointWriter:
         named.until_s = clock.monotonic() + (CHOICE_S if answer else 0.0)
 
     async def _follows_nobody(self, rule: Rule) -> bool:
-        """Returns whether the reader's server takes writes, and shows no sign of a source."""
+        """Returns whether the reader's server takes writes, and seems to replicate no other."""
         internal, seen, known = self._internal, self._tracked.peer.seen, self._known
-        if seen.is_primary:  # A fallback can lead to one of several primaries.
+        # A read that has fallen back is on a primary. But Galera has several primaries, and each
+        # one can lag behind the others.
+        if seen.is_primary:
             return not (internal.dialect.is_mysql and (await internal.facts()).is_galera)
         facts = await internal.facts()
         if facts.may_lag or not facts.identity:
             return False
         if internal.dialect.is_mysql:
-            seen.identity = ""  # its connections outlast a switchover
+            # Forget the identity, because a connection stays open when its server becomes a
+            # replica.
+            seen.identity = ""
         await self._identify()
         if seen.is_pooled:
+            # Only a writable server reports an identity. A pooler that has led to a replica once
+            # may do so for any read. (`fatal` means that the query has lost the connection or the
+            # transaction.)
             if not (seen.identity or internal.fatal):
                 known.with_replicas.add(self.key.server)
             if self.key.server in known.with_replicas:
                 return False
-        if not seen.identity:  # in PostgreSQL, also for a read-only transaction
+        # A PostgreSQL primary also reports no identity within a read-only transaction.
+        if not seen.identity:
             return await _takes_writes(internal)
         now_s = clock.monotonic()
+        # A MySQL replica can be writable, so ask for its replication too. Skip that if the query
+        # would make the application's transaction take its snapshot before the wait.
         if internal.dialect.is_mysql and now_s >= known.independent_until_s.get(seen.identity, 0):
             if await internal.would_fix_snapshot():
                 return False
@@ -258,9 +289,10 @@ class SqlCheckpointWriter:
     ) -> str:
         """Returns a server other than `primary` that the reader's server could follow, or "".
 
-        A fallback read asks this if only markers show whom its replica follows. Such a *rival*
-        takes writes, and `marker_query` finds the replica's newest marker there. A server that
-        cannot be asked counts as a rival too.
+        If the servers hide their replication, a fallback read relies on the fact that `primary` has
+        the replica's newest marker. That proves nothing if there is a *rival*: another writable
+        server on which `marker_query` finds that marker too. A server that cannot be asked counts
+        as a rival, unless it lacks the database or the marker table.
         """
 
         async def is_rival(one: _Candidate) -> bool:
@@ -269,10 +301,13 @@ class SqlCheckpointWriter:
             return is_other and bool(await one.internal.query(marker_query))
 
         self._timeout_s, known = timeout_s, {self.key.server, primary.address.server}
+        # By server: True if it is certainly no rival, and False if no attempt could tell.
         answers: dict[str, bool] = {}
-        # `init` always writes `primary`, and its rules may have come from another environment.
+        # Ignore the rule's `primary` unless fresh reads need it. `rendezvous init` always writes
+        # that setting, so it may name an unreachable server of another environment.
         for target in self._untried(self._candidates(rule, has_named=rule.fresh)):
-            # Behind one address for both servers, any other login may lead to a third one.
+            # Skip the replica and `primary`, unless they have the same address. The login then
+            # decides which server answers, so another login may reach a third server.
             if (server := target.address.server) not in known or len(known) == 1:
                 try:
                     if await self._on(target, is_rival):
@@ -301,6 +336,7 @@ class SqlCheckpointWriter:
         if not await self._internal.would_fix_snapshot():
             replica = await replication_proof.as_replica(self._internal, rule)
         best, best_rank = None, -1
+        # A login that has worked may be used again, so remember only those that have failed.
         self._tried &= {(one.address.server, one.factory.user) for one in failures}
         for target in self._untried(sorted(self._candidates(rule), key=order)):
             silent = {one.address[:2] for one in failures if failures[one].is_silent}
@@ -321,9 +357,10 @@ class SqlCheckpointWriter:
         return replication_proof.is_named(rule, primary=target.address, replica=self.key)
 
     def _untried(self, targets: Iterable[Target]) -> Iterator[Target]:
-        """Yields the targets, but no `RepeatedCall` of a login that a factory has just tried.
+        """Yields the targets, without each `RepeatedCall` whose server and user are in `_tried`.
 
-        Its password may be an expired token, and failed logins can lock an account.
+        A repeated call may use an expired token as its password, and failed logins can lock an
+        account.
         """
         for one in dict.fromkeys(targets):
             is_old = isinstance(one.factory, RepeatedCall)
@@ -331,8 +368,13 @@ class SqlCheckpointWriter:
                 yield one
 
     def _candidates(self, rule: Rule, *, has_named: bool = True) -> Iterator[Target]:
-        """Yields the rule's servers that the application knows, and then the rule's `primary`."""
+        """Yields the rule's servers that the application has configured or connected to.
+
+        With `has_named`, the address in the rule's `primary` setting follows. A server without a
+        usable factory gets the factories of the reader's connection.
+        """
         own, is_mysql = self.key, self._link.dialect.is_mysql
+        # The reader may know its database by a pooler's alias. `real` is the name on the server.
         real = self._owner.real_names.get(own.server, own.server).rpartition("/")[2]
         without_factory = []
         for address, factory in self._known.targets(own, is_mysql=is_mysql):
@@ -367,10 +409,15 @@ class SqlCheckpointWriter:
                 result = await replica.follows(ask, proof, is_named=is_pair)
                 return _PROVEN if result is ProofResult.FOLLOWS else _POSSIBLE
         except replication_proof.NotItsPrimary as error:
-            # Only a physical standby is ruled out. Others can get markers through a third server.
+            # A failed proof is final only for a physical standby. A logical replica can get markers
+            # through a third server, and a proxy may send reads and writes to different servers
+            # (`is_split`).
             is_logical = own.dialect.is_mysql or (await own.facts()).is_subscriber
             if not (is_logical or own.catalog.is_split):
                 raise NoCheckpoint(f"{server}: {error}") from None
+        # Without a proof, at least rule out an unrelated database. The *origin* identifies the data
+        # that a primary shares with its replicas. `explain` compares the candidate's origin with
+        # the reader's, and needs no real branch id for that.
         if not await own.would_fix_snapshot():
             origin = await self._on(target, lambda one: origin_of_write(one.internal, rule))
             if AbsenceReason.FOREIGN in (await explain(own, rule, {"": origin})).values():
@@ -390,7 +437,14 @@ class SqlCheckpointWriter:
         return asyncio.run_coroutine_threadsafe(self._on_connection(target, step), loop).result()
 
     async def _on_connection(self, target: Target, step: _Step[ResultT]) -> ResultT:
+        """Takes a connection from the pool, logs in if it is new, and runs a step on it.
+
+        Each `note_answer` tells the reads that wait for this checkpoint to keep waiting.
+        """
         (address, factory), timeout_s = target, self._timeout_s
+        # The role `CHECKPOINTS` keeps these connections apart from those for fallback reads.
+        # `account` gives each factory its own record of the connection limits, and `state` prefers
+        # a connection that is already set up for this timeout.
         login, apart = (address.server, factory.user), address._replace(role=CHECKPOINTS)
         wanted = Wanted(apart, factory, factory.is_async, account=factory, state=timeout_s)
         try:
@@ -436,6 +490,7 @@ class SqlCheckpointWriter:
         return False
 
     async def _run(self, primary: PrimaryConnection, step: _Step[ResultT]) -> ResultT:
+        """Runs a step, after any `_set_up` and `_admit` that the connection still needs."""
         link, owner = primary.link, self._owner
         if primary.state != self._timeout_s:
             await _set_up(primary, self._timeout_s)
@@ -458,6 +513,8 @@ class _Candidate(NamedTuple):
 
     async def require_writes(self, rule: Rule) -> str:
         """Returns the server's identity. Raises `NoCheckpoint` unless the server takes writes."""
+        # A proxy may send queries to a replica and writes to the primary. `reaches_primary` tests
+        # that with an empty INSERT. Without `insists`, it does not repeat a refused INSERT.
         if await _takes_writes(self.internal) or (
             self.primary.is_pooled and await self.internal.reaches_primary(rule, insists=False)
         ):
@@ -476,14 +533,19 @@ class _Candidate(NamedTuple):
     async def commit(self, rule: Rule) -> tuple[str, str]:
         """Commits a checkpoint, and returns the server's identity and the checkpoint's id.
 
-        Like any other write, a checkpoint also deletes some old markers.
+        If the marker table is due for a cleanup, `tidy` then deletes some old markers.
         """
         link, internal = self.primary.link, self.internal
         if link.dialect.is_mysql:  # An administrator can write to a server that became a replica.
             await self.require_writes(rule)
         facts = await internal.facts()
         schema, prefix = facts.schema(rule), branch_prefix(rule.service)
-        await origin_of_write(internal, rule)  # keeps the clock clear of the horizon
+        # The marker table stores a time, the *horizon*, and older ids count as visible without
+        # their markers. This call keeps `facts.clock` after that time, so readers do wait for the
+        # new id.
+        await origin_of_write(internal, rule)
+        # A shared checkpoint runs with the session's defaults, which must allow it to insert a
+        # marker (`may_mark`).
         if not link.dialect.is_mysql and facts.may_mark and facts.isolation == "read committed":
             branch_id = await self._commit_shared(rule, facts)
         else:
@@ -501,7 +563,9 @@ class _Candidate(NamedTuple):
         time_ms = (facts.clock.now_ms() // NAME_MS + 1) * NAME_MS
         head, schema = branch_prefix(rule.service) + horizon.as_digits(time_ms), facts.schema(rule)
         last, new_count = known.get((schema, rule.service), ("", 0))
-        if last and new_count <= 1:  # A busy database is not worth the second round trip.
+        # `new_count` says how many checkpoints in a row could not be reused. After two, the
+        # database is busy, and asking for its position first would only add a round trip.
+        if last and new_count <= 1:
             ((snapshot, started),) = await link.run(self.primary.planned_once(_POSITION))
             _, first_unfinished, running = snapshot.split(":")
             ended = int(first_unfinished) - (len(running.split(",")) if running else 0)
@@ -543,18 +607,23 @@ def _own_loop(_pid: int) -> asyncio.AbstractEventLoop:
 
 
 def _keep_late_login(primary: PrimaryConnection) -> None:
+    """Keeps a connection whose login has succeeded after its timeout, for the next checkpoint."""
     shared_pool.keep_late_login(primary)
     checkpoints.note_answer()
 
 
 async def _admit(primary: PrimaryConnection) -> None:
-    """Raises `BudgetExhausted` if the server is too full. Behind a pooler, it does not ask."""
+    """Has the pool accept a new connection. Raises `BudgetExhausted` if the server is too full.
+
+    The server is not asked how full it is behind a pooler, or if it has refused to say so before.
+    """
     if not (primary.is_pooled or primary.budget.is_hidden):
         try:
             await primary.check_usage()
         except Exception:
             if primary.has_expired or primary.link.status() is Status.LOST:
                 raise
+            # The server hides its usage, so assume that none of its connections is in use.
             primary.budget.is_hidden, primary.budget.share = True, 0.0
     shared_pool.admit(primary)
     checkpoints.note_answer()
@@ -564,7 +633,8 @@ async def _set_up(primary: PrimaryConnection, timeout_s: float) -> None:
     """Prepares a connection for checkpoints with this time limit."""
     link, primary.state = primary.link, timeout_s
     await primary.identify()
-    lock_s = math.ceil(min(timeout_s, LOCK_S_MAX)) + 1  # after the connection's time limit
+    # The client's timeout ends first. The server's limit then removes the abandoned statement.
+    lock_s = math.ceil(min(timeout_s, LOCK_S_MAX)) + 1
     if link.dialect.is_mysql:
         limits = f"lock_wait_timeout = {lock_s}, innodb_lock_wait_timeout = {lock_s}"
         await link.run("SET autocommit = 1" + ("" if primary.is_pooled else f", {limits}"))
@@ -580,7 +650,11 @@ async def _takes_writes(internal: InternalStatements) -> bool:
 
 @asynccontextmanager
 async def _writing(link: Link) -> AsyncGenerator[None]:
-    """Overrides a read-only default of PostgreSQL. A SET would stay in a pooler's connection."""
+    """Runs the block in a writable transaction of PostgreSQL, even if the default is read-only.
+
+    Changing the default with SET would affect the other clients of a pooler. For MySQL, `_set_up`
+    has made the session writable.
+    """
     if not link.dialect.is_mysql:
         await link.run(
             "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE; SET LOCAL synchronous_commit = local"

@@ -1,7 +1,9 @@
 """Checks whether the server of a SQL connection has the request's writes, before a query runs.
 
-`tracking/reads.py` decides when to check, wait or fall back, but knows no SQL. This module gives it
-a `Source`, whose functions query the marker table on the connection of the read.
+`call.py` and `fallback/read.py` use `SqlMarkerCheck` before they send a query. `tracking/reads.py`
+decides when to check, wait or fall back, but knows no SQL. This module gives it a `Source`, whose
+functions query the marker table on the connection of the read. The connection remembers the markers
+that it has found, and facts about its server, in `peer.seen`.
 
 The invariant: the server that has shown the markers is the server that answers the read. That is
 always true of a direct connection. But a pooler or a proxy can send each transaction to another
@@ -11,6 +13,9 @@ the handshake, a pooler is in between, and a check counts only within the transa
 For example, PgBouncer sends a check to replica A, which has the marker. The query might then go to
 replica B, which lags. So `_pin_server` begins a transaction, repeats the check in it, and leaves
 the transaction open for the query.
+
+At REPEATABLE READ, a transaction's first query *fixes* its snapshot: writes that arrive later stay
+invisible. A marker check is a query too, and must not fix the snapshot before the wait has ended.
 """
 
 from __future__ import annotations
@@ -53,9 +58,10 @@ class SqlMarkerCheck:
     """Runs the marker checks for one call of the application.
 
     Args:
-        owner: The instrumentor.
+        owner: The object that has hooked the driver, and keeps the state of the process.
         link: The connection of the read.
-        internal: Runs internal statements on that connection.
+        internal: Runs Rendezvous's statements on that connection. Its `facts` are the server's
+            cached answers about itself, such as whether it is read-only.
     """
 
     def __init__(self, owner: OwningInstrumentor, link: Link, internal: InternalStatements) -> None:
@@ -67,8 +73,9 @@ class SqlMarkerCheck:
 
     @classmethod
     def on(cls, owner: OwningInstrumentor, link: Link) -> SqlMarkerCheck:
-        """Returns the marker check for a connection that is not within a `Call`."""
+        """Returns the marker check for a connection on which no hooked driver method is running."""
         tracked = owner.tracked(link)
+        # Catch up with the driver: if a transaction has ended unnoticed, end its writes too.
         tracked.conclude(tracked.state.observe(link.status()))
         catalog = owner.catalog(link.dialect, tracked.address)
         return cls(owner, link, InternalStatements(link, tracked.state, catalog))
@@ -76,23 +83,31 @@ class SqlMarkerCheck:
     async def wait(
         self, rules: Sequence[Rule], snapshot: Snapshot | None, *, is_lazy: bool
     ) -> None:
-        """Returns when the server of the connection has the writes of the request.
+        """Waits until the server of the connection has the writes of the request.
+
+        If a rule fails open, this also returns without the writes, as it does after a timeout. The
+        read then increments `rendezvous_reads_without_evidence_total`.
 
         Args:
             rules: The rules for the data of the read.
             snapshot: The transaction's snapshot. None if each statement takes a new one.
-            is_lazy: Whether the read outlasts its call, or may write.
+            is_lazy: Whether Rendezvous must not wrap the statement in a transaction, because the
+                application fetches its rows later, or because it may write.
 
         Raises:
-            RendezvousError: The read has no evidence, and its rule fails closed.
+            RendezvousError: The server has not shown the writes, and the rule fails closed.
         """
         reader, is_async = self._owner.reader, self._link.is_async
         self._is_lazy, began_s = is_lazy, clock.monotonic()
+        # Another process may have committed a prepared transaction whose marker is still missing.
         if two_phase.pending:
             await two_phase.catch_up(current_session(), is_async=is_async)
         if reader.is_standalone and await self._internal.would_fix_snapshot():
             await self._wait_on_new_connection(rules)
         source = self.source(snapshot, hold=self._pin_server)
+        # A call that only prepares a query is not the final wait, unless it fixes the snapshot: the
+        # execution waits again. With `decides`, missing writes raise an error or increment the
+        # metric, and one read must not increment it twice.
         is_final = self._link.returns_rows or snapshot is not None
         decides = is_final or any(rule.on_timeout == "raise" for rule in rules)
         try:
@@ -106,6 +121,8 @@ class SqlMarkerCheck:
 
     async def check_ahead(self, rules: Sequence[Rule], session: Session) -> None:
         """Checks once without waiting, because no check can run later in a psycopg pipeline."""
+        # A `Session` is the state of one request. The read also needs the writes of the earlier
+        # requests that its context names, as a user's cookie does.
         requests = (session, *session.earlier.sessions) if session.earlier else (session,)
         known = {name: origin for one in requests for name, origin in one.markers.items()}
         for rule in rules:
@@ -116,6 +133,7 @@ class SqlMarkerCheck:
     def source(self, snapshot: Snapshot | None, **functions: Any) -> Source:
         """Describes the connection to `tracking`. `functions` are further fields of `Source`."""
         peer, state = self._tracked.peer, self._tracked.state
+        # Behind a pooler, markers count only in the transaction that has found them (`found_in`).
         if peer.seen.is_pooled and state.is_open and peer.found_in is not state.snapshot:
             peer.seen.found.clear()
             peer.found_in = state.snapshot
@@ -128,7 +146,7 @@ class SqlMarkerCheck:
             peer.seen,
             self._explain,
             has_lost=self._has_lost,
-            upstream=self.checkpoint_writer,  # users configure this name
+            upstream=self.checkpoint_writer,
             is_replica=self.is_replica,
             **functions,
         )
@@ -161,16 +179,19 @@ class SqlMarkerCheck:
         """Returns whether the server is known to apply the writes of another server."""
         facts = await self._internal.facts()
         if self._internal.catalog.known_facts is None:  # as in a pipeline, where no query can run
-            return self._tracked.address.role.endswith(" on")  # `in_hot_standby`
+            # `role` ends with the value of `in_hot_standby`, which PostgreSQL reports at the login.
+            return self._tracked.address.role.endswith(" on")
         return facts.may_lag
 
     async def identify(self) -> SeenMarkers:
         """Returns the markers seen on the connection, with the server's identity filled in.
 
-        Only a server that takes writes has an identity. The answer also reveals a pooler.
+        The identity is a text that tells one server from another. Only a server that takes writes
+        has one. The server's answer also reveals a pooler.
         """
         peer = self._tracked.peer
-        if not peer.seen.identity or peer.seen.is_pooled:  # a pooler outlasts a failover
+        # Behind a pooler, ask each time, because the connection stays open during a failover.
+        if not peer.seen.identity or peer.seen.is_pooled:
             peer.seen.identity = ""
             if rows := await self._internal.ask(self._link.dialect.identify):
                 peer.seen.identity = rows[0][1]
@@ -182,15 +203,20 @@ class SqlMarkerCheck:
         return SqlCheckpointWriter(self._owner, self._link, self._internal, self.identify)
 
     async def _explain(self, rule: Rule, missing: Mapping[str, str]) -> dict[str, AbsenceReason]:
-        """Returns why each marker is missing. `missing` has the origin of each branch."""
+        """Returns why each marker is missing: the server lags, has deleted it, or has other data.
+
+        `missing` maps each branch id to its *origin*, which identifies the database of the write.
+        """
         await self._identify_writer(list(missing))
         absent = await marker_table.explain(self._internal, rule, missing)
         lagging = {one: missing[one] for one in absent if absent[one] is AbsenceReason.LAGGING}
+        # Remember the markers whose primary this server seems not to replicate, as a restored copy
+        # does not.
         self._tracked.peer.seen.detached = await marker_table.detached(self._internal, lagging)
         return absent
 
     async def _has_lost(self, _rule: Rule, _branch_ids: Sequence[str]) -> bool:
-        """Returns whether the server replicates no other one, so that waiting cannot help.
+        """Returns whether missing markers will never arrive, as the server replicates no other.
 
         The answer for MySQL is always False, because most users may not see its replication.
         """
@@ -200,12 +226,16 @@ class SqlMarkerCheck:
         return takes_writes and await marker_table.subscribes_to_nothing(self._internal)
 
     async def _identify_writer(self, branch_ids: Sequence[str]) -> None:
-        """Finds out whether this is the server that has committed a write without its marker."""
+        """Asks for the server's identity if this process has committed a write without its marker.
+
+        The server that has committed such a write has the data, so a read there need not wait.
+        """
         if any(recent_writes.lacks_marker(one, recent_writes.server_of(one)) for one in branch_ids):
             await self.identify()
 
     def _own_markers(self) -> set[str]:
         # The receiver of a message may run in the sender's transaction, as eager tasks do.
+        """Returns the markers of the writes in the connection's open transaction."""
         return {one for write in self._tracked.writes.values() for _, one in write.markers}
 
     def _note_backend(self, backend: str) -> None:
@@ -223,7 +253,9 @@ class SqlMarkerCheck:
     async def _pin_server(self, rule: Rule, branch_ids: Sequence[str]) -> bool:
         """Behind a pooler, begins the read's transaction and repeats the marker check in it.
 
-        Returns False, after a rollback, if the server of that transaction lacks a marker.
+        Returns False, after a rollback, if the server of that transaction lacks a marker. Raises
+        `RuntimeError` if the connection cannot run a statement now, or if the read must not be
+        wrapped in a transaction.
         """
         link, peer, state = self._link, self._tracked.peer, self._tracked.state
         if not peer.seen.is_pooled or state.is_open or self.is_wrapped:
@@ -242,6 +274,8 @@ class SqlMarkerCheck:
                 query = link.dialect.marker_query(schema, batch, is_ordered=facts.is_ordered)
                 missing -= {row[0] for row in await link.run(query)}
             if missing:
+                # Old markers get deleted. Special rows of the marker table, the *notes*, store a
+                # time, the *horizon*, and older writes count as visible without their markers.
                 stored = [row[0] for row in await link.run(link.dialect.notes(schema))]
                 missing -= set(horizon.covered(missing, horizon.latest(stored)))
             is_pinned = not missing
@@ -255,10 +289,11 @@ class SqlMarkerCheck:
         return is_pinned
 
     async def _wait_on_new_connection(self, rules: Sequence[Rule]) -> None:
-        """Waits on another connection, because a check on this one would fix its snapshot.
+        """Waits on a new connection, if a marker check on this one would fix its snapshot.
 
-        The other connection may reach another server. So one final check in the application's
-        transaction still decides.
+        The first wait uses this connection, and finds out whether any check is needed. If so,
+        `find_markers` refuses to run it and sets `_was_refused`. The new connection may reach
+        another server, so the caller still checks once in the application's transaction.
         """
         reader, is_async = self._owner.reader, self._link.is_async
         await reader.wait(rules, self.source(None), is_async=is_async, decides=False)

@@ -9,6 +9,11 @@ lists both, each with the factory that can log in there. `checkpoint_writer.py` 
 is the primary, and notes that in `chosen`. `fallback/read.py` keeps a `Route` from `replica` to
 `default`, with the replication proof and the back-off after a failure. `RouteAttempts` holds what
 concerns only one request, so that one request's timeout does not stop the others.
+
+A *factory* is a Django database, a SQLAlchemy engine, or a `RepeatedCall` of a driver's `connect`.
+A *checkpoint* is a marker without data, which a reader commits on the primary to learn when its
+replica has caught up. A server's *identity* is a text that tells it from other servers, even behind
+one address. The *replication proof* shows that a replica follows a certain primary.
 """
 
 from __future__ import annotations
@@ -39,18 +44,23 @@ been stuck for most of an hour."""
 
 @dataclass(slots=True)
 class NamedPrimary:
-    """What a process knows about the server that `pairs` names as a writable replica's primary."""
+    """What a process knows about a server that the rule's `pairs` setting names as a primary.
+
+    The process asks that server if its supposed replica takes writes, and so may have been
+    promoted.
+    """
 
     takes_writes: bool = False
     until_s: float = -math.inf
-    """How long that answer holds."""
+    """Until when `takes_writes` is valid."""
     is_silent: bool = False
+    """Whether the last attempt has timed out. The next one then runs in the background."""
     backoff: Backoff = field(default_factory=Backoff)
 
 
 @dataclass(slots=True)
 class KnownPrimaries:
-    """The candidates for primaries that one instrumentor knows, and its findings about them."""
+    """The servers that may be primaries, and what the hooks have found out about them."""
 
     configured: Callable[[], Iterable[Factory]]
     """Returns the databases and engines of the application, the most likely primary first."""
@@ -59,16 +69,19 @@ class KnownPrimaries:
     independent_until_s: dict[str, float] = field(default_factory=dict)
     """By the identity of a MySQL server: until when it is known to follow no other server."""
     named: dict[tuple[Address, str], NamedPrimary] = field(default_factory=dict)
-    """By replica and service."""
+    """By replica and service: the state of the primary that the rule's `pairs` names."""
     with_replicas: set[str] = field(default_factory=set)
-    """The poolers that have led to a replica. No read through them counts as a primary's."""
+    """The poolers that have led to a replica. Any later read through them may reach a replica
+    too."""
     abandoned: set[str] = field(default_factory=set)
     """Each `Address.server` where a checkpoint that has timed out may still be waiting."""
     _calls: dict[tuple[Address, bool], RepeatedCall] = field(default_factory=dict)
     """The application's last login, by its address and by whether its driver uses asyncio."""
     _with_factory: dict[tuple[Address, bool], Factory] = field(default_factory=dict)
-    """The logins that a factory can repeat, so a new connection need not copy its arguments."""
+    """With the same keys: the Django database or SQLAlchemy engine that has made the login. While
+    that factory is usable, `note` need not copy the arguments of each new connection."""
     _samples: dict[tuple[str, str], tuple[float, list[str]]] = field(default_factory=dict)
+    """By identity and service: when the next sample is due, and the sampled markers."""
 
     def note(self, link: Link, address: Address | None = None) -> None:
         """Remembers a server to which the application has connected."""
@@ -86,7 +99,9 @@ class KnownPrimaries:
         """Yields the application's MySQL or PostgreSQL servers, for a reader at `own`."""
         for factory in (*self.configured(), *list(self._calls.values())):
             for one in factory.addresses() if factory.is_mysql == is_mysql else ():
-                # In MySQL, the database is a setting. In PostgreSQL, it can be a pooler's alias.
+                # In MySQL, any connection can select the reader's database. In PostgreSQL, the
+                # factory's name for the database stays if it is known, because it can be a pooler's
+                # alias.
                 takes_own = is_mysql or (factory.is_opaque and not one.database)
                 yield Target(one._replace(database=own.database) if takes_own else one, factory)
 
@@ -151,7 +166,7 @@ class Route:
         return primary if clock.monotonic() < until_s else None
 
     def note_proof(self, request: Session, replica: Hashable, primary: str | None) -> None:
-        """Notes the result of a proof. None: it has failed, and a later one may succeed."""
+        """Notes the identity of a replica's proven primary, or with None that there is no proof."""
         attempts, now_s = self.attempts_of(request), clock.monotonic()
         proven = {key: one for key, one in self.proven.items() if now_s < one[1]}
         if primary is None:

@@ -1,8 +1,12 @@
 """Opens Rendezvous's connections in the way in which the application opens its own.
 
-A login is more than a user and a password: a token expires, and a connector brings its own socket.
-So each connection comes from one of the application's *factories*, which is a SQLAlchemy engine or
-a Django database. A bare driver has no factory, so `RepeatedCall` repeats its last `connect`.
+Rendezvous needs such connections to reach a primary, and to run a statement that would disturb the
+application's transaction. Each connection is returned as a `Link`, the wrapper for all drivers.
+
+A login is more than a user and a password: a token expires, and a cloud connector opens the socket
+itself. So each connection comes from one of the application's *factories*, which is a SQLAlchemy
+engine or a Django database. A bare driver has no factory, so `RepeatedCall` repeats its last
+`connect`.
 
 The invariant is that the application never has the same connection. So a factory bypasses the
 application's pool, which may also be exhausted, and its callbacks for new connections, which may
@@ -46,7 +50,7 @@ _ENCRYPTION = (
 _custom_variables = re.compile(r"[a-z_]\w*\.\w+").findall
 
 made_by: WeakKeyDictionary[Any, MapperFactory] = WeakKeyDictionary()
-"""The factory of each connection of a driver."""
+"""The factory that has made each of the drivers' connections."""
 
 
 class UnsuitableFactory(Exception):
@@ -59,7 +63,8 @@ class Factory(ABC):
     is_mysql: bool
     is_async: bool
     is_opaque = False
-    """Whether it is a function without arguments, which alone knows its server."""
+    """Whether the factory calls a function without arguments, such as an engine's `creator`. Its
+    server is then unknown until it has connected, and it cannot connect to any other server."""
     is_usable = True
     """False: it shares its connections with the application, or their driver has no adapter."""
 
@@ -120,6 +125,7 @@ class MapperFactory(Factory):
         self.reached: Address | None = None
         """Where its last connection has gone. Code of the application can override its options."""
         self._calls: list[None] = []
+        """One entry for each unfinished call. Threads can append and pop without a lock."""
 
     @abstractmethod
     def options(self) -> Mapping[str, Any]:
@@ -155,7 +161,9 @@ class MapperFactory(Factory):
         )
         if self.is_opaque and not is_own:
             raise UnsuitableFactory("the engine's creator cannot connect to another server")
-        if self.is_opaque and self.reached is None:  # Only a second call shows whether it shares.
+        # Connect twice the first time, to find out whether the function always returns the same
+        # connection. Closing such a connection would break the application.
+        if self.is_opaque and self.reached is None:
             self.note(first := await self._connect_anew(None))
             link = await self._connect_anew(None)
             await first.close()
@@ -165,6 +173,7 @@ class MapperFactory(Factory):
             reached = link.address()
             if is_own:
                 self.note(link)
+            # The application's code may have ignored the requested database or server.
             if address is not None and (
                 (address.database and reached.database not in {"", address.database})
                 or (not others and address[:2] != own[:2] == reached[:2])
@@ -176,6 +185,7 @@ class MapperFactory(Factory):
             await link.close()
 
     async def _connect_anew(self, address: Address | None) -> Link:
+        """Connects with the instrumentation turned off, and refuses a shared connection."""
         if len(self._calls) >= CALLS_MAX:
             raise TimeoutError
         self._calls.append(None)
@@ -191,14 +201,14 @@ class MapperFactory(Factory):
 
 
 def factories_of(link: Link, address: Address) -> list[Factory]:
-    """Returns the ways to log in to another server as a connection has, the best one first."""
+    """Returns the factories that can use a connection's login on another server, the best first."""
     own = made_by.get(link.of_driver().connection)
     can_redirect = own is not None and own.is_usable and not own.is_opaque
     return [*([own] if own and can_redirect else []), RepeatedCall(link, address)]
 
 
 def reopener(link: Link) -> Reopen:
-    """Returns what opens another connection like this one, also after this one is closed."""
+    """Returns a function that opens a connection like this one, even after this one has closed."""
     factory = made_by.get(link.of_driver().connection)
     if factory is None or not factory.is_usable or link.status() is Status.LOST:
         return link.reopener()
@@ -212,6 +222,7 @@ def check_suitable(primary: Link, reader: Link, added: Collection[str]) -> None:
     """
 
     def variables(link: Link) -> set[str]:
+        # After the user's name, `role` has the login's options, such as `-c app.tenant=blue`.
         return set(_custom_variables(link.address().role.partition(" ")[2].lower()))
 
     if added:
@@ -229,7 +240,8 @@ def is_refusal(error: BaseException) -> bool:
 
 def time_limits(driver: str) -> dict[str, int]:
     """Returns the arguments with which a driver gives up on a silent server."""
-    if driver == "pymysql":  # Its first limit ends before the handshake.
+    # PyMySQL's `connect_timeout` does not cover the handshake.
+    if driver == "pymysql":
         return {"connect_timeout": CONNECT_S_MAX, "read_timeout": CONNECT_S_MAX}
     return {} if driver == "asyncpg" else {"connect_timeout": CONNECT_S_MAX}
 

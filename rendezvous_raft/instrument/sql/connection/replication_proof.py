@@ -1,5 +1,8 @@
 """Proves that a replica follows a certain primary now, so that its reads may fall back there.
 
+`fallback/read.py` and `checkpoint_writer.py` call `as_replica` on the reader's connection, and then
+`Replica.follows` for each server that may be the primary.
+
 A read must never get another database's rows. For example, a shard is split by promoting a copy of
 its primary. Both shards then have the same tables, ids and old markers, but the new shard's replica
 must not fall back to the old primary.
@@ -7,8 +10,9 @@ must not fall back to the old primary.
 A dump, a disk image and a promoted standby inherit every id of their original, and so do their own
 replicas. An address proves nothing either. So the proof has two layers.
 
-The first is the state of the replication, as far as the servers show it. A sign of another history
-forbids a fallback, and this allows one:
+The first layer is the state of the replication, as far as the servers show it. A fallback is
+forbidden if the replica has *another history*: changes that the primary never had. A fallback is
+allowed in these cases:
 
 - PostgreSQL: the standby has received the log up to the very byte at which the primary has just
   stood, or which the primary lists for one of its standbys. A standby whose replay is paused or
@@ -16,18 +20,20 @@ forbids a fallback, and this allows one:
 - MySQL: the replica names the primary as its source. In MariaDB, a user who may not ask for that
   can still see that the replica is running, and has only the primary's transactions.
 
-Managed servers hide that state. If it decides nothing, the markers do, which need no privilege. The
-reader's server is read-only, the primary has its newest marker, and one of these holds:
+Managed servers hide that state. If the first layer gives no answer, the second layer compares
+markers, which needs no privilege. It allows a fallback if the reader's server is read-only, the
+primary has the replica's newest marker, and one of these conditions holds:
 
 - The rules name the two servers as a pair.
 - A marker that this process has written on the primary has arrived. A recent copy has that marker
   too, so the caller also makes sure that no other server could be the source.
 
-Neither overrules a sign of a copy: another system identifier, a later timeline or another id of the
-table in PostgreSQL, and a MySQL that has never applied a transaction of another server. A copy
-without such a sign, and without a recent marker of its own, equals a replica that is stuck.
+Neither condition overrules a sign of a copy. In PostgreSQL, the signs are another system
+identifier, a later timeline and another OID of the marker table. In MySQL, the sign is that the
+server has never applied another server's transaction. A copy that has no such sign and has written
+no recent marker cannot be told from a stuck replica.
 
-This decides only where a read may go. The markers remain the evidence that it sees a write.
+The proof decides only where a read may go. The read still checks for its request's markers there.
 """
 # ruff: noqa: S608 - only constants, and values that `literals` has checked
 
@@ -62,7 +68,8 @@ POSITIONS_MAX = 256
 """The recent positions of a primary that a process remembers. A distant standby reaches a position
 only later, and the limit bounds the memory."""
 KEPT_S = (horizon.AGE_MS - horizon.STEP_MS) // 1_000
-"""No writer has deleted a younger marker, so a primary that lacks one has another history."""
+"""The age up to which no marker is deleted. If a server lacks a younger marker of the replica, it
+is not that replica's primary."""
 NAME_THE_PAIR = "If it is the replica's primary, name both servers in the rule's `pairs`"
 _OTHER_HISTORY = "the replica has another history. Give a copy its own rule"
 _NO_PRIMARY = "it is no primary"
@@ -77,7 +84,8 @@ class ProofResult(Enum):
 
     FOLLOWS = auto()
     FOLLOWS_UNLESS_RIVAL = auto()
-    """It follows this server, unless another one that takes writes has its newest marker too."""
+    """The replica follows this server, unless another writable server also has the replica's newest
+    marker. The caller has to check that."""
     UNKNOWN = auto()
     """A later attempt may succeed."""
 
@@ -93,9 +101,11 @@ class Position(NamedTuple):
     """The process with which a standby receives the log. Empty: it is not connected."""
     timeline: int
     checkpoint_s: int
+    """The Unix time of PostgreSQL's last WAL checkpoint."""
     lsn: int
     standbys: Sequence[int] = ()
-    """What the standbys of a primary have confirmed, as far as the user may see that."""
+    """The log positions that a primary's standbys have confirmed, as far as the user may see
+    them."""
     time_s: float = 0.0
     """The time of a primary, or that of the last commit that a standby has applied."""
     has_standbys: bool = True
@@ -112,11 +122,15 @@ class StandbyProof:
     """
 
     _processes: tuple[str, str] = ("", "")
+    """The `Position.process` of both servers. A restart of either discards all positions."""
     _recent: deque[Position] = field(default_factory=lambda: deque(maxlen=POSITIONS_MAX))
+    """The primary's recent positions."""
     _accepted: Position | None = None
+    """The standby's position when the proof last held. None: there is no proof."""
     _until_s: float = 0.0
     shared_s: float = field(default_factory=lambda: SHARED_S)
-    """How long the last success serves. A proof that is running out needs more attempts."""
+    """How long requests may reuse the last success without asking the servers. This shrinks as the
+    proof nears its end, so that the process gets more chances to renew the proof."""
 
     def has_seen(self, lsn: int) -> bool:
         """Returns whether the primary has recently stood at a position."""
@@ -131,18 +145,21 @@ class StandbyProof:
     def has_other_source(self, standby: Position, primary: Position) -> bool:
         """Returns whether a standby for which `holds` has failed gets its log from elsewhere.
 
-        A commit takes its time before its position. So a standby cannot have a commit that is
-        younger than a position of its primary, without having reached that position.
+        A commit gets its timestamp before its log position. So if the standby has applied a commit
+        with a later time than one of the primary's positions, it must have reached that position.
+        Otherwise the commit has come from another server.
         """
         return (bool(standby.receiver) and not primary.has_standbys) or any(
             standby.lsn < one.lsn and standby.time_s > one.time_s > 0 for one in list(self._recent)
         )
 
     def holds(self, before: Position, primary: Position, after: Position, now_s: float) -> bool:
-        """Takes the position of the primary, between two of the standby.
+        """Returns whether the positions prove that the standby follows the primary.
+
+        The standby has reported `before` and `after`, and the primary has reported in between.
 
         Returns:
-            False: later positions may still prove it.
+            False if there is no proof yet. Later positions may still give one.
 
         Raises:
             NotItsPrimary: The standby has something that the primary never had.
@@ -158,7 +175,8 @@ class StandbyProof:
             self._recent.clear()
         if not self.has_seen(primary.lsn):
             self._recent.append(primary)
-        first = before.lsn if before.process == after.process else after.lsn  # behind a balancer
+        # Behind a load balancer, two standbys may have answered, whose positions form no range.
+        first = before.lsn if before.process == after.process else after.lsn
         has_passed = any(first <= one <= after.lsn for one in (primary.lsn, *primary.standbys))
         self.shared_s = SHARED_S
         if has_passed or self.has_seen(after.lsn):
@@ -181,7 +199,7 @@ class Replica(ABC):
     position: Position | None = None
     """Only a PostgreSQL standby has one, and only if it shows its replication."""
     remedy = NAME_THE_PAIR
-    """What helps against `ProofResult.UNKNOWN`."""
+    """The advice that the warning gives after `ProofResult.UNKNOWN`."""
 
     def __init__(self, internal: InternalStatements, schema: str) -> None:
         self._internal, self._table = internal, internal.dialect.table(schema)
@@ -208,7 +226,7 @@ class Replica(ABC):
         return f"SELECT '' FROM {self._table} WHERE branch_id = {literals([self._newest])}"
 
     async def _read_markers(self, written: Sequence[str]) -> _Markers | None:
-        """Begins the second layer. None: the replica does not show its markers."""
+        """Returns which of the replica's markers a primary must have. None: they are unreadable."""
         dialect, table = self._internal.dialect, self._table
         database = "''" if dialect.is_mysql else _DATABASE.format(table.replace("'", "''"))
         own = literals(next(batches(filter(is_plain, reversed(written))), [""]))
@@ -242,7 +260,7 @@ class _Markers(NamedTuple):
     """Whether the replica has a marker that this process has written on that server."""
 
     def result(self, values: Sequence[str], *, is_named: bool) -> ProofResult:
-        """Takes the primary's values of the `columns`. Raises `NotItsPrimary`."""
+        """Judges a server's values of the `columns`. Raises `NotItsPrimary` if they differ."""
         if tuple(values) != self.expected:
             raise NotItsPrimary(_OTHER_HISTORY)
         if is_named:
@@ -272,13 +290,15 @@ def allowed_by_pairs(
 ) -> list[Address]:
     """Returns those of the servers that the rule's `pairs` do not exclude as a replica's primary.
 
-    Two named servers belong together only if they descend from one primary. Either may have been
-    promoted since. Copies of MySQL can share every id, so there the named primary also excludes
-    all servers that no pair names.
+    Two servers in `pairs` belong together only if the pairs lead from both to a common primary. The
+    direction does not matter, because either server may have been promoted since. A server that no
+    pair names is allowed, with one exception: MySQL's copies can share every id, so such a server
+    is excluded there if the replica's named primary is among the servers.
     """
     pairs = _pairs_of(rule)
 
     def lineage(server: Address) -> set[str]:
+        """Returns a server and all servers upstream of it, or nothing if no pair names it."""
         found = set(_plain(f"{server.host}:{server.port}")) & {one for two in pairs for one in two}
         while more := {first for first, second in pairs if second in found} - found:
             found |= more
@@ -394,7 +414,11 @@ class _MysqlReplica(Replica):
         return ProofResult.FOLLOWS if is_source else result
 
     def _has_source(self, server_id: str, uuid: str, written: dict[str, int]) -> bool:
-        """The first layer. False: it decides nothing."""
+        """Returns whether the state of the replication shows that a server is the source.
+
+        The arguments describe that server, and `written` has its `_gtids`. False leaves the
+        question to the markers. Raises `NotItsPrimary` if the server cannot be the source.
+        """
         for row in self._sources:
             if row[_SOURCE_ID] != server_id or (uuid and uuid != row[_SOURCE_UUID]):
                 raise NotItsPrimary(
@@ -411,6 +435,10 @@ class _MysqlReplica(Replica):
         return bool(self._sources) or (self._is_running and 0 < len(from_there) == len(applied))
 
     async def _check_filters(self) -> None:
+        """Raises `NotItsPrimary` if a replication filter affects a database that the user sees.
+
+        The primary could then return rows that the replica is meant to lack.
+        """
         filters = [one for one in self._variables.items() if one[0].startswith("replicate_")]
         for row in self._sources:
             filters += zip(_FILTER_NAMES, row[_FILTERS], strict=True)
@@ -449,20 +477,24 @@ _MARKERS = f"""SELECT {{database}},
     AND {_IS_KEPT} ORDER BY written_at DESC LIMIT 1), ''),
   COALESCE((SELECT MIN(branch_id) FROM {{table}}
     WHERE branch_id IN ({{own}}) AND {_IS_KEPT}), '')"""
-"""Returns the name and the id of a replica's data, its newest marker, and one of this process's
-markers if any has arrived."""
+"""Returns four values of a replica: `_DATABASE` (empty in MySQL), the *origin* row that identifies
+its data, its newest marker, and one of this process's markers if any has arrived."""
 _DATABASE = "CONCAT(current_database(), '/', '{}'::regclass::oid)"
-"""A standby has the same id for each table as its primary. A restored dump assigns new ones."""
+"""Returns the database's name and the marker table's OID. A standby has the same OIDs as its
+primary, but a restored dump assigns new ones."""
 _HISTORY = (
     "SELECT (pg_control_system()).system_identifier::text,"
     " (pg_control_checkpoint()).timeline_id::text"
 )
-"""For servers that hide their positions. A standby learns its checkpoints from its primary."""
+"""Returns the system identifier and the timeline, for servers that hide their log positions. The
+timeline is that of the last WAL checkpoint, which a standby gets from its primary."""
 _IS_STANDBY = "SELECT pg_postmaster_start_time()::text WHERE pg_is_in_recovery()"
 _POSITION = """
 SELECT {system} || '/' || current_database(), extract(epoch FROM pg_postmaster_start_time())::text,
   {{receiver}}, {history}, ({{lsn}} - '0/0')::text, {{standbys}}, {signs}
 WHERE {{condition}}"""
+"""Returns the fields of a `Position`, once `_OF_STANDBY` or `_OF_PRIMARY` is filled in. A server
+with the other role returns no row."""
 _POSITIONS = (
     _POSITION.format(
         system="(pg_control_system()).system_identifier",
@@ -483,7 +515,8 @@ _OF_STANDBY = {
     "has_standbys": "true",
     "condition": "pg_is_in_recovery()",
 }
-# The views of these functions take longer to plan than the rest of the query takes to run.
+# This calls the functions behind `pg_stat_replication` and `pg_replication_slots`, because planning
+# those views takes longer than running the rest of the query.
 _OF_PRIMARY = {
     "receiver": "''",
     "timeline": "('x' || left(pg_walfile_name(pg_current_wal_flush_lsn()), 8))::bit(32)::int",

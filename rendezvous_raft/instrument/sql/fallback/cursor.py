@@ -2,6 +2,9 @@
 
 A fallback read fetches its whole result at once. So the primary connection is free again when the
 call returns, and a primary that fails cannot leave the application with half of the rows.
+
+The adapters for both libraries call `fetch` to run the query on the primary. They then wrap the
+application's cursor in a `FallbackCursor`, which returns the fetched rows.
 """
 
 from __future__ import annotations
@@ -16,7 +19,8 @@ from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer
 from rendezvous_raft.shims.sql_drivers import error_code, unwrapped
 
 STREAMED_ROWS_MAX = 10_000
-"""The application streams a result to save memory. A longer one waits for the replica."""
+"""The most rows that a fallback fetches for a streaming cursor. The application streams to save
+memory, so a read with more rows waits for the replica."""
 _OPTIONS = (
     *("row_factory", "tzinfo_factory", "format", "_adapters"),
     *("_inputsizes", "_invalidate_schema_cache_asof"),  # of SQLAlchemy for asyncpg
@@ -26,10 +30,12 @@ _RESULTS = (
     *("description", "rowcount", "lastrowid", "statusmessage", "pgresult", "warning_count"),
     *("query", "_query", "_executed"),  # the statement, for the log of Django
 )
+"""The attributes that describe a result, which `fetch` copies from the primary's cursor."""
 _STATEMENTS = ("executemany", "callproc", "copy", "stream")
 """The beginnings of the names of methods that replace a cursor's result."""
 _PARAMETER_ERRORS = {"DataError", "LookupError", "ProgrammingError", "TypeError", "ValueError"}
-"""The classes with which drivers refuse parameters. Each driver has its own of the DB-API."""
+"""The errors with which drivers refuse a query's parameters. They are compared by name, because
+each driver defines its own DB-API classes."""
 
 
 @dataclass(slots=True)
@@ -40,7 +46,8 @@ class QueryResult:
     """A list or a tuple, as the driver has it."""
     attributes: dict[str, Any] = field(default_factory=dict)
     returned: Any = None
-    """The result of `execute`. `Ellipsis` stands for the cursor."""
+    """What the driver's `execute` has returned. `Ellipsis` means that it has returned its
+    cursor."""
     rownumber: int = 0
     arraysize: int = 1
     error: Exception | None = None
@@ -76,12 +83,14 @@ class QueryResult:
 def fetch(primary: Link, cursor: Any, like: Any, execute: Callable[[Any], Any]) -> QueryResult:
     """Runs a query with a new cursor of the primary, and returns the whole result.
 
-    The cursor first gets the options of the application's cursor, `like`.
+    The cursor first gets the options of the application's cursor, `like`. `ResultMayDiffer` tells
+    the caller to read the replica instead.
     """
     kind = type(unwrapped(like)).__name__
     if type(unwrapped(cursor)).__name__ != kind:
         raise ResultMayDiffer(f"the connection makes cursors of the class {kind}")
     for name in _OPTIONS:
+        # A bound method belongs to the application's cursor or connection, and is not copied.
         if (value := getattr(like, name, None)) is not None and not hasattr(value, "__self__"):
             setattr(cursor, name, value)
     with closing(cursor):
@@ -92,6 +101,7 @@ def fetch(primary: Link, cursor: Any, like: Any, execute: Callable[[Any], Any]) 
             if error_code(error) is None and classes & _PARAMETER_ERRORS:
                 return QueryResult(error=error)
             raise
+        # The result is streamed: PostgreSQL's cursor has a name, or rows are still outstanding.
         if getattr(cursor, "name", None) or primary.status() is Status.BUSY:
             rows = cursor.fetchmany(STREAMED_ROWS_MAX + 1)
             if len(rows) > STREAMED_ROWS_MAX:
@@ -106,8 +116,8 @@ class FallbackCursor:
     """Serves the result of a fallback read. Everything else goes to the application's cursor.
 
     Args:
-        own: That cursor.
-        result: None: the result is in that cursor.
+        own: The application's cursor.
+        result: The primary's result. None: `own` has the result.
         execute: Runs a statement in place of `own.execute`, and may return a `QueryResult`.
     """
 

@@ -1,9 +1,12 @@
 """Tells a slow fallback query from one that will never end.
 
-The query's connection is silent in both cases. TCP notices a dead host, but not a frozen server, a
-proxy without its server, or a lock that the reading request itself holds. So a second connection
-checks, at growing intervals, whether the primary still works on the query. The query's time limit
-always ends when the answer to the next check is due.
+`read.py` runs each query on the primary within `ProgressChecks.running`. The query's connection is
+silent whether the query is slow or stuck. TCP notices a dead host, but not a frozen server, a proxy
+without its server, or a lock that the reading request itself holds. So a second connection checks,
+at growing intervals, whether the primary still works on the query.
+
+The query's time limit always ends when the answer to the next check is due. The watchdog thread of
+`pool/primary_connection.py` starts each check, and shuts the query's socket down at the limit.
 
 For example, a report takes 20 s, and the rule's `timeout` is 5 s. Checks after about 3 s and 12 s
 find the query running, so the report completes. Had the primary frozen at the start, the first
@@ -41,7 +44,8 @@ POOLED_ANSWER_STEPS = 10
 """The same behind a pooler. A check that waits for a free connection must not end a healthy
 query."""
 
-# A row says that the query runs, or that its result may be on the way. '1': it waits for a lock.
+# Both queries return a row if the fallback query is running, or if its result may be in transit.
+# The value is '1' if the fallback query waits for a lock.
 _POSTGRES = """SELECT (pg_blocking_pids(pid) <> '{{}}')::int::text FROM pg_catalog.pg_stat_activity
 WHERE pid = {backend} AND (wait_event IS DISTINCT FROM 'ClientRead'
   OR state_change > now() - interval '{step_s} s')"""
@@ -69,6 +73,7 @@ class ProgressChecks:
     def running(self) -> Generator[None]:
         """Checks on the query of the block. The first answer is due by the request's deadline."""
         with self._primary.within(self._answer_s) as self._limit:
+            # Only a successful check extends the limit. Packets on the query's connection do not.
             self._limit.silence_s = 0.0
             self._schedule(max(self._deadline_s - self._began_s - self._answer_s, self._step_s))
             try:
@@ -93,7 +98,9 @@ class ProgressChecks:
         self._limit.deadline_s, self._limit.alarm = next_s + self._answer_s, (next_s, self.start)
 
     async def _check(self) -> None:
+        """Schedules the next check if the query may continue, and otherwise ends its time limit."""
         try:
+            # The instrumentation must ignore the check's own statements.
             with suppress():
                 rows = await self._ask()
             self._primary.is_blocked = any(row[0] == "1" for row in rows)
@@ -113,10 +120,12 @@ class ProgressChecks:
         backend = 0 if is_mysql and primary.is_pooled else primary.backend
         query = (_MYSQL if is_mysql else _POSTGRES).format(backend=backend, step_s=self._step_s)
         other = PrimaryConnection(primary.address, primary.loop)
+        # Mark the login as Rendezvous's own, so that it is not repeated if the server is full.
         is_in_login.set(True)
         async with primary.reopen() as other.link:
             self._limit.deadline_s = max(self._limit.deadline_s, clock.monotonic() + self._step_s)
             with other.within(self._answer_s):
                 rows = await other.link.run(query)
-                await other.link.end("ROLLBACK")  # or a pooler drops its connection
+                # A pooler drops its server connection if a client leaves within a transaction.
+                await other.link.end("ROLLBACK")
         return rows

@@ -1,8 +1,9 @@
 """Runs a query on the primary while its replica lags, for Django and SQLAlchemy.
 
-The invariant is that a fallback read differs from the replica's read only in its server. It uses no
-connection of the application, so it can neither gain a writer's privileges nor touch a writer's
-transaction.
+The adapters for both libraries create a `FallbackRead` before a query that may have to wait, and
+call `run`. The invariant is that a fallback read differs from the replica's read only in its
+server. It uses no connection of the application, so it can neither gain a writer's privileges nor
+touch a writer's transaction.
 
 For example, a page reads an order whose marker has not reached the replica. `tracking/reads.py`
 decides to fall back, and calls `FallbackRead._choose`. Any other server of the application may be
@@ -21,6 +22,10 @@ query.
 If a step fails or the time runs out, the read returns to its replica, and waits there. The query
 itself may take as long as the primary works on it (`progress.py`). The application sees an error of
 the primary only if the replica would raise that error too.
+
+A `Session` is the state of one request, and a `Link` wraps a driver's connection. A *factory* opens
+connections: a Django database, a SQLAlchemy engine, or a `RepeatedCall` of a driver's `connect`.
+`suppress()` turns the instrumentation off, so that the hooks ignore the statements of a block.
 """
 
 from __future__ import annotations
@@ -90,7 +95,8 @@ _is_bound_name = re.compile(
     r"|lastval|last_insert_id|found_rows|pg_stat_.*|pg_locks|pg_cursors|pg_prepared_statements"
     r"|processlist|performance_schema|set_config|ts_stat|ts_rewrite"
 ).fullmatch
-"""Functions and views that are about one connection or one server, or that run any text."""
+"""Matches the functions and views that keep a query from falling back. They concern one connection
+or one server, or run SQL that they get as a string."""
 _TRANSACTION_TIMES = frozenset(
     {"now", "age", "transaction_timestamp", "localtime", "localtimestamp"}
     | {"current_date", "current_time", "current_timestamp"}
@@ -99,15 +105,17 @@ _TRANSACTION_TIMES = frozenset(
 _OUTDATED_PLAN = "0A000"
 """The error of a prepared statement whose table has changed."""
 _QUERY_ERRORS = re.compile(r"(?!08|0A|25P|26|28|40|5[3578]|XX)").match
-"""The errors of PostgreSQL, without those of the connection, the server and other sessions.
+"""Matches the SQLSTATEs that the query itself causes, so that the replica would raise them too.
 
-A statement's timeout is one of those, because a lock or the load of the primary can cause it.
+It excludes the errors of the connection, the server and other sessions. It also excludes a
+statement's timeout, because a lock or the load of the primary can cause that.
 """
 _MYSQL_SERVER_ERRORS = {
     *(0, 1021, 1037, 1038, 1041, 1053, 1114, 1146, 1205, 1213, 1226, 1317, 1927),
     *(1028, 1969, 3024),  # a statement's timeout
 }
-"""Errors that the replica may not have. It can have tables of its own."""
+"""The errors of a MySQL primary that the replica might not raise. They include a missing table,
+because a replica can have additional tables."""
 
 _log = Logger("rendezvous_raft.instrument.sql.primary")  # users configure this name
 
@@ -124,7 +132,7 @@ class _ReplicaFindings:
     replica: Hashable
     """The `Replica.identity`. None: the server is no replica."""
     settings: SessionSettings | None = None
-    """None: they cannot be copied."""
+    """The settings of the replica's connection. None: they cannot be copied."""
     settings_key: Hashable = None
     """Changes when the settings may have changed."""
 
@@ -144,7 +152,7 @@ class FallbackRead:
     """One query of the application, which falls back to the primary if its replica lags.
 
     Args:
-        owner: The instrumentor.
+        owner: The object that has hooked the driver, and keeps the state of the process.
         link: The connection that the application has chosen.
         text: The statement.
     """
@@ -156,13 +164,17 @@ class FallbackRead:
         self._internal = _internal_statements(owner, link)
         self._settings: SessionSettings
         self._check = ""
-        """A query that reveals whether this one has changed a setting. Empty: it cannot."""
+        """A query that reveals whether the application's query has changed a setting. It is empty
+        if the application's query cannot change any."""
         self._replica: Replica | None = None
         """What the replica has said during the current attempt, if it was asked."""
         self._chosen: tuple[PrimaryConnection, Route, Rule] | None = None
         self._identity: Hashable = None
+        """The `Replica.identity` of the reader's server. None: it is no replica, or was not
+        asked."""
         self._obstacle: str | None = None
-        """Why no server will do for this query. Empty: that is not worth a warning."""
+        """Why this query cannot fall back to any server. None: no obstacle is known. Empty: there
+        is one, but it needs no further warning."""
         self._factories: dict[str, list[Factory]] = {}
         """The application's factories, by `Address.server`."""
         self._rules: Sequence[Rule] = ()
@@ -182,14 +194,16 @@ class FallbackRead:
         return False
 
     async def run(self, send: Send, *, streams: bool = False) -> QueryResult | None:
-        """Waits as the rules say, and may read the primary. None: read the replica.
+        """Waits as the rules say, and returns the primary's result if the read falls back.
+
+        After None, the caller sends the query to the replica.
 
         Args:
             send: Runs the query.
-            streams: Whether it declares a cursor of PostgreSQL.
+            streams: Whether the query declares a server-side cursor of PostgreSQL.
 
         Raises:
-            RendezvousError: Do not read.
+            RendezvousError: The rule fails closed, and the caller must not run the query.
             Exception: The error of the query.
         """
         self._rules, self._streams = await self._wait(self._choose), streams
@@ -210,22 +224,29 @@ class FallbackRead:
                 if result.error is not None:
                     raise result.error
                 return result
+            # A lock, or giving the connection up for the application, is no sign of a dead server.
             is_silent = primary.has_expired and not (primary.is_blocked or primary.has_yielded)
             if is_silent and route.answered_s < began_s:
                 route.backoff.note_timeout()
-            # A quick failure of this kind has its cause in the time when the connection was idle.
+            # Retry once if the server closed the connection, or a table changed, while the
+            # connection was idle. Such a failure comes quickly.
             is_quick = clock.monotonic() < began_s + ATTEMPT_S_MIN
             if not (is_first and is_quick and (primary.was_lost or has_old_plan)):
                 break
             shared_pool.close_idle(primary.address)
             if not await self._try(rule, primary.address, route):
                 break
+        # The failed fallback uses up a part of the time for which the request may wait.
         self._owner.reader.charge(began_s)
         _warn_once(self._tracked.address.server, route.cause)
         return None
 
     async def _read(self, primary: PrimaryConnection, send: Send) -> QueryResult:
-        """Step 4. Returns the errors that the application must get, and raises all others."""
+        """Checks for the markers on the primary, and runs the query there (step 4).
+
+        An error that the application must get (`is_final`) is returned within the result. Any other
+        error is raised, and makes this attempt fail.
+        """
         internal = _internal_statements(self._owner, primary.link, is_private=True)
         marker_check, is_sent = SqlMarkerCheck(self._owner, primary.link, internal), False
         try:
@@ -239,7 +260,9 @@ class FallbackRead:
             is_final = _is_of_query(error) if is_sent else isinstance(error, RendezvousError)
             if not is_final or primary.has_expired or primary.link.status() is Status.LOST:
                 raise
-            if self._check and primary.link.dialect.is_mysql:  # No rollback undoes a variable.
+            # The query may have set a user variable. No rollback undoes that, so close the
+            # connection.
+            if self._check and primary.link.dialect.is_mysql:
                 primary.is_unwanted = True
             return QueryResult(error=error)
         finally:
@@ -247,7 +270,10 @@ class FallbackRead:
                 self._note_transaction(primary)
 
     async def _query(self, primary: PrimaryConnection, send: Send) -> QueryResult:
-        """Runs the query. One that changes a setting belongs on the application's connection."""
+        """Runs the query, and raises `ResultMayDiffer` if it has changed a setting.
+
+        Such a query must run again on the application's connection, which needs that setting.
+        """
         link, check = primary.link, self._check
         if link.dialect.is_mysql:
             primary.checked = check, []
@@ -275,10 +301,13 @@ class FallbackRead:
             await database_aliases.resolve(self._owner, tracked, internal)
         rules = self._owner.select(tracked.address.server)
         is_within = tracked.state.is_open or not link.has_autocommit()
+        # A transaction that keeps one snapshot (`is_fixed`) must run all reads on one server.
         if rules and not (is_within and await internal.is_fixed()):
             access = await internal.catalog.access_of(self._statement, rules, internal.ask)
             if (rules := list(access.read)) and not access.written:
                 source = SqlMarkerCheck(self._owner, link, internal).source(None, move=fall_back)
+                # `decides=False` only chooses a server. The wait on that server reports missing
+                # writes.
                 await self._owner.reader.wait(rules, source, is_async=link.is_async, decides=False)
         if internal.fatal is not None and self._chosen is None and not link.is_async:
             raise internal.fatal  # the query would only report a closed connection
@@ -287,7 +316,8 @@ class FallbackRead:
     async def _choose(self, rule: Rule, left_s: float) -> bool:
         """Tries to find the primary in the time that is left, and returns whether it has.
 
-        This is the `Source.move` that `tracking` calls, again after each marker check that fails.
+        `tracking` calls this when the read should fall back, and again after each further marker
+        check that fails.
         """
         if self._obstacle is None:
             if self._statement.keeps_state or any(map(_is_bound_name, self._statement.words)):
@@ -303,6 +333,7 @@ class FallbackRead:
         return False
 
     async def _choose_among(self, routes: dict[Address, Route], rule: Rule, left_s: float) -> bool:
+        """Tries each server that has no back-off, and returns whether one is the primary."""
         now_s, server = clock.monotonic(), self._tracked.address.server
         open_routes = {one: route for one, route in routes.items() if route.is_open(_request())}
         if open_routes:
@@ -324,6 +355,7 @@ class FallbackRead:
         own, known = self._tracked.address, self._owner.routes
         if len(known) > ROUTES_MAX:
             known.clear()
+        # `writers` has the servers that have told this process that they take writes.
         places = {one[:2] for one, _ in self._owner.writers.values()}
         addresses: dict[str, Address] = {}
         is_mysql, self._factories = self._link.dialect.is_mysql, {}
@@ -345,7 +377,11 @@ class FallbackRead:
         return {one: routes[one] for one in sorted(routes, key=rank)}
 
     def _may_lead_elsewhere(self, factory: Factory) -> bool:
-        """Returns whether a pooler or a connector may give the reader's address another server."""
+        """Returns whether a factory may reach another server through the reader's own address.
+
+        A pooler can route by the user's name, and an engine's `creator` function (`is_opaque`) can
+        connect anywhere.
+        """
         is_own = factory is login_factories.made_by.get(self._link.of_driver().connection)
         return not is_own and (factory.is_opaque or factory.user != self._tracked.address.user)
 
@@ -361,7 +397,8 @@ class FallbackRead:
         if known.replica is None:
             return False
         variables = peer.variables | self._statement.variables
-        # Between two changes of the request, queries that need no wait pass the hooks unnoticed.
+        # `settings_version` misses the queries that had nothing to wait for. So the settings are
+        # also read again whenever the request's state has changed (`session.changes`).
         key = peer.settings_version, session.changes, variables, link.options()
         try:
             if key != known.settings_key or not (link.shows_all_calls() or self._has_settings):
@@ -385,7 +422,8 @@ class FallbackRead:
         attempts = route.attempts_of(_request())
         if attempts.proof_backoff.is_active and route.primary_of(self._identity) is None:
             replica = await self._ask_replica(rule)
-            # A distant standby stands at a known position only briefly, so the proof cannot wait.
+            # Despite the back-off, try the proof if the standby is at a log position that the
+            # primary has reported. A distant standby stays at such a position only briefly.
             if not (replica and replica.position and route.proof.has_seen(replica.position.lsn)):
                 return False
         if (primary := await self._take(address, route)) is None:
@@ -414,13 +452,14 @@ class FallbackRead:
             return False
         self._chosen, route.chosen_s = (primary, route, rule), clock.monotonic()
         peer, identity = self._owner.tracked(primary.link).peer, primary.identity
+        # The request's direct connections to one server share the markers that they have found.
         if identity and not primary.is_pooled:
             peer.seen = attempts.seen_by_server.setdefault(identity, SeenMarkers(identity))
         peer.seen.is_primary = True
         return True
 
     async def _take(self, address: Address, route: Route) -> PrimaryConnection | None:
-        """Step 1. Returns a connection from the pool, or notes in the route why there is none."""
+        """Returns a connection from the pool (step 1), or notes in the route why there is none."""
         link, own, peer = self._link, self._tracked.address, self._tracked.peer
         kind = own, link.options(), link.of_driver().startup(), self._settings.kind
         state = self._state(in_transaction=address.server in self._owner.pooled)
@@ -438,12 +477,14 @@ class FallbackRead:
         return None
 
     def _state(self, *, in_transaction: bool) -> tuple[Hashable, ...]:
-        """Returns what an earlier read must have in common with this one to spare it step 2.
+        """Returns a key that is equal for reads that can share one run of step 2.
 
         With `in_transaction`, both reads can also share a transaction.
         """
         settings, session = self._settings, _request()
-        if in_transaction:  # The time of the transaction must not precede a write that it shows.
+        # `now()` is the start of the transaction, and must not precede a write that the read sees.
+        # So a new write, or a new block of fresh reads, needs a new transaction.
+        if in_transaction:
             block = session.fresh_block
             return settings, ref(session), session.changes, block and block.began_s
         # Each request resets the settings, because a new, unknown function may have changed one.
@@ -491,10 +532,11 @@ class FallbackRead:
         raise ResultMayDiffer(str(cause).partition("\n")[0] + f". {NO_LOGIN}")
 
     def _factories_for(self, address: Address, last: Factory | None) -> list[Factory]:
-        """Returns the ways to a server, the best one first.
+        """Returns the factories that may connect to a server, the best one first.
 
-        The server's own factory knows best how to reach it, but may log in as another user. Then it
-        comes last, because only a pooler that routes by the name gives both names the same user.
+        The factory that has worked last comes first. The server's own factories follow if they have
+        the reader's user, and then the reader's factories. Factories with another user come last:
+        they suit only if a pooler maps both names to one database user.
         """
         link, own = self._link, self._tracked.address
         theirs = self._factories.get(address.server, ())
@@ -527,7 +569,7 @@ class FallbackRead:
             owner.pooled.update((primary.address.server, owner.tracked(link).address.server))
 
     async def _prepare(self, primary: PrimaryConnection) -> None:
-        """Step 2. Sends nothing if the connection has the settings already."""
+        """Gives the connection the reader's settings (step 2), unless it has them already."""
         settings, owner, link = self._settings, self._owner, primary.link
         state, tracked = self._state(in_transaction=primary.is_pooled), owner.tracked(link)
         asks_time = not _TRANSACTION_TIMES.isdisjoint(self._statement.words)
@@ -550,7 +592,7 @@ class FallbackRead:
         self._owner.tracked(primary.link).state.observe(Status.OPEN)  # drivers of MySQL do not say
 
     async def _prove(self, rule: Rule, primary: PrimaryConnection, route: Route) -> bool:
-        """Step 3. Sends nothing if the process has a recent proof for both servers."""
+        """Returns whether the replica follows this server (step 3). Reuses a recent proof."""
         if route.primary_of(self._identity) == primary.identity:
             if self._replica and self._replica.position:
                 route.proof.renew(self._replica.position, clock.monotonic())
@@ -565,6 +607,8 @@ class FallbackRead:
             result = await replica.follows(ask, route.proof, is_named=is_named, written=written)
         doubt = NO_PROOF if result is ProofResult.UNKNOWN else ""
         if result is ProofResult.FOLLOWS_UNLESS_RIVAL:
+            # Only markers connect the two servers. That suffices unless there is a *rival*: another
+            # writable server that has the replica's newest marker too.
             if clock.monotonic() >= route.rival[1]:
                 writer = SqlMarkerCheck(self._owner, self._link, self._internal).checkpoint_writer()
                 query = replica.newest_marker_query()
@@ -578,7 +622,7 @@ class FallbackRead:
         return not doubt
 
     def _step_s(self) -> float:
-        """Returns the time for a step. A busy server is not silent, so each step has a minimum."""
+        """Returns the timeout of a step. The minimum keeps a busy server from seeming dead."""
         return max(self._deadline_s - clock.monotonic(), ATTEMPT_S_MIN)
 
     def _note_exhausted(self, address: Address, route: Route) -> None:
@@ -611,7 +655,11 @@ def _request() -> Session:
 def _internal_statements(
     owner: OwningInstrumentor, link: Link, *, is_private: bool = False
 ) -> InternalStatements:
-    """Returns the `InternalStatements` of a connection that is not within a `Call`."""
+    """Returns the object that runs Rendezvous's statements on a connection.
+
+    It first ends the writes of a transaction that has ended unnoticed. `is_private` says that
+    Rendezvous has opened the connection, so that a failed statement cannot harm the application.
+    """
     tracked = owner.tracked(link)
     tracked.conclude(tracked.state.observe(link.status()))
     catalog = owner.catalog(link.dialect, tracked.address)

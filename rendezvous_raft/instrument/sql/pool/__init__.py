@@ -1,1 +1,1 @@
-"""The connections that Rendezvous opens to primaries, for fallback reads and checkpoints."""
+"""The connections that Rendezvous itself opens to primaries. Start with `primary_pool.py`."""

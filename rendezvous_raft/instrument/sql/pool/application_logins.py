@@ -1,11 +1,14 @@
 """Makes Rendezvous's connections give way to the logins of the application.
 
-If a full server refuses a login, the process closes its own connections there, and may repeat the
-login (rule 4 of `policy.py`). The refusal precedes every statement, so a retry is safe.
+Rendezvous keeps connections to primaries in `shared_pool`, and they count against the server's
+connection limit. So each driver's adapter runs the application's `connect` through `log_in`.
+
+If a full server refuses a login, the process closes Rendezvous's connections there, and may repeat
+the login (rule 4 of `policy.py`). The refusal precedes every statement, so a retry is safe.
 
 A server that still refuses the last attempt is full for other reasons. For as long as its refusals
-continue, logins then fail without waiting for other processes. A login that succeeds in between
-changes nothing, because an overloaded server accepts some logins too.
+continue, later logins do not wait for other processes to close Rendezvous's connections. A login
+that succeeds in between changes nothing, because an overloaded server accepts some logins too.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.sync_async import resolved
 
 Servers = Callable[[], Iterable[Address]]
-"""Returns where a login goes. Most logins never need to know."""
+"""Returns the addresses of a login. It is a function, because most logins never need them."""
 
 _log = Logger("rendezvous_raft.instrument.sql.logins")  # users configure this name
 
@@ -50,10 +53,13 @@ async def log_in(
     Without asyncio, the coroutine never suspends. `sleep` pauses a synchronous caller in a way that
     lets its event loop run, as in SQLAlchemy's greenlets.
     """
+    # This is Rendezvous's own login, or an outer hook is already handling it.
     if is_in_login.get():
         return await connect() if is_async else connect()
     token = is_in_login.set(True)
     try:
+        # A pooler in session mode would queue the login and not refuse it, so free a connection
+        # first.
         shared_pool.give_way(lambda: {one.place for one in _addresses(servers)})
         refusals_s: list[float] = []
         while True:
@@ -68,7 +74,8 @@ async def log_in(
                     raise
             await resolved((clock.sleep_async if is_async else sleep or time.sleep)(pause_s))
     finally:
-        with ignore(ValueError):  # The garbage collector ends an abandoned task.
+        # The reset fails if the garbage collector ends an abandoned task in another context.
+        with ignore(ValueError):
             is_in_login.reset(token)
 
 
@@ -87,11 +94,16 @@ def _addresses(servers: Servers) -> list[Address]:
 def _vacate(
     owner: OwningInstrumentor, named: Servers, refusals_s: list[float], *, blocks: bool
 ) -> float | None:
-    """Closes the pool's connections after a refusal. Returns the pause before a retry, if any."""
+    """Closes the pool's connections after a refusal. Returns the pause before a retry, if any.
+
+    `refusals_s` has the times of this login's refusals. `blocks` says whether a pause would block
+    the caller's thread.
+    """
     servers = _addresses(named)
     blocks_loop = blocks and asyncio._get_running_loop() is not None  # noqa: SLF001 - never raises
     places, retries = frozenset(one.place for one in servers), len(refusals_s) - 1
     overload = _overload_of(places)
+    # With `rendezvous run --observe`, reads only report, and need no connection to a primary.
     is_used = not owner.reader.observes and any(_may_use(rule, servers) for rule in owner.rules)
     pause_s = retry_pause_s(
         retries,
@@ -103,6 +115,7 @@ def _vacate(
     if pause_s is not None:
         _warn_once(places)
     elif overload.is_active or (retries and not blocks_loop):
+        # Other clients keep the server full, so begin or extend the time without retries.
         overload.note_timeout()
     return pause_s
 

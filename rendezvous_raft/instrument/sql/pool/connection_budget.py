@@ -1,6 +1,9 @@
 """Describes how full a primary is: the query for its usage, the answer, and its refusal of a login.
 
-`policy.py` decides from these facts how many connections Rendezvous may have there.
+Rendezvous opens its own connections to primaries, and must leave enough for the application. So
+those connections ask for the server's *usage*, the connections in use under each limit, after their
+login and then periodically. `policy.py` decides from the answers how many connections Rendezvous
+may have there.
 """
 
 from __future__ import annotations
@@ -41,10 +44,12 @@ class ConnectionBudget:
     """What a process knows about the limits for one user and one database of a server."""
 
     share: float = 0.0
-    """The part of the connections that all clients use, for the limit that is closest to full."""
+    """The fraction of the allowed connections that is in use, for the limit that is closest to
+    full."""
     limit: float = math.inf
     """The lowest of the limits of the server, the database and the user."""
     checked_s: float = -math.inf
+    """When the process has last asked for the usage."""
     is_hidden: bool = False
     """Whether the server has refused to show its connections."""
     is_pooled: bool = False
@@ -52,10 +57,12 @@ class ConnectionBudget:
     multiplexed_s: float = -math.inf
     """When the pooler was last seen to share its server connections among clients."""
     login_s: float = 0.0
-    """The fastest login, which tells the distance. Others may have queued. 0: none has ended."""
+    """The duration of the fastest login, which indicates how distant the server is. Slower logins
+    may have waited in a queue. 0: no login has succeeded yet."""
     refusals: dict[bool, Backoff] = field(default_factory=dict)
-    """The pause after a failed login, by whether the process had other such connections. A server
-    that is too full for a further connection may still admit a first one."""
+    """The back-off after a failed login. The key says whether the process already had a connection
+    of the same kind, because a server that is too full for a further one may still admit a
+    first."""
 
     @property
     def is_visible(self) -> bool:
@@ -63,7 +70,7 @@ class ConnectionBudget:
         return not (self.is_pooled or self.is_hidden)
 
     def note_usage(self, usage: str, now_s: float) -> None:
-        """Takes the server's answer. A limit of 0 or -1 means that there is none."""
+        """Stores an answer such as `12/97 3/-1`. A limit of 0 or -1 means that there is none."""
         pairs = [tuple(map(int, one)) for one in re.findall(r"(\d+)/([1-9]\d*)", usage)]
         self.share = max((used / limit for used, limit in pairs), default=0.0)
         self.limit = min((limit for _, limit in pairs), default=math.inf)

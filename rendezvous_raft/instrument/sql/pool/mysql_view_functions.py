@@ -1,8 +1,8 @@
 """Finds out whether a MySQL query may run a stored function through a view.
 
 Such a function can read and set the user variables of its connection, although the query names
-none. Applications use that in place of row security. A query that names a variable or a function
-itself never falls back, so a view is the only other way to them.
+none. Applications use that in place of row security. A query that itself names a variable or a
+stored function never falls back to the primary, so only views need this check.
 
 For example, the view `own_orders` filters by `tenant()`, which returns `@tenant`. A connection to
 the primary lacks that variable, and would return other rows. So `session_settings.py` lets a query
@@ -25,17 +25,21 @@ DEPTH_MAX = 8
 """How deeply views may be nested. A deeper view counts as running a function, so the recursion ends
 also if cached definitions form a circle."""
 
-# Names travel in hexadecimal, because they can contain any character. LIMIT overrides a setting.
+# Names are sent and returned in hexadecimal, because they can contain any character. Each LIMIT
+# overrides the session's `sql_select_limit`.
 _NAME = "HEX(LOWER({}))"
 _SCHEMAS = f"""SELECT {_NAME.format("schema_name")}, HEX(schema_name)
 FROM information_schema.schemata WHERE {_NAME.format("schema_name")} IN ({{names}}) LIMIT 1000"""
+"""Returns each database among `names`, with its name in lower case and as it is stored."""
 _AMONG = f"table_schema = {{schema}} AND {_NAME.format('table_name')} IN ({{names}})"
 _TABLES = f"""SELECT {_NAME.format("table_name")}, '{{table}}' FROM information_schema.tables
 WHERE {_AMONG} AND table_type <> 'VIEW' UNION ALL
 SELECT {_NAME.format("table_name")}, COALESCE(HEX(view_definition), '')
 FROM information_schema.views WHERE {_AMONG} LIMIT 1000"""
+"""Returns the name and the definition of each table or view among `names`."""
 _TABLE = "table"
-"""Stands in the place of a definition. That of a view is empty without the privilege SHOW VIEW."""
+"""The definition that `_TABLES` returns for a plain table. An empty definition means a view for
+which the user lacks the privilege SHOW VIEW."""
 _CURRENT = "DATABASE()"
 
 # The server stores a definition in one form: it quotes the names of stored functions, joins with
@@ -51,7 +55,11 @@ The list of databases is stored under an empty database."""
 
 
 async def may_run_function(internal: InternalStatements, words: Collection[str]) -> bool:
-    """Returns False only if the server shows that no view among these names calls a function."""
+    """Returns False only if the server shows that no view of a query calls a function.
+
+    `internal` runs statements on the reader's connection. `words` has the words of the query, any
+    of which may name a view or a database.
+    """
     try:
         schemas = map(_text, await _look_up(internal, "", words))
         for schema in (_CURRENT, *schemas):

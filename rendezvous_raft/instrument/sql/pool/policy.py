@@ -1,20 +1,23 @@
 """Decides which connections to a primary a process may have. It has no I/O and no clock.
 
+Rendezvous opens these connections for reads that fall back, and for *checkpoints*: markers without
+data that show when a replica has caught up. Each connection takes a *place* under the server's
+connection limit, which the application may need. The *usage* says how many places are taken.
+
 A process can close only its own connections, and processes do not know of each other. So each one
 asks the server how full it is (`connection_budget.py`), and follows the same rules:
 
 1. The fuller the server is, the fewer connections a process may have (`fits`).
 2. A read reuses an idle connection, opens one if rule 1 allows that, or waits (`choose`).
-3. An idle connection closes after `IDLE_S`, and at once if the server is tight (`must_close`).
+3. An idle connection closes after `IDLE_S`, or `GAP_S` on a nearly full server (`must_close`).
 4. If the server refuses a login of the application, the process closes its connections there. It
    repeats the login for at most `LOGIN_WAIT_S`, if Rendezvous may be the cause (`retry_pause_s`).
 
 The invariant is that rule 3 is faster than rule 4. For example, process A has an idle connection to
 a small server, and a burst of requests in process B fills that server. A asks the server within
-`QUICK_CHECK_S`, finds it tight, and closes the connection. B's last attempt then succeeds.
+`QUICK_CHECK_S`, finds it full, and closes the connection. B's last attempt then succeeds.
 
-`primary_pool.py` and `application_logins.py` carry the decisions out. Each constant says what it
-protects: *right rows*, *no harm* to requests that work without Rendezvous, or *fresh reads*.
+`primary_pool.py` and `application_logins.py` carry the decisions out.
 """
 
 from __future__ import annotations
@@ -29,53 +32,57 @@ from rendezvous_raft.instrument.sql.pool.connection_budget import ConnectionBudg
 
 # Each share counts all clients of the server, against the limit that is closest to being reached.
 AMPLE_SHARE_MAX = 0.5
-"""Up to here, the server is *ample*, and a process may have `CONNECTIONS_MAX`. No harm: the
-application keeps the rest."""
+"""Up to this usage, the server is *ample*, and a process may have `CONNECTIONS_MAX` connections.
+The remaining places are mainly for the application."""
 FEW_SHARE_MAX = 0.7
-"""Up to here, `FEW_CONNECTIONS`. Above, the server is *tight*. Fresh reads: the remaining places go
-to processes that have no connection yet."""
+"""Up to this usage, a process may have `FEW_CONNECTIONS`. Above it, the server is *tight*, and only
+processes that have no connection yet may open one."""
 FALLBACK_SHARE_MAX = 0.8
-"""Up to here, one connection for fallbacks. No harm: the read can wait for its replica instead."""
+"""Up to this usage, a process may have one connection for fallbacks. Above it, reads wait for their
+replica."""
 CHECKPOINT_SHARE_MAX = 0.9
-"""Up to here, one for checkpoints. Fresh reads: waiting is no substitute for a checkpoint."""
+"""Up to this usage, a process may have one connection for checkpoints. This limit is the highest,
+because waiting is no substitute for a checkpoint."""
 CONNECTIONS_MAX = 100
-"""No harm: each connection takes a file descriptor of the application."""
+"""The most connections to one server. Each one takes a file descriptor of the application."""
 FEW_CONNECTIONS = 8
-"""It also limits concurrent logins. No harm: a login takes a place before it learns the usage."""
+"""The most connections to a server that is not ample. This also limits concurrent logins, because a
+login takes a place before it learns the usage."""
 REPLACING_SHARE = 0.25
-"""A process with this share of the limit closes an idle connection for each new one. No harm: a
-loop over the databases of many tenants must not fill their server."""
+"""A process with this share of the limit closes an idle connection for each new one. A loop over
+the databases of many tenants would otherwise fill their server."""
 BURST_CONNECTIONS = 32
-"""No harm: one burst of requests can fill a server that has fewer connections left."""
+"""One burst of requests can fill a server that has fewer places left than this."""
 
 LIFE_S = 60.0
-"""How long a connection serves. Right rows: the grants and the configuration can change."""
+"""How long a connection is used. A new one picks up changes of the grants and the configuration."""
 IDLE_S = 4.0
-"""When an idle connection closes. No harm: a login costs the primary as much as ten requests, but
+"""How long an idle connection stays open. A login costs the primary as much as ten requests, but
 PostgreSQL's DROP DATABASE fails if another connection stays for 5 s."""
 GAP_S = 0.1
-"""The longest pause between two reads that does not count as idle. No harm: a page needs no login
-or transaction for each query, and an idle connection soon frees its locks and its place."""
+"""How long an idle connection keeps its transaction, and its place on a tight server. The queries
+of one page can then share both, and the locks and the place are still freed soon."""
 TURN_S = 1.0
-"""Replaces `IDLE_S` where no check can tell that others need the place, and `LIFE_S` behind a
-pooler in session mode. No harm: the application may be waiting in the pooler's queue."""
+"""Replaces `IDLE_S` if the process cannot check the usage, and `LIFE_S` behind a pooler in session
+mode. It is short, because the application may be waiting for the place unnoticed."""
 DISTANT_LOGINS = 5
-"""`IDLE_S` and `TURN_S` last at least this many logins. Fresh reads: requests would otherwise use
-up their time on logins to a distant primary."""
+"""`IDLE_S` and `TURN_S` last at least as long as this many logins. Requests would otherwise use up
+their time on logins to a distant primary."""
 SHARING_S = 0.1
-"""How long a read waits for a busy connection, unless the server is known to be ample. No harm: a
-burst of quick reads takes one connection."""
+"""How long a read waits for a busy connection before it opens another, unless the server is known
+to be ample. A burst of quick reads then takes only one connection."""
 STALLED_S = 0.5
-"""Fresh reads: a login or a usage check that takes longer does not hold other reads back."""
+"""A login or a usage check that takes longer than this no longer holds other reads back."""
 CHECK_S = 1.5
-"""How often a process asks for the usage. No harm: rules 1 and 3 must notice a growing load."""
+"""How often a process asks for the usage, so that rules 1 and 3 notice a growing load."""
 QUICK_CHECK_S = 0.2
-"""The same if one burst can fill the server. No harm: see the invariant above."""
+"""Replaces `CHECK_S` if one burst can fill the server. It must be shorter than the time until the
+last retry of a refused login."""
 RETRIES_AT_S = (0.05, 0.45)
-"""When a refused login is repeated. No harm: the server has freed the connections of this process
-by the first moment, and those of other processes by the second."""
+"""When a login is repeated, counted from its first refusal. The server has freed the connections of
+this process by the first moment, and those of other processes by the second."""
 LOGIN_WAIT_S = 0.5
-"""No retry begins later. No harm: a waiting login holds a thread that other requests need."""
+"""No retry begins later than this, because a waiting login holds a thread that others need."""
 
 
 @dataclass(eq=False, slots=True, kw_only=True)
@@ -160,6 +167,7 @@ def choose(
     ):
         return PoolChoice.WAIT, None
     may_add = _may_add(new, slots, now_s)
+    # Replace an idle connection of another kind if the process may add none, or has enough.
     limit = min((one.budget.limit for one in slots), default=math.inf)
     enough = FEW_CONNECTIONS if limit == math.inf else max(REPLACING_SHARE * limit, 2)
     idle = [one for one in spare_for(new, slots) if not may_add or len(slots) >= enough]
@@ -234,6 +242,7 @@ def last_use_s(slot: Slot) -> float:
 
 
 def _is_first(slot: Slot, others: Collection[Slot]) -> bool:
+    """Returns whether no other connection has the same purpose: checkpoints or fallbacks."""
     return all(one.is_for_checkpoints != slot.is_for_checkpoints for one in others)
 
 

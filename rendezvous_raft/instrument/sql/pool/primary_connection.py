@@ -1,7 +1,11 @@
 """One connection that Rendezvous opens to a primary, and the time limits of its calls.
 
-The connection comes from one of the application's factories (`connection/login_factories.py`), and
-`primary_pool.py` keeps it between reads.
+The connection either runs the reads of a lagging replica, or commits *checkpoints*: markers without
+data that show when a replica has caught up. A *factory* of the application opens it, such as a
+Django database or a SQLAlchemy engine, and `primary_pool.py` keeps it between reads.
+
+The methods are coroutines. With a synchronous driver they never suspend, so `run_now` can run them
+without an event loop. `suppress()` makes the instrumentation ignore the calls in a block.
 
 A dead primary must not hang a read that its replica could answer. But drivers have no common way to
 limit the time of a call, and none that works if the server never answers. So a login runs in
@@ -44,14 +48,15 @@ from rendezvous_raft.tracking.sync_async import run_now
 CHECKPOINTS = "checkpoints"
 """The `Address.role` of the connections for checkpoints, which never run an application's query."""
 LOGIN_S_MAX = 15.0
-"""How long a login with asyncio may continue after its read has given up. Fresh reads: a slow login
-serves the next request. No harm: logins to a silent server must not pile up."""
+"""How long a login with asyncio may continue after its read has given up. A slow login can still
+serve the next request, but logins to a silent server must not pile up."""
 WATCH_S = 0.1
-"""By how much a connection can exceed a time limit. No harm: an interrupted query must free its
-place before the last attempt of a refused login."""
+"""How often the watchdog checks the time limits. The interval is short, because a refused login of
+the application may be waiting for the watchdog to interrupt a query."""
 _IDENTIFY = """SELECT pg_backend_pid()::text,
   extract(epoch FROM pg_postmaster_start_time()) || '/' || current_database()"""
-"""PostgreSQL's `Dialect.identify`, in a form that also works in a read-only transaction."""
+"""Returns PostgreSQL's `backend` and `identity`. Unlike `Dialect.identify`, it also works in a
+read-only transaction."""
 
 is_in_login: ContextVar[bool] = ContextVar("rendezvous_login", default=False)
 """True during Rendezvous's own logins, and during those that an outer hook already handles.
@@ -64,7 +69,8 @@ class TimeLimit:
 
     deadline_s: float
     silence_s: float
-    """Each answer of the server moves the deadline to so much later. 0: answers do not count."""
+    """How long the server may be silent. Its packets postpone the deadline, in total by at most
+    `primary_liveness.EXTENSION_S_MAX`. 0: packets do not postpone the deadline."""
     began_s: float
     alarm: tuple[float, Callable[[], None]] | None = None
     """A moment, and what the watchdog then calls once. That function must not block."""
@@ -83,7 +89,9 @@ class PrimaryConnection(policy.Slot):
     factory: Factory | None = None
     """The factory that has opened the connection. None: the connection is not open."""
     link: Link = field(init=False)
+    """The driver's connection, in the wrapper that is common to all drivers."""
     reopen: Reopen = field(init=False, repr=False)
+    """Opens another connection to the same server."""
     state: Hashable = field(default=None, repr=False)
     """What the session is set up for: a request and its settings, or a checkpoint's time limit."""
     user: Callable[[], object] = lambda: None
@@ -95,7 +103,8 @@ class PrimaryConnection(policy.Slot):
     began_s: float = 0.0
     """When that transaction began."""
     checked: tuple[str, Rows] | None = field(default=None, repr=False)
-    """A query of its settings, and what that query returns in this transaction."""
+    """A query that reads the settings, and its result in this transaction. Another result after a
+    fallback read shows that the read has changed a setting."""
     defaults: dict[str, str | None] = field(default_factory=dict)
     """PostgreSQL's built-in value of each setting that the primary's configuration has changed."""
     statements: dict[str, str] = field(default_factory=dict, repr=False)
@@ -105,9 +114,10 @@ class PrimaryConnection(policy.Slot):
     backend: int = 0
     """The id of the server process that has last answered, also behind a pooler. 0: not known."""
     is_pooled: bool = False
+    """Whether the connection goes through a pooler or a proxy, such as PgBouncer."""
     has_yielded: bool = False
-    """Whether the application needs its place on the server. Any thread may set this, and the
-    watchdog then breaks a running statement."""
+    """Whether the server is full, so that the connection must close for the application's sake. Any
+    thread may set this, and the watchdog then interrupts a running statement."""
     is_blocked: bool = False
     """Whether its query was last seen waiting for a lock."""
     is_new: bool = True
@@ -137,7 +147,7 @@ class PrimaryConnection(policy.Slot):
         """Logs in, unless it is open already.
 
         Args:
-            target: The server, and the way to it.
+            target: The server's address, and the factory that connects to it.
             timeout_s: How long the server may be silent.
             keep: Gets the connection as a new object, if the login succeeds after the timeout.
 
@@ -201,7 +211,7 @@ class PrimaryConnection(policy.Slot):
         return login
 
     def note_backend(self, backend: str) -> None:
-        """Notes the server's id for the connection. If the handshake gave another, it is pooled."""
+        """Notes the backend's id. An id that differs from the handshake's reveals a pooler."""
         self.is_pooled |= self.link.backend() != int(backend)
         self.backend, self.budget.is_pooled = int(backend), self.is_pooled
 
@@ -272,7 +282,8 @@ class _Watchdog:
     @contextmanager
     def watching(self, primary: PrimaryConnection, limit: TimeLimit) -> Generator[TimeLimit]:
         """Shuts a connection's socket down if the block is still running at the deadline."""
-        # A copy, because the driver may close its descriptor, whose number another socket gets.
+        # Duplicate the descriptor. The driver may close its own, and an unrelated socket could then
+        # get the same number.
         socket = _socket.socket(fileno=_socket.dup(primary.link.fileno()))
         try:
             with self._lock:
@@ -289,11 +300,13 @@ class _Watchdog:
     def _run(self, never_free: Any) -> None:
         while True:
             due_s = clock.monotonic() + WATCH_S
-            never_free.acquire(timeout=WATCH_S)  # `time.sleep` may be that of gevent
+            # Sleep on a lock that nobody releases, because gevent may have replaced `time.sleep`.
+            never_free.acquire(timeout=WATCH_S)
             with self._lock:
                 now_s = clock.monotonic()
                 for socket, (connection, limit) in self._watched.items():
-                    # While the process cannot run, it cannot read an answer either.
+                    # If this thread wakes late, the process was stalled and could read no answer
+                    # either. That time does not count against the server.
                     limit.deadline_s += max(now_s - due_s, 0.0)
                     if limit.silence_s and now_s >= limit.deadline_s:
                         latest_s = limit.began_s + primary_liveness.EXTENSION_S_MAX
@@ -314,7 +327,10 @@ class _Watchdog:
 
 
 def unpatched(name: str) -> Any:
-    """Returns a function for real threads. No greenlet runs while a driver waits in C."""
+    """Returns a function of `_thread` as it was before gevent or eventlet patched it.
+
+    The watchdog needs a real thread, because no greenlet runs while a driver waits in C.
+    """
     if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("_thread"):
         return gevent.get_original("_thread", name)
     eventlet = sys.modules.get("eventlet.patcher")

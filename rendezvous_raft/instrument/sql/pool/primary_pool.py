@@ -1,7 +1,11 @@
 """The pool of connections that Rendezvous opens to primaries, for fallback reads and checkpoints.
 
-All connections to one server share one budget, whatever their database, user or purpose.
-`policy.py` decides when a connection opens or closes, and this module carries that out.
+`fallback/read.py` takes a connection to run a query whose replica lags. `checkpoint_writer.py`
+takes one to commit a *checkpoint*, a marker without data that shows when a replica has caught up.
+
+`policy.py` decides when a connection opens or closes, and this module carries that out. The policy
+counts all connections to one *place*, a host and port, whatever their database, user or purpose. A
+connection's *budget* says how full the server is for that connection's user and database.
 
 The invariant is that a connection is either idle, or belongs to exactly one caller, who must give
 it back or discard it. Any other thread can only mark a busy connection as unwanted.
@@ -37,10 +41,10 @@ from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
 
 BUDGETS_MAX = 1_000
-"""The databases and users whose usage a process remembers. No harm: it bounds the memory."""
+"""The databases and users whose budgets a process remembers. This bounds the memory."""
 SWEEP_S = 0.05
-"""How often the pool applies the policy to its idle connections. No harm: see the policy's
-invariant, to which this delay adds."""
+"""How often the pool applies the policy to its idle connections. The interval is short, because a
+refused login of the application may be waiting for one of them to close."""
 QUEUE_PAUSE_S = 0.003
 """How often a waiting read checks for a free connection. Polling works alike for threads and for
 several event loops, and a quick query takes about this long."""
@@ -54,11 +58,11 @@ class Wanted(NamedTuple):
     """What the connection must have in common with the caller, such as the driver."""
     is_async: bool = False
     account: Hashable = ""
-    """Stands for the database user, who may have a connection limit."""
+    """A key for the database user. Each user gets a budget, because it may have its own limit."""
     state: Hashable = None
     """The `PrimaryConnection.state` that would spare the caller the set-up."""
     user: object = None
-    """The application's connection for which the read runs."""
+    """Identifies the application's connection for which the read runs. This is no database user."""
 
 
 class PrimaryPool:
@@ -130,7 +134,11 @@ class PrimaryPool:
         return best
 
     def admit(self, primary: PrimaryConnection) -> None:
-        """Accepts a new connection that has updated its budget, or raises `BudgetExhausted`."""
+        """Accepts a new connection, or raises `BudgetExhausted` if the server is too full for it.
+
+        The caller has updated the connection's budget. If necessary, idle connections of other
+        kinds close in exchange.
+        """
         with self._lock:
             there = self._at({primary.address.place})
             others = [one for one in there if one.is_admitted and not one.is_unwanted]
@@ -144,13 +152,15 @@ class PrimaryPool:
     def give_back(self, primary: PrimaryConnection) -> None:
         """Keeps a connection for the next read, or closes it if it cannot serve one."""
         now_s, budget = clock.monotonic(), primary.budget
-        # A pooler in session mode never gives one server connection to two open clients.
+        # If two open connections have seen the same backend, their pooler is not in session mode.
         others = (one for one in self._all.copy() if one is not primary and one.budget is budget)
         if primary.is_pooled and any(0 != primary.backend == one.backend for one in others):
             budget.multiplexed_s = now_s
         primary.is_new = primary.is_blocked = False
         self._make_idle(primary, now_s)
-        if policy.is_check_due(budget, now_s - SWEEP_S):  # The sweep has found no idle connection.
+        # The sweep checks the usage only on idle connections, and so misses those that are always
+        # busy.
+        if policy.is_check_due(budget, now_s - SWEEP_S):
             self._begin_upkeep(primary)
 
     def keep_late_login(self, primary: PrimaryConnection) -> None:
@@ -188,7 +198,8 @@ class PrimaryPool:
             return failed.was_lost
         with self._lock:
             if (has_others := self._has_others(failed)) or connection_budget.is_full(error):
-                # Without a connection, reads can be stale during the pause, so it begins short.
+                # The back-off grows with `cost_s`. A process without any connection retries sooner,
+                # because its reads can be stale meanwhile.
                 cost_s = clock.monotonic() - failed.created_s if has_others else 0.0
                 failed.budget.refusals.setdefault(has_others, Backoff()).note_failure(cost_s)
         return has_others
@@ -209,8 +220,8 @@ class PrimaryPool:
         """Closes all connections to full servers. Returns whether any existed a moment ago.
 
         Args:
-            places: Each `Address.place`.
-            interrupts: Whether busy connections give up their queries, or close afterwards.
+            places: The host and port of each server.
+            interrupts: True aborts the queries of busy connections. False lets them finish first.
         """
         for primary in (there := self._at(places)):
             self._vacated_until_s[primary.address.place] = clock.monotonic() + policy.LOGIN_WAIT_S
@@ -234,7 +245,11 @@ class PrimaryPool:
             self._budgets = {key: budget for key, budget in self._budgets.items() if budget in used}
 
     def leave_to_parent(self) -> None:
-        """Empties the pool after a fork. Freeing the parent's connections would end them."""
+        """Empties the pool in a forked child.
+
+        The child keeps references to the inherited connections, because a driver's destructor would
+        close them for the parent too.
+        """
         self._of_parent += self._all
         self._all, self._lock, self._is_sweeping = [], threading.Lock(), False
 
@@ -319,6 +334,7 @@ class PrimaryPool:
                 primary.loop.call_soon_threadsafe(start_task, context=Context())
         elif steps := take():
             try:
+                # With a synchronous driver, `run_now` runs the coroutine without an event loop.
                 _thread.start_new_thread(run_now, (steps,))
             except RuntimeError:  # the process is exiting, or has too many threads
                 steps.close()

@@ -1,7 +1,9 @@
 """Copies the role and the settings of a replica's connection to a primary connection.
 
-A fallback read must return what the replica would, had it caught up. So the read either runs with
-the same user, role and settings, or raises `ResultMayDiffer` and stays on the replica.
+`fallback/read.py` does this before it runs a query on the primary, on a connection that Rendezvous
+has opened. Such a fallback read must return what the replica would, had it caught up. So the read
+either runs with the same user, role and settings, or raises `ResultMayDiffer` and stays on the
+replica.
 
 The values come from the replica itself. So it does not matter whether the server's configuration,
 the role, the connection's options or a statement has set them.
@@ -49,19 +51,19 @@ class PostgresSettings:
     """
 
     values: str
-    """A JSON object, in hexadecimal."""
+    """The settings by name, as a JSON object. It is in hexadecimal, and so needs no escaping."""
     role: str
     """The role of SET ROLE, in hexadecimal."""
     kind: tuple[str, ...]
-    """What reads must have in common to share a connection: the users, and the names of the custom
-    variables. A connection never forgets such a name."""
+    """What reads must have in common to share a connection: `session_user`, `current_user`, and the
+    names of the custom variables. A connection can reset such a variable, but never remove it."""
     query: str
     """Reads the settings again."""
     setters: frozenset[str]
     """The functions, views and tables through which a query may change a setting."""
 
     async def admit(self, primary: PrimaryConnection) -> None:
-        """Asks a new connection for its usage, defaults and identity.
+        """Asks a new connection which server it has reached, how full that is, and its defaults.
 
         Raises:
             UnsuitableFactory: The connection has another user.
@@ -80,7 +82,8 @@ class PostgresSettings:
         """
         values = primary.defaults | json.loads(bytes.fromhex(self.values))
         values |= _IDLE_LIMIT if primary.is_pooled else _IDLE_LIMIT | _FOR_SESSION
-        # The user may have the right to a setting that the role lacks. Names ignore their case.
+        # Drop the role first and set it last, because the user may have the right to a setting that
+        # the role lacks. PostgreSQL ignores the case of names, so both keys mean the same setting.
         values = {"ROLE": "none", **values, "role": bytes.fromhex(self.role).decode()}
         text = _text(json.dumps(values, ensure_ascii=False).encode().hex())
         link, query = primary.link, _APPLY.format(values=text, is_local=primary.is_pooled)
@@ -92,6 +95,7 @@ class PostgresSettings:
         elif not primary.is_new:
             await link.run("RESET ALL")
         ((backend, _),) = await link.run(query)
+        # Another backend has answered, so a pooler shares its server connections among clients.
         if primary.backend != int(backend):
             primary.budget.multiplexed_s = clock.monotonic()
         primary.backend = int(backend)
@@ -114,7 +118,8 @@ class MysqlSettings:
 
     values: tuple[tuple[str, str], ...]
     rights: tuple[str, ...]
-    """A replica has its own accounts, so the same name does not mean the same rights."""
+    """The result of `_MYSQL_ACCOUNT`, followed by the grants. A replica has its own accounts, so
+    the same user name does not mean the same rights."""
 
     @property
     def kind(self) -> Hashable:
@@ -122,7 +127,7 @@ class MysqlSettings:
         return self
 
     async def admit(self, primary: PrimaryConnection) -> None:
-        """Gives a new connection these settings, and asks for its usage and identity.
+        """Gives a new connection these settings, and asks which server it is and how full.
 
         It sets only the variables that differ, because a proxy may pin its connection for each one.
 
@@ -138,7 +143,9 @@ class MysqlSettings:
             values=", ".join(f"CONCAT_WS('=', '{name}', @@session.{name})" for name in wanted),
         )
         names = _differing.get(server, frozenset()) | _MYSQL_FOR_SESSION.keys()
-        while True:  # Each round adds a name. One variable can change another.
+        # Setting one variable can change another, so repeat until no further variable differs. The
+        # loop ends, because each round adds a name.
+        while True:
             changes = [_assignment(*one) for one in self.values if one[0] in names]
             await run(f"SET {', '.join([*changes, 'SESSION autocommit = 1'])}")
             ((backend, primary.identity, used, account, *shown),) = await run(query)
@@ -191,7 +198,10 @@ SessionSettings = PostgresSettings | MysqlSettings
 
 
 async def read(internal: InternalStatements, variables: Collection[str]) -> SessionSettings:
-    """Returns the settings of a connection, on which the application has set these variables.
+    """Returns the settings of the reader's connection, on which `internal` runs statements.
+
+    `variables` names the session state that the application's statements have set, because
+    PostgreSQL does not list custom variables. `HIDDEN` stands for a name that is not known.
 
     Raises:
         ResultMayDiffer: The session has a state that cannot be copied.
@@ -231,7 +241,9 @@ FROM (
   WHERE (context = 'user' OR source = 'session') AND {_IS_COPIED} OR name = 'search_path'
   UNION SELECT name, current_setting(name, true) FROM unnest(ARRAY[{{names}}]::text[]) name
 ) one"""
-"""A variable that the replica lacks is null, which resets what a factory has set on the primary."""
+"""Returns the `values`, the `role` and the three parts of the `kind` of `PostgresSettings`. A
+custom variable that the replica lacks is null, which resets any value that it has on the
+primary."""
 BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED, READ ONLY"
 _FOR_SESSION = {
     "default_transaction_read_only": "on",
@@ -241,6 +253,7 @@ _IDLE_LIMIT = {"idle_in_transaction_session_timeout": "2s"}
 """Ends the transaction of a process that is frozen, or whose other threads cannot run."""
 _APPLY = """SELECT pg_backend_pid()::text, count(set_config(key, value, {is_local}))::text
 FROM json_each_text({values}::json) WHERE value IS DISTINCT FROM current_setting(key, true)"""
+"""Changes each setting that differs, and returns the backend's id and the number of changes."""
 # `client_connection_check_interval` makes the server stop a query whose connection was broken.
 _ADMISSION = f"""
 SELECT session_user::text, {POSTGRES_USAGE}, (
@@ -248,9 +261,12 @@ SELECT session_user::text, {POSTGRES_USAGE}, (
     WHEN 'client_connection_check_interval' THEN '100' ELSE boot_val END)::text, 'UTF8'), 'hex')
   FROM pg_catalog.pg_settings WHERE context = 'user' AND {_IS_COPIED} OR name = 'client_encoding'
     OR name = 'client_connection_check_interval' AND setting = '0' AND version() ~ 'linux')"""
+"""Returns the user, how full the server is, and the values that `apply` starts from. Those are
+mainly the built-in defaults of the settings that the primary's configuration has changed."""
 _CALLS_CURRENT_SETTING = "':funcid (2077|2078|3294) '"
-"""Finds it and `set_config` in a stored expression. Turning that into text locks its tables."""
-# Objects with smaller ids come with the server. A name that is no literal has no group 2.
+"""Matches the OIDs of `current_setting` and `set_config` in a stored expression. Only matching
+expressions are converted to SQL, because the conversion locks their tables."""
+# Objects with OIDs below 16384 are built in. `found[2]` is null unless the name is a literal.
 _VARIABLES_IN_SCHEMA = rf"""
 SELECT DISTINCT name FROM (
   SELECT CASE prosrc WHEN '' THEN pg_get_functiondef(oid) ELSE prosrc END,
@@ -265,6 +281,8 @@ SELECT DISTINCT name FROM (
 unnest(ARRAY[lower(found[2]), CASE WHEN found[2] IS NULL
   AND lower(found[1]) = 'current_setting' AND NOT is_of_extension THEN '{HIDDEN}' END]) name
 WHERE strpos(name, '.') > 0 OR name = '{HIDDEN}'"""
+"""Returns the custom variables that functions, policies and views read or set. It includes `HIDDEN`
+if code outside of extensions computes the name of a variable that it reads."""
 _SETTERS = rf"""
 WITH RECURSIVE stored (catalog, id, relation, tree) AS (
   SELECT tableoid, oid, ev_class, ev_action::text FROM pg_catalog.pg_rewrite
@@ -297,9 +315,13 @@ WITH RECURSIVE stored (catalog, id, relation, tree) AS (
     SELECT DISTINCT unnest(ARRAY['execute', substring(lower(name), $$\w+$$)]) FROM setters
   ) found (word) USING (word)
 ) SELECT name || suffix FROM setters"""
-"""The functions, views and tables with policies that have `set_config`, SET or RESET, and those
-that name them or run any text. A name ends in a parenthesis if only a call can use it: `row.name`
-calls a function too. `HIDDEN` stands for an operator, a cast or a domain, which any query may use.
+"""Returns the names through which a query may change a setting.
+
+These are the functions, views and tables whose code or policies contain `set_config`, SET or RESET.
+If there are any, the result also has all objects that use them or run dynamic SQL.
+
+A function's name ends in "(", unless the function takes a row, and so can also be called as
+`row.name`. `HIDDEN` stands for an operator, a cast or a domain, which any query may use.
 """
 
 _MYSQL_SETTINGS = (
@@ -317,14 +339,16 @@ _MYSQL_FOR_SESSION = {
     for name, value in (("read_only", "1"), ("isolation", "READ-COMMITTED"))
 }
 """What every fallback connection gets. A server knows the old names, the new ones, or both."""
-# SET timestamp stops the clock of a session, but not that of SYSDATE().
 _MYSQL_ACCOUNT = """CONCAT_WS(' ', CURRENT_USER(), DATABASE(),
   IF(@@time_zone = 'SYSTEM', @@system_time_zone, ''),
   IF(ABS(TIMESTAMPDIFF(SECOND, NOW(), SYSDATE())) > 5, NOW(6), ''))"""
+"""Returns the account, the database, the system's time zone if it applies, and the session's time
+if `SET timestamp` has frozen it. That statement stops NOW(), but not SYSDATE()."""
 _USER_VARIABLES = (
     "SELECT '' FROM information_schema.user_variables WHERE variable_value IS NOT NULL LIMIT 1"
 )
-"""Only MariaDB has it. Reading an unknown variable can add it, with the value NULL."""
+"""Returns a row if the session has a user variable. Only MariaDB has this table. NULL values do not
+count, because reading an unknown variable can add it with that value."""
 _MYSQL_GRANTS = "SHOW GRANTS"
 _RESOURCE_LIMITS = re.compile(r"( WITH)?( MAX_[A-Z_]+ [-\d.]+)+$")
 _MYSQL_NAMES = "|".join([_MYSQL_SETTINGS, *_MYSQL_FOR_SESSION])
@@ -357,6 +381,7 @@ async def _read_schema(internal: InternalStatements) -> tuple[set[str], frozense
 
 
 def _values(rows: Rows | None) -> tuple[tuple[str, str], ...]:
+    """Returns the variables that a MySQL primary connection needs, from those of the reader."""
     values = {name: _MYSQL_FOR_SESSION.get(name, value) for name, value in rows or ()}
     if "tx_read_only" in values:  # The primary may be older, and lack the new names.
         values = {name: values[name] for name in values if not name.startswith("transaction_")}
