@@ -210,8 +210,8 @@ class SqlMarkerCheck:
         await self._identify_writer(list(missing))
         absent = await marker_table.explain(self._internal, rule, missing)
         lagging = {one: missing[one] for one in absent if absent[one] is AbsenceReason.LAGGING}
-        # Remember the markers whose primary this server seems not to replicate, as a restored copy
-        # does not.
+        # Remember the markers whose primary this server seems not to replicate. The server may be
+        # a restored copy.
         self._tracked.peer.seen.detached = await marker_table.detached(self._internal, lagging)
         return absent
 
@@ -234,8 +234,8 @@ class SqlMarkerCheck:
             await self.identify()
 
     def _own_markers(self) -> set[str]:
-        # The receiver of a message may run in the sender's transaction, as eager tasks do.
         """Returns the markers of the writes in the connection's open transaction."""
+        # The receiver of a message may run in the sender's transaction, as eager tasks do.
         return {one for write in self._tracked.writes.values() for _, one in write.markers}
 
     def _note_backend(self, backend: str) -> None:
