@@ -1,4 +1,4 @@
-"""Tracks each write until it ends, and finds the evidence that a read will see it.
+"""Tracks each write until it ends, and makes sure that later reads see the write.
 
 This package knows no database driver. `instrument` and `shims` connect it to the drivers. Start
 with `DESIGN.md`, `writes.py` and `reads.py`.

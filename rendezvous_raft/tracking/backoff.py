@@ -20,7 +20,8 @@ from rendezvous_raft.system import clock
 FIRST_PAUSE_S = 0.05
 """The pause after a quick failure. It doubles with each further one, to spare a failing server."""
 PAUSE_S_MAX = 3.0
-"""Protection must return within 5 s of a fault's end. That includes the last failed attempt."""
+"""The longest pause after a failure. Reads must be protected again within 5 s of a fault's end, and
+the last failed attempt takes part of that time."""
 COST_FACTOR = 5
 """A pause lasts this many times as long as the failed attempt, up to `PAUSE_S_MAX`. Slow failures
 therefore stall an application for only a small share of its time."""

@@ -1,7 +1,8 @@
 """The `with` blocks that change how the writes and reads within them are tracked.
 
-Applications use `suppress` and `confirm_writes`. A shim enters `tracking` in its `track` block, so
-that the instrumentation does not track the same write a second time.
+Applications use `suppress` and `confirm_writes`. `tracking` is for *shims*, the SDK's explicit
+wrappers of datastore clients. A shim's `track` block surrounds one write, and enters `tracking` so
+that the instrumentation does not track that write a second time.
 """
 
 from __future__ import annotations
@@ -71,13 +72,13 @@ def tracking(service: str) -> Generator[None]:
     try:
         yield
     finally:
-        # Frameworks may end the block in another thread, which could not reset the variable. Tasks
-        # that the block has started also see that it is over.
+        # Clearing the set also ends the block for the tasks that were started in it. Resetting the
+        # variable would not, and would fail if a framework ends the block in another thread.
         own.clear()
 
 
 def tracks_any() -> bool:
-    """Returns whether the caller may be within a `track` block. False is certain."""
+    """Returns whether the caller may be in a `track` block. True may stem from an ended block."""
     return bool(_tracked.get())
 
 

@@ -1,8 +1,9 @@
 """Writes checkpoints, and lets concurrent reads share them, like Raft's ReadIndex.
 
 A checkpoint is a marker without data. A replica that shows it has everything that the primary had
-committed when the checkpoint began. A read uses one for writes that no context names: all commits
-before the start of a fresh request, or before the arrival of a full or unreadable context.
+committed when the checkpoint began. `reads.py` takes a checkpoint when a read needs writes that no
+context names. That is the case if a context was too large or unreadable, and in a *fresh* request,
+which must see all commits before its start. The datastore's `CheckpointWriter` does the I/O.
 
 The invariant: a read only gets a checkpoint that began after the moment that the read names. For
 example, request A begins a checkpoint, and requests B and C arrive while it is in flight. That
@@ -46,7 +47,7 @@ _committing: ContextVar[CheckpointQueue | None] = ContextVar("rendezvous_checkpo
 
 
 def note_answer() -> None:
-    """Notes that a server has answered a step of the caller's checkpoint, if there is one.
+    """Notes that a server has answered while the caller writes a checkpoint.
 
     Reads that wait for that checkpoint keep waiting. If the checkpoint has already timed out, as
     with a slow login, the next read tries again without a back-off.
@@ -88,18 +89,20 @@ class CheckpointQueue:
 
     The queue also remembers how its checkpoints have fared, so that not every request pays to learn
     that the primary is down (`backoff`), that the replica lags (`is_lagging`), or that the replica
-    is stuck (`overdue`). None of these counts as evidence for a read.
+    is stuck (`overdue`). None of these ever proves that a replica has a write.
     """
 
     _latest: Checkpoint = Checkpoint(-math.inf, -math.inf)
     _in_flight: dict[bool, list[Future[None]]] = field(default_factory=dict)
-    """The waiting reads, by kind of driver: a read that blocks its loop cannot wait for a task."""
+    """The reads that wait for the checkpoint in flight, by `is_async`. Each kind of driver has its
+    own checkpoint in flight, because a read that blocks its event loop cannot wait for a task."""
     backoff: Backoff = field(default_factory=lambda: Backoff(first_s=0.0))
     """The pause after a failed commit. It does not grow, because reads may be stale meanwhile."""
     primary: str = ""
     """The identity that a checkpoint writer has last passed to `note_primary`."""
     _overdue: dict[int, Checkpoint] = field(default_factory=dict)
-    """Checkpoints that reads have given up on, by second. `ended_s` is the end of the wait."""
+    """Checkpoints that reads have given up on, at most one for each second of the clock. Here,
+    `ended_s` is the time at which the read gave up."""
     _lagging_since_s: float = math.inf
     _lagging_until_s: float = -math.inf
     answered_s: float = -math.inf
@@ -132,6 +135,7 @@ class CheckpointQueue:
             elif latest.serves(since_s) or (proceeds and self._backs_off(latest)):
                 return Checkpoint(now_s, now_s, failure=latest.failure)
             own: list[Future[None]] = []
+            # `setdefault` is atomic, so exactly one read writes the checkpoint. The others wait.
             if (waiting := self._in_flight.setdefault(is_async, own)) is own:
                 token = _committing.set(self)
                 try:
@@ -144,9 +148,9 @@ class CheckpointQueue:
                     with ignore(ValueError):  # The garbage collector ends an abandoned task.
                         _committing.reset(token)
             other: Future[None] = Future()
-            other.set_running_or_notify_cancel()  # so that its task cannot cancel it
+            other.set_running_or_notify_cancel()  # A cancelled task must not cancel this future.
             waiting.append(other)
-            if self._in_flight.get(is_async) is not waiting:  # It has ended meanwhile.
+            if self._in_flight.get(is_async) is not waiting:  # The checkpoint has just ended.
                 continue
             try:
                 if is_async:
@@ -202,7 +206,7 @@ class CheckpointQueue:
     ) -> Checkpoint:
         began_s = clock.monotonic()
         try:
-            with suppress():
+            with suppress():  # The instrumentation must not track the checkpoint's statements.
                 branch_id = await writer.commit(rule, timeout_s)
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
             self.backoff.note_failure(clock.monotonic() - began_s)

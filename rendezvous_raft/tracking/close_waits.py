@@ -10,6 +10,9 @@ So only `describe_request`, which lists the open branches, decides that the wait
 For example, a request has committed one write to `shop`, and keeps a second transaction open. A
 hold selects only the first branch. Every `wait_request` for `shop` times out because of the second
 branch. The hold ends with the first description that no longer lists the first branch.
+
+A `Session` is what this process knows about one request. `resolved` awaits a call's result only if
+the call is asynchronous.
 """
 
 from __future__ import annotations
@@ -66,14 +69,16 @@ class CloseWaiter:
         """Returns when no selected branch is open. With a `Client`, it never suspends.
 
         Args:
-            session: The request. It learns the revision at which the branches are closed.
-            named: Branches to consider although they may not be registered yet.
+            session: The request. The wait raises its revision, so that later calls see a state of
+                the cluster in which the branches are closed.
+            named: The ids of branches that must be registered before the wait can end.
             selects: Returns whether to wait for an open branch.
             timeout_s: How long to wait. The node is asked at least once.
 
         Raises:
-            RendezvousError: There is no evidence.
+            RendezvousError: A branch is still open, or its state is not known.
         """
+        # If the ids of some writes are lost, no description is known to be complete.
         if ANY_SERVICE in session.unnamed and {LOST, UNCONFIRMED} & set(session.unacknowledged):
             raise VisibilityUnknown("a context of this request was lost, or had no room")
         if self.outage.is_known(session):
@@ -97,7 +102,7 @@ class CloseWaiter:
         selects: Callable[[BranchDescription], bool],
         deadline_s: float,
     ) -> str:
-        """Waits, and returns a text about a branch that missed the deadline. Empty: none did."""
+        """Waits, and describes a branch that has missed the deadline. Returns "" if none has."""
         began_s = clock.monotonic()
         while True:
             batch = required[:REQUIRED_BRANCHES_MAX]
@@ -112,7 +117,9 @@ class CloseWaiter:
             if (left_s := deadline_s - clock.monotonic()) <= 0:
                 return _still_open(selected[0]) if selected else f"{missing[0]} is not registered"
             services = {one.service for one in selected}
+            # If all open branches of these services are selected, their close ends the pause.
             is_exact = not missing and len(selected) == sum(b.service in services for b in branches)
+            # A generated branch id begins with its service and a hyphen.
             services.update(horizon.split(one)[0][:-1] for one in missing)
             pause_s = PAUSE_S_MAX if is_exact else PAUSE_S_MIN + (clock.monotonic() - began_s) / 2
             # The next description shows whatever this wait has missed.
@@ -150,12 +157,14 @@ class CloseWaiter:
                         timeout=timeout_s,
                     )
                 )
+                # The verdict `HOLDS` means that the branch blocks a wait.
                 branches += (one for one in page.branches if one.verdict in (Verdict.HOLDS, None))
                 missing += page.missing_branches
                 session.fold(page.revision, page.cluster_identity)
                 if not (token := page.next_page_token):
                     return branches, missing
         except (RequestExpired, RequestNotFound) as error:
+            # "settled" means that the cluster has dropped no open branch of the request.
             if error.details.get("settled") == "true":
                 return [], [one for one in required if one in unacknowledged]
             # Without an acknowledged write, the first registration may still be in flight.

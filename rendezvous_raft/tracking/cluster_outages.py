@@ -1,11 +1,17 @@
 """Remembers that no node answers, so that not every request waits to find that out.
 
 After a call has timed out, the requests that can do without the cluster skip it for 3 s. Then the
-next request tries again, with a short timeout. An answer ends the outage.
+next request tries again, with a short timeout. An answer ends the outage. Reads and other waits
+consult `ClusterOutages` before they call a node. Each *shard*, a Raft group that stores a part of
+the requests, has its own outages.
 
-The invariant: no context can feign an outage. For example, a stranger sends a context with a
-revision that the cluster has not reached. The node waits for that revision, and the call times out.
-So the process asks again without the context, and notes an outage only if that call fails too.
+The invariant: a bad context cannot make a healthy cluster look unavailable. For example, a forged
+context names a *revision*, a version of the cluster's state, that the cluster has not reached. The
+node waits for that revision, and the call times out. So the process asks again without the context,
+and notes an outage only if that call fails too.
+
+A `Session` is what this process knows about one request. `resolved` awaits a call's result only if
+the call is asynchronous.
 """
 
 from __future__ import annotations
@@ -30,10 +36,10 @@ spend a third of the outage waiting, instead of a tenth."""
 THOROUGH_S = 30.0
 """How often a retry gets the whole `ANSWER_S`. A node that is over `RETRY_S` away needs that."""
 _USED_SHARE = 0.25
-"""A call that fails after this share of its timeout has used it up.
+"""A call that fails after this share of `patience_s` is treated as a timeout.
 
-A client gives up when its next pause would end too late. The pauses double, and jitter may halve
-each, so that can happen after a third of the time.
+A client gives up early if its next retry would begin after the deadline. That can happen after only
+a third of the timeout, so this share is a little below a third.
 """
 SHARDS_MAX = 256
 """Shards that `ClusterOutages` tells apart, by a hash of their name. This bounds the memory."""
@@ -43,16 +49,16 @@ NO_ANSWER = "no node answers: a recent call has used up its time"
 class ClusterOutages:
     """The outages of the shards of one cluster.
 
-    A worker may fork for each job. So the end of each pause is in memory that forked processes
-    share, and not in a `Backoff`.
+    A worker may fork for each job. So the outages are kept in memory that forked processes share.
     """
 
     def __init__(self) -> None:
         times = memoryview(mmap.mmap(-1, 2 * 8 * SHARDS_MAX)).cast("d")
         self._until_s, self._thorough_s = times[:SHARDS_MAX], times[SHARDS_MAX:]
+        """For each shard, until when requests skip it, and until when retries get `RETRY_S`."""
 
     def is_known(self, session: Session) -> bool:
-        """Returns whether the request's shard has just failed, so that the request may skip it."""
+        """Returns whether the request's shard has a known outage, so the request may skip it."""
         return clock.monotonic() < self._until_s[_slot(session)]
 
     def patience_s(self, session: Session) -> float:
@@ -74,10 +80,12 @@ class ClusterOutages:
     async def note_failure(
         self, client: Any, session: Session, error: RendezvousError, began_s: float
     ) -> bool:
-        """Notes a failed call. Returns whether it has used up its time without an answer."""
+        """Notes a failed call, which may begin an outage. Returns whether the call timed out."""
         is_quick = clock.monotonic() - began_s < self.patience_s(session) * _USED_SHARE
         if is_quick or not _is_unanswered(error):
             return False
+        # The context may have caused the timeout if it names a revision or a particular cluster, or
+        # has writes that only a node can list (`unnamed`).
         if session.min_revision > FIRST_REVISION or session.cluster_identity or session.unnamed:
             await self.check(client, session)
         else:
@@ -85,7 +93,10 @@ class ClusterOutages:
         return True
 
     async def check(self, client: Any, session: Session) -> None:
-        """Asks the request's shard without the context, and begins or ends the outage."""
+        """Asks the request's shard without the context, and begins or ends the outage.
+
+        This call gets at most half of `ANSWER_S`.
+        """
         timeout_s = min(self.patience_s(session), ANSWER_S / 2)
         try:
             with use_session(None):

@@ -1,7 +1,8 @@
 """Tells whether a server that lacks a marker lags, or holds other data and will never get it.
 
-A context carries each marker with its *origin*, the `DatabaseIdentity.text` of the writer's server. The
-reader compares that origin with the identity of its own server.
+A context carries each marker with its *origin*, the `DatabaseIdentity.text` of the writer's server.
+When a reader misses a marker, the datastore's instrumentation calls `explain`, which compares that
+origin with the identity of the reader's server.
 
 Mistaking a lagging replica for another shard causes a stale read. The reverse only costs a wait. So
 any sign that two servers belong together counts, and an address is never such a sign. For example,
@@ -47,7 +48,12 @@ class DatabaseIdentity:
         return f"{self.kind}.{_short(server)}.{_short(self.database)}.{stored[-ID_LENGTH:]}"
 
     def explain(self, missing: Mapping[str, str], latest_horizon: str) -> dict[str, AbsenceReason]:
-        """Returns why markers are missing here. Leaves out origins that are not a `text`."""
+        """Returns why each marker is missing on this server.
+
+        `missing` maps branch ids to origins. `latest_horizon` is the time up to which writers may
+        have deleted this server's markers. The result leaves out a younger marker whose origin does
+        not have the format of `text`.
+        """
         absent = {
             branch_id: self._compare(*parts)
             for branch_id, origin in missing.items()
@@ -66,6 +72,7 @@ class DatabaseIdentity:
         return bool(server and any(names)) and server not in names and not self.is_copy
 
     def _compare(self, kind: str, server: str, database: str, stored: str) -> AbsenceReason:
+        """Returns why this server lacks a marker, given the four parts of the marker's origin."""
         if kind != self.kind:
             return AbsenceReason.FOREIGN
         is_same_database = database == _short(self.database)

@@ -1,6 +1,7 @@
 """Decides what a read does next, from its evidence, the policy and the time. It does no I/O.
 
-`decide` answers three questions in order:
+*Evidence* is proof that the server of a read has the writes that the read needs. `reads.py` calls
+`decide` whenever a read lacks evidence. `decide` answers three questions in order:
 
 1. Can waiting still bring the evidence? Then the read waits.
 2. If not, does the policy accept a read without evidence? Then the read proceeds, or else it fails.
@@ -21,8 +22,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 RECENT_S = 60.0
-"""A read that prefers the primary does not wait for a cookie's write of this age. Otherwise a stuck
-replica would stall a user's pages until the cookie expires."""
+"""A read that prefers the primary does not wait for a write in the user's cookie once the write is
+this old. Otherwise a stuck replica would stall the user's pages until the cookie expires."""
 
 
 class Action(Enum):
@@ -37,7 +38,11 @@ class Action(Enum):
 
 
 class EvidenceGap(Enum):
-    """Why a read has no evidence for the writes of one request."""
+    """Why a read has no evidence for the writes of one request.
+
+    A *checkpoint* is a marker without data on the primary. A replica that shows a checkpoint has
+    all earlier commits.
+    """
 
     LAGGING = auto()
     """The server lacks a marker."""
@@ -72,7 +77,8 @@ class EvidenceGap(Enum):
     UNWATCHED = auto()
     """The server lacks a write that the monitors have found, and may hold other data."""
     NAMELESS = auto()
-    """The server lacks a write and seems to hold other data, but does not name its primary."""
+    """The server lacks a write and seems to hold other data. That is not certain, because the name
+    of its primary, or of the writer's server, is not known."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,10 +101,11 @@ class Policy:
     rule_proceeds: bool = False
     """Whether the datastore's rule has `on_timeout = "proceed"`."""
     request_proceeds: bool = False
-    """Whether the request fails open, as with `on_timeout = "proceed"` in `[[receive]]`."""
+    """Whether all reads of the request fail open, whatever the datastore's rule says."""
     prefers_primary: bool = False
     """Whether the rule allows fallback, with `when_late = "primary"`."""
     primary_after_s: float = 0.0
+    """How long a request waits for the replica before its reads fall back."""
 
     @property
     def never_fails(self) -> bool:
@@ -151,6 +158,7 @@ def decide(evidence: Evidence, policy: Policy, timing: Timing) -> Action:
     if not (evidence.can_fall_back and policy.prefers_primary) or evidence.gap in _HARMLESS:
         return action
     is_due = action is not Action.WAIT or timing.waited_s >= policy.primary_after_s
+    # The primary is better than a read that may be stale, but a transaction cannot change servers.
     is_last_resort = action is Action.PROCEED and evidence.gap is not EvidenceGap.OLD_SNAPSHOT
     return Action.FALL_BACK if (evidence.gap in _MISSING and is_due) or is_last_resort else action
 
@@ -174,14 +182,15 @@ def _is_worth_waiting(evidence: Evidence, policy: Policy, timing: Timing) -> boo
 
 
 def _is_futile(evidence: Evidence, policy: Policy, timing: Timing) -> bool:
-    """Returns whether a wait would probably only delay a counted read."""
+    """Returns whether a wait would probably end without evidence, and only delay the read."""
     gap = evidence.gap
     no_check = gap in {EvidenceGap.CHECK_FAILED, EvidenceGap.NO_TABLE} and not evidence.has_monitors
     if gap is EvidenceGap.UNCOMMITTED or no_check:
         return True
     return policy.prefers_primary and (
         gap in {EvidenceGap.NO_TABLE, EvidenceGap.OVERFLOW}
-        # A marker can follow its data. So all requests together still wait for one time limit.
+        # The marker may only be delayed, because some are written after their data. So reads still
+        # wait until the write is as old as the time limit.
         or (gap is EvidenceGap.LOST and timing.age_s >= timing.limit_s)
         or (gap in {EvidenceGap.OVERDUE, EvidenceGap.DETACHED} and policy.never_fails)
         or (evidence.is_cookie and timing.age_s >= RECENT_S)

@@ -1,8 +1,14 @@
 """Checks which markers a read's connection lacks, and finds out why each one is missing.
 
+`reads.py` creates one `MarkerChecks` for each read and rule. The read's `Source` sends the queries,
+and `suppress` keeps the instrumentation from tracking them.
+
 A missing marker does not always mean lag. For example, a request writes to shard 1, and then reads
-a replica of shard 2. That replica will never get the marker, and the read need not wait. Writers
-also delete old markers, and record that in the horizon.
+a replica of shard 2. That replica will never get the marker, and the read need not wait. The
+marker's *origin*, which identifies the database that took the write, reveals this case.
+
+A marker may also have been deleted. The *horizon* is a time that writers store before they delete
+older markers. A server that shows the horizon has the writes of those markers.
 
 The invariant: a marker stops blocking a read only if the server has shown it, has committed its
 write for this process, has a horizon that covers it, or holds other data. A failed check proves
@@ -36,11 +42,15 @@ EXPLAINED_S = 0.1
 """How long a waiting read assumes that lag still explains a missing marker. Asking why after every
 check would at least double the read's queries."""
 
-_log = Logger("rendezvous_raft.tracking.reads")  # as applications have configured it
+_log = Logger("rendezvous_raft.tracking.reads")  # Applications configure this logger name.
 
 
 class MarkerChecks:
-    """The marker checks of one read. The connection's `SeenMarkers` keeps their results."""
+    """The marker checks of one read. The connection's `SeenMarkers` keeps their results.
+
+    In the methods, `wanted` maps branch ids to their origins. The origin is None for a write that
+    may have no marker in this database.
+    """
 
     def __init__(self, session: Session, rule: RuleSettings, source: Source) -> None:
         self._session, self._rule, self._source = session, rule, source
@@ -50,6 +60,7 @@ class MarkerChecks:
         self.seen.serve(session)
         snapshot = source.snapshot
         self.in_snapshot = snapshot is not None and snapshot.is_taken
+        """Whether the read's transaction already has a snapshot, and so sees no later commits."""
         self.found = self.seen.found if rule.trust_connection else set()
         if snapshot is not None and self.in_snapshot:
             self.found = snapshot.covered
@@ -58,8 +69,9 @@ class MarkerChecks:
         self.may_recover = False
         """Whether that check was the first in a row to fail, and has only lost its connection."""
         self.checkpoints: set[str] = set()
-        """Ids that count as lagging whenever they are missing. "Another shard" is no excuse for a
-        checkpoint, because the process may have written it to the wrong primary."""
+        """The ids of checkpoints, the markers without data that stand for all earlier commits. A
+        missing checkpoint is always treated as lag. If the process has written it to another
+        shard's primary by mistake, the read must not pass as up to date."""
         self._has_lost: bool | None = None
         self._lagging_until_s: dict[str, float] = {}
 
@@ -69,7 +81,7 @@ class MarkerChecks:
         return bool(identity) and identity in map(recent_writes.server_of, branch_ids)
 
     def unknown(self, wanted: Mapping[str, str | None]) -> list[str]:
-        """Returns the branches for which the connection has no evidence yet."""
+        """Returns the branches whose markers the connection still has to check for."""
         rest = [one for one in wanted if one not in self.found and one not in self.seen.foreign]
         return self._not_committed_here(rest) if self.seen.is_direct else rest
 
@@ -108,11 +120,14 @@ class MarkerChecks:
             if source.server not in write.is_missed_on:  # It may be a replica of another shard.
                 wanted = {branch_id: self._session.markers.get(branch_id, "")}
                 write.is_missed_on[source.server] = bool(await self.absent(wanted))
-                self.failure = None  # That says nothing about the other writes.
+                self.failure = None  # A failed check here says nothing about the other writes.
         return any(write.is_missed_on[source.server] for _, write in pending)
 
     async def hold(self, wanted: Iterable[str]) -> dict[str, AbsenceReason]:
-        """Pins a pooler's server for the read. Returns the markers as absent if that fails."""
+        """Makes a connection pooler run the read on a server that has the markers found so far.
+
+        Returns an empty dictionary on success. Otherwise it returns those markers as absent.
+        """
         hold, shown = self._source.hold, [one for one in wanted if one in self.found]
         try:
             if hold is None or not shown or await hold(self._rule, shown):
@@ -181,7 +196,7 @@ class MarkerChecks:
 
 
 def _compare(origin: str, here: str) -> AbsenceReason:
-    """Compares two origins, each `servers/database`."""
+    """Returns why a marker is missing, from its origin and the server's (`servers/database`)."""
     if origin and origin == here:
         return AbsenceReason.LAGGING
     is_neighbour = origin and here and origin.partition("/")[0] == here.partition("/")[0]

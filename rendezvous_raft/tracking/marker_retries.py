@@ -6,6 +6,9 @@ readers of replicas wait or fall back to the primary until the marker exists.
 For example, a migration has dropped the marker table. Orders still commit, and their markers join
 the queue of their server. One worker retries them with a back-off. When an operator has created the
 table again, the worker writes the markers and ends.
+
+`Write.marker_failed` adds the markers. One coroutine serves both kinds of drivers: `resolved`
+awaits a result only if necessary, and `run_now` runs the coroutine without an event loop.
 """
 
 from __future__ import annotations
@@ -88,6 +91,7 @@ class MarkerRetries:
             _log.error(MARKER_FAILED, branch_id, server, str(error) or type(error).__name__)
 
         def abandon(_: object) -> None:
+            """Drops the markers that are left if the worker is cancelled or cannot start."""
             with self._lock:
                 if self._queues.get(key) is queue:
                     del self._queues[key]
@@ -119,7 +123,7 @@ class MarkerRetries:
         while True:
             branch_id, end_s, retry = queue[0]
             try:
-                with suppress():
+                with suppress():  # The instrumentation must not track the marker as a write.
                     await resolved(retry())
                 backoff.note_success()
             except Exception as error:  # noqa: BLE001 - any driver
@@ -137,7 +141,10 @@ class MarkerRetries:
 
 
 def _report_loss(server: str, branch_id: str, error: BaseException | str) -> None:
-    """Counts a marker that is given up. Logs only the first for each server and kind of error."""
+    """Increments `rendezvous_dropped_branches_total` for a marker that is given up.
+
+    Only the first such marker for each server and kind of error is logged.
+    """
     count_dropped("marker", 1)
     if reported.add((MARKER_LOST, server, type(error))):
         _log.error(MARKER_LOST, branch_id, error)

@@ -3,6 +3,9 @@
 `reads.py` raises such an error if the read fails closed, and logs it if the read fails open. Some
 causes, such as a missing marker table, affect every request until an operator acts. `reported` lets
 a process log such a cause once an hour, with its entry of `REMEDIES`.
+
+*Evidence* is proof that the server of a read has the writes that the read needs. A *checkpoint* is
+a marker without data on the primary. A replica that shows a checkpoint has all earlier commits.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Counts and logs what `rendezvous run --observe` finds, with the place in the application's code.
 
-In this mode no read waits or falls back. Rendezvous only records whether the read was stale.
+In this mode no read waits or falls back. The instrumentation only calls `note`, which records
+whether the read was stale, and increments `rendezvous_observed_total`.
 
 An application has many processes, and some end without running their exit handlers. So each process
 sends its findings at once through a named pipe to `rendezvous run`, which prints the summary.
@@ -49,13 +50,13 @@ class Finding(StrEnum):
     STALE = "stale"
     """The server of a read lacked a write of the request."""
     UNKNOWN = "unknown"
-    """There was no evidence either way."""
+    """Rendezvous could not tell whether the server of a read had the request's writes."""
     UNPROTECTED = "unprotected"
     """A replica was read without a context, so the writes that the read needs are not known."""
     REFUSED = "refused"
     """A write that cannot be tracked would have raised `NotSupported`."""
     UNTRACKED = "untracked"
-    """A write that cannot be tracked succeeds in any case, and no read will know of it."""
+    """A write cannot be tracked, so no read waits for it. It also succeeds without `--observe`."""
     UNCOVERED = "uncovered"
     """A process has imported a driver that is not instrumented."""
 
@@ -72,6 +73,7 @@ _TITLES = {
     Finding.UNCOVERED: "Imports of drivers that are not covered, whose reads may have been stale",
 }
 _ID_IN_PATH = re.compile(r"(?<=/)(?!v\d(?:/|$))(?:[^/]*[\d@][^/]*|[^/]{32,})")
+"""Matches a path segment that looks like an id or an email address, but no version such as `v2`."""
 _data: ContextVar[str] = ContextVar("rendezvous_observed_data", default="")
 _routes: dict[tuple[str, str], set[str]] = {}
 _log = Logger(__name__)
@@ -159,7 +161,8 @@ def _described(place: str, data: str) -> str:
             known.add(work)
         work = work if work in known else "other routes"
     text = "  ".join(filter(None, (place, work, data and f"reads {data[:NAME_LENGTH_MAX]}")))
-    return "".join(one if one.isprintable() else "?" for one in text)  # callers choose the path
+    # The path comes from a client, and must not put control characters into the log.
+    return "".join(one if one.isprintable() else "?" for one in text)
 
 
 def _send() -> None:

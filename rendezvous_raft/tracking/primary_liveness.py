@@ -7,6 +7,8 @@ time limit counts from the server's last answer, and not from the start of a log
 Drivers report no progress during a login, so this module asks Linux when the process last received
 data from the server. It sends nothing: MySQL blocks a host that opens connections without logging
 in. On other systems, a limit applies to the whole login.
+
+The SQL and MongoDB instrumentation use this module when they contact a primary on behalf of a read.
 """
 
 from __future__ import annotations
@@ -73,7 +75,7 @@ async def _ends_within(login: futures.Future[Any] | asyncio.Future[Any], seconds
 
 
 def _resolve_in_background(host: str, port: int) -> Collection[object]:
-    """Returns a set that will get the addresses of a server. DNS may be what delays the login."""
+    """Returns a set that a thread fills with a server's addresses, because DNS may be slow."""
     peers: set[object] = set()
 
     def resolve() -> None:

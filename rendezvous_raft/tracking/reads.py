@@ -1,6 +1,8 @@
 """Delays a read until its server has the writes that the read's request needs.
 
-The instrumentation of each datastore calls `Reader.wait` before a query. The wait has four steps:
+The instrumentation of each datastore calls `Reader.wait` before a query. It passes a `Source`, the
+functions that work on the read's connection. The wait seeks *evidence*, which is proof that the
+server has the writes. It has four steps:
 
 1. If the request has no write for this data, the read goes ahead without any call.
 2. The same holds if the connection leads to the primary that has committed the writes.
@@ -9,15 +11,23 @@ The instrumentation of each datastore calls `Reader.wait` before a query. The wa
 4. If a marker is missing, `decision.py` says whether the read waits and checks again, falls back to
    the primary, proceeds or fails.
 
-A fresh read also needs writes that no context names, and so does a read whose context is full or
-unreadable. Before step 3, such a read gets a checkpoint: an empty write on the primary, whose
-marker stands for all earlier commits.
+A *fresh* read must see all commits before the start of its request or `fresh()` block. No context
+names those writes. A context that is full or unreadable also leaves writes *unnamed*. Before step
+3, such a read gets a *checkpoint*: an empty write on the primary, whose marker stands for all
+earlier commits.
 
 The invariant: a read has evidence, raises an error, or is *counted*, which means that it increments
 `rendezvous_reads_without_evidence_total`.
 
 All reads of a request share one time limit. For example, with `timeout = 5` and a stuck replica, a
 request's first read waits for 5 s, and its second read checks only once.
+
+A `Session` is what this process knows about one request. A request can *follow* earlier requests
+(`Session.earlier`), such as those in the user's cookie, and then needs their writes too. Code
+outside of any request has a `ScriptSession`, for which `is_lasting` is true.
+
+The same coroutines serve synchronous drivers: `resolved` awaits a result only if necessary, and
+`run_now` runs a coroutine without an event loop.
 """
 
 from __future__ import annotations
@@ -99,6 +109,7 @@ QUEUES_MAX = 1_000
 _Lacking = dict[str, AbsenceReason]
 """The branches whose markers a server lacks, each with the reason."""
 _NO_TIME = Timing(limit_s=0.0, left_s=0.0, has_paused=True)
+"""Makes `decide` say what a read does once it can wait no longer."""
 _UNCOMMITTED = "no replica has an uncommitted write. Send such reads to the primary"
 _fallbacks: Counter[str] = Counter()
 _overdue = missing_evidence.ExpiringSet()
@@ -112,7 +123,7 @@ def moved_reads() -> dict[str, int]:
 
 
 class Reader:
-    """Makes the reads of one instrumentor wait. Without clients, the reader is standalone."""
+    """Makes the reads of one instrumented library wait. Without clients, it is standalone."""
 
     def __init__(
         self,
@@ -122,12 +133,14 @@ class Reader:
     ) -> None:
         self._fresh_rules = [one for one in rules if one.fresh]
         self._queue_for = lru_cache(QUEUES_MAX)(lambda *_key: CheckpointQueue())
-        # The callers of a bare client get each outcome, so only instrumented processes log totals.
+        # Log the number of counted reads periodically. Only instrumented processes need that,
+        # because code that calls a client itself sees the outcome of each wait.
         evidence._totals.is_on = True  # noqa: SLF001 - the module is public, and this is not
         self._clusters = [
             None if one is None else ClusterAccess(one, is_async=one is async_client)
             for one in (client, async_client)
         ]
+        """The access to the cluster for each kind of driver, indexed by `is_async`."""
         self.is_standalone = client is None
         self.observes = observations.is_on()
         """Whether `--observe` is on: reads report what they find, and never wait or fail."""
@@ -157,8 +170,9 @@ class Reader:
             rules: The rules for the data of the read.
             source: None: the datastore has no markers to check for, so the monitors decide.
             is_async: Whether the driver is one for asyncio.
-            decides: False: the caller only chooses a server. A read without evidence neither fails
-                nor is counted, because it waits again when it is sent.
+            decides: Whether this wait decides the read's outcome. With False, the caller only
+                prepares the read, for example by choosing its server, and waits again before the
+                query. A missing write fails or counts the read only in that last wait.
 
         Returns:
             Whether the read falls back. The caller must then wait again, on the primary.
@@ -176,6 +190,7 @@ class Reader:
             needs_checkpoint = startup is not None and startup.since_s is not None
             seen = source.witness if source and not (source.snapshot or needs_checkpoint) else None
             for rule in rules:
+                # An earlier read on this connection may have found all that the request needs.
                 if seen and rule.trust_connection and seen.is_settled(session, rule.service):
                     continue
                 if self.observes:
@@ -204,13 +219,13 @@ class Reader:
             shared.cookie_budget.charge(began_s, now_s)
 
     def sufficient_markers(self, session: Session, rule: RuleSettings) -> list[str] | None:
-        """Returns the markers that are all the evidence for a read, if its server has them.
+        """Returns the markers whose presence on the server is enough evidence for a read.
 
         A driver may send the marker check together with a read that it can repeat. If a marker is
         missing, the driver discards the result and calls `wait`. None: call `wait` at once.
         """
         if session.reads is not None or self.observes or not rule.trust_connection:
-            return None  # after one wait, the request probably has to wait again
+            return None  # After one wait, the request probably has to wait again.
         if session.is_lasting and self._startup_session(session):
             return None
         prefix, earlier = branch_prefix(rule.service), session.earlier
@@ -328,6 +343,7 @@ class _Read:
         self._proceeds = session.proceeds or rule.on_timeout == "proceed"
         self._began_s = clock.monotonic()
         self._has_paused = self._has_tried_fallback = self._is_last_chance = False
+        """`_is_last_chance` means that the read pauses only to ask the monitors once."""
         self._earlier = earlier = session.earlier
         self._cookie_limit_s = earlier.patience_s if earlier else None
         """How long the request waits for the writes in its cookie. None: it has no cookie."""
@@ -337,7 +353,7 @@ class _Read:
             for one in _requests_of(session)
         ]
         self._repairs: list[RequiredWrites] = []
-        """The requests whose unnamed writes a checkpoint covers."""
+        """The requests that this read *repairs*: its checkpoint covers their unnamed writes."""
         self.problems: list[_Problem] = []
 
     async def wait(self, source: Source, queue_for: Callable[..., CheckpointQueue]) -> bool:
@@ -358,7 +374,7 @@ class _Read:
                         has_asked = True
                         await required.ask(self._left_s(required), is_blocked=False)
             if added is not None and (failure := added.checkpoint.failure):
-                if not failure.is_silent:
+                if not failure.is_silent:  # A fallback to an unresponsive primary would stall.
                     await self._decide(added, EvidenceGap.NO_CHECKPOINT)
                 self._note_no_checkpoint(source.server, added)
             while blocked := await self._check_once(pending):
@@ -371,6 +387,7 @@ class _Read:
             for required in self._required:
                 if uncertainty := required.uncertainty():
                     gap = required.gap_of(uncertainty)
+                    # A node's failure alone causes no fallback if the context names all writes.
                     if not (uncertainty is required.error and required.is_complete):
                         await self._decide(required, gap)
                     self.problems.append(_Problem(required, gap, uncertainty))
@@ -385,6 +402,7 @@ class _Read:
         self._note_use(added, has_fallen_back=False)
         if misses_own and self._decides and not self.problems:
             unprotected.count(Reason.OWN_TRANSACTION, self._rule.service, _UNCOMMITTED)
+        # If the markers alone were enough, later reads on this connection can skip their wait.
         can_settle = self._rule.trust_connection and not (checks.seen.is_pooled or source.snapshot)
         has_asked |= self._has_paused and any(one.has_node for one in self._required)
         if can_settle and not (self.problems or has_asked or misses_own):
@@ -396,12 +414,14 @@ class _Read:
         session, earlier = self._session, self._earlier
         for required in (one for one in self._required if not self._is_passed_on(one.session)):
             key = required.session, self._rule.service, ""
+            # `awaited` lists the failed waits for a cookie's writes, which are not repeated.
             given_up = earlier.awaited if earlier and self._is_cookie(required) else set()
             left_s = self._left_s(required)
             if key not in given_up and (error := await required.wait_for_monitors(left_s)):
                 self.problems.append(_Problem(required, required.gap_of(error), error))
                 given_up.add(key)
         key = session, self._rule.service, ""
+        # A fresh block and an incomplete cookie need a checkpoint, which this read cannot check.
         if session.fresh_block or (earlier and earlier.is_cut and key not in earlier.awaited):
             if earlier:
                 earlier.awaited.add(key)  # A request counts an incomplete cookie only once.
@@ -434,7 +454,10 @@ class _Read:
         self._shared.has_warned = True
 
     def _required_checkpoint(self) -> RequiredCheckpoint | None:
-        """Returns what the read needs of a checkpoint, and notes the requests that it repairs."""
+        """Returns why the read needs a checkpoint and how recent it must be, or None.
+
+        It also adds the requests with unnamed writes to `_repairs`.
+        """
         requirements = []
         if self._startup and (requirement := self._startup.required_checkpoint(self._rule)):
             requirements.append(requirement)
@@ -598,6 +621,7 @@ class _Read:
         has_monitors = lacking is not None and required.monitors_can_confirm(lacking)
         known = Evidence(gap=gap, is_cookie=self._is_cookie(required), has_monitors=has_monitors)
         policy, timing = self._policy(), self._timing(required, lacking or ())
+        # `staying` is the action without a fallback. It also applies if the fallback fails.
         staying = decide(known, policy, timing)
         # A read that waits only to ask the monitors once keeps its pause short.
         after_pause = decide(known, policy, replace(timing, has_paused=True))
@@ -677,7 +701,9 @@ class _Read:
         if unclear := [one for one in lacking if lacking[one] is AbsenceReason.UNCLEAR]:
             error = missing_evidence.unwatched(server, unclear[0])
             self.problems.append(_Problem(required, EvidenceGap.UNWATCHED, error))
-        if self._decides:  # Otherwise the wait that follows would not count the read.
+        # Later reads skip these markers. A wait that only chooses a server must not record that, or
+        # the read's second wait would not count the read.
+        if self._decides:
             self._checks.seen.foreign.update(nameless, unclear)
 
     def _policy(self) -> Policy:
@@ -702,6 +728,7 @@ class _Read:
         return is_cookie and request.request_id == self._session.request_id
 
     def _is_cookie(self, required: RequiredWrites) -> bool:
+        """Returns whether the writes come from the user's cookie. No read fails for those."""
         if isinstance(required, CheckpointWrites):
             return required.cause is CheckpointCause.COOKIE
         return required.session is not self._session and self._cookie_limit_s is not None
@@ -713,10 +740,12 @@ class _Read:
         return self._rule.timeout if limit_s is None else limit_s
 
     def _budget(self, required: RequiredWrites) -> WaitBudget:
+        """Returns a wait's budget. Reads that fail closed have a separate one for cookies."""
         is_apart = self._is_cookie(required) and not self._proceeds
         return self._shared.cookie_budget if is_apart else self._shared.budget
 
     def _left_s(self, required: RequiredWrites) -> float:
+        """Returns how long the read may still wait. A script's checkpoint has its own limit."""
         if isinstance(required, CheckpointWrites) and required.cause is CheckpointCause.STARTUP:
             return required.checkpoint.ended_s + self._limit_s(required) - clock.monotonic()
         spent_s = self._budget(required).spent_s(self._began_s) + clock.monotonic() - self._began_s
@@ -758,14 +787,17 @@ def _is_optional(required: RequiredWrites) -> bool:
 
 
 def _grace_s(required: RequiredWrites) -> float:
-    """Returns how much of `GRACE_S` is left."""
+    """Returns how much longer a read waits for a new checkpoint before it may fall back."""
     if isinstance(required, CheckpointWrites):
         return required.checkpoint.ended_s + GRACE_S - clock.monotonic()
     return 0.0
 
 
 def _age_s(branch_ids: Iterable[str]) -> float:
-    """Returns the age of the youngest id, or 0 if an id has no time. It is never evidence."""
+    """Returns the age of the youngest branch id, or 0 if an id contains no time.
+
+    The age depends on the writer's clock, so it may shorten a wait but is never evidence.
+    """
     ulids = [horizon.split(one)[1] for one in branch_ids]
     return clock.time() - horizon.time_ms(max(ulids)) / 1_000 if ulids and all(ulids) else 0.0
 

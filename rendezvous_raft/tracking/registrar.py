@@ -4,10 +4,11 @@ A writer creates a `Registration` and continues. The registration waits in a que
 `client/batches.py`, which normally sends it on the client's shared stream. Where that is not
 possible, a worker thread calls the client's methods through `_register` and `_close`.
 
-A withdrawn branch is queued for its close exactly once, and only after it is registered. For
-example, a transaction rolls back while its registration is in flight. `withdraw` then only notes
-that a close is due, and `end` queues the close when the answer arrives. If the answer arrives
-first, `withdraw` queues the close. The two methods may run in different threads, without a lock.
+A writer *withdraws* a branch if nothing was written. The branch is then queued for its close
+exactly once, and only after it is registered. For example, a transaction rolls back while its
+registration is in flight. `withdraw` then only notes that a close is due, and `end` queues the
+close when the answer arrives. If the answer arrives first, `withdraw` queues the close. The two
+methods may run in different threads, without a lock.
 """
 
 from __future__ import annotations
@@ -90,7 +91,8 @@ class Registration:
     def future(self) -> Future[None]:
         """Returns a new future that ends with the registration."""
         future: Future[None] = Future()
-        self._futures.append(future)  # first, so that this thread or the one in `end` sees it
+        # Append before reading `is_over`, so that either this thread or `end` completes the future.
+        self._futures.append(future)
         if self.is_over:
             self._complete(future)
         return future
@@ -99,14 +101,15 @@ class Registration:
         """Closes the branch, because nothing was written.
 
         Args:
-            with_notice: Also registers and closes a *notice*, a second branch whose locator names
-                this one. It tells readers not to wait for the marker of the withdrawn branch.
+            with_notice: Also registers and closes a *notice*, a second branch whose `locator` field
+                names this branch. The notice tells readers not to wait for this branch's marker.
         """
-        if with_notice:  # A repeated close must not register a second notice.
+        if with_notice:  # The id is chosen here, so that retries register the same notice.
             self.notice_id = _ids.branch_id(self.spec.service)
         if (session := self.request.alive()) is not None:
             session.withdraw([self.branch_id])
-        self._due_close = [self]  # first, so that this thread or the one in `end` sees it
+        # Assign before reading `is_over`, so that either this thread or `end` queues the close.
+        self._due_close = [self]
         if self.is_over:
             self._queue_close(self._due_close)
 
@@ -120,7 +123,7 @@ class Registration:
             self._queue_close(self._due_close)
         for future in self._futures:
             self._complete(future)
-        self._futures.clear()  # their callbacks may refer to this object
+        self._futures.clear()  # Their callbacks may refer to this object, and form a cycle.
 
     def _complete(self, future: Future[None]) -> None:
         with suppress(InvalidStateError):  # it was cancelled, or the other thread was faster
@@ -164,7 +167,7 @@ class _Queues:
 
 
 _queues: WeakKeyDictionary[Client | AsyncClient, _Queues] = WeakKeyDictionary()
-os.register_at_fork(after_in_child=_queues.clear)  # the parent does this work
+os.register_at_fork(after_in_child=_queues.clear)  # The parent sends what was queued.
 
 
 def _submit(branch: Registration, *, is_urgent: bool = False) -> None:
@@ -183,7 +186,10 @@ def _run(
     batch: Sequence[Registration],
     timeout_s: float | None,
 ) -> None:
-    """Runs `_register` or `_close` to its end in a worker thread."""
+    """Runs `_register` or `_close` to its end in a worker thread.
+
+    With a synchronous client, the coroutine never suspends, so `run_now` needs no event loop.
+    """
     run = asyncio.run if isinstance(batch[0].client, AsyncClient) else run_now
     run(steps(batch, timeout_s))
 
@@ -191,7 +197,8 @@ def _run(
 async def _register(batch: Sequence[Registration], timeout_s: float | None) -> None:
     """Registers branches of one request through the client's methods."""
     client, specs = batch[0].client, [one.spec for one in batch]
-    # With `strict_names`, the branch is registered, and its readers get the error.
+    # A client with `strict_names` raises `UnknownName` although the branch is registered. The
+    # branch's readers get that error too.
     with use_session(batch[0].request.restored()), suppress(UnknownName):
         if len(specs) > 1:
             await resolved(client.register_branches(specs, timeout=timeout_s))

@@ -1,8 +1,10 @@
 """Chooses whether a read needs a new checkpoint. It does no I/O and reads no clock.
 
 A checkpoint is an empty write on the primary. A replica that has it also has every earlier commit.
-`strictest_of` says after which moment a read's checkpoint must begin, and `choose` says where the
-read gets such a checkpoint.
+`reads.py` calls this module for a read that needs writes which no context names. `strictest_of`
+says after which moment the checkpoint must begin, and `choose` says where the read gets it.
+
+A *fresh* read must see all commits before the start of its request or `fresh()` block.
 
 The invariant: a read never relies on a checkpoint, or on a snapshot of the primary, that began
 before that moment. For example, a fresh request's first read writes a checkpoint, and its second
@@ -46,7 +48,7 @@ class ServerState(NamedTuple):
     is_primary: bool | None = None
     """None: the read has not asked."""
     snapshot_s: float | None = None
-    """When the transaction of the read has fixed its snapshot. None: it has not."""
+    """When the read's transaction took its snapshot. None: the read has no snapshot yet."""
     known: Checkpoint | None = None
     """The request's last checkpoint for this server. It may have failed."""
     has_fallen_back: bool = False
@@ -81,12 +83,14 @@ def strictest_of(requirements: Sequence[RequiredCheckpoint]) -> RequiredCheckpoi
 def choose(requirement: RequiredCheckpoint, state: ServerState) -> CheckpointChoice:
     """Returns where a read gets the checkpoint that it requires."""
     since_s, snapshot_s, known = requirement.since_s, state.snapshot_s, state.known
+    # The primary needs no checkpoint, unless the read's snapshot is older than `since_s`.
     if not state.has_fallen_back and (snapshot_s is None or snapshot_s > since_s):
         if state.is_primary is None:
             return CheckpointChoice.ASK_ROLE
         if state.is_primary:
             return CheckpointChoice.NONE
-    in_snapshot = snapshot_s is not None  # which could never show a newer checkpoint
+    # A snapshot could never show a newer checkpoint, so its reads reuse even an old one.
+    in_snapshot = snapshot_s is not None
     if known and known.serves(since_s) and (known.is_recent(state.now_s) or in_snapshot):
         return CheckpointChoice.KNOWN
     would_fall_back = state.falls_back_at_once and (state.has_fallen_back or state.is_lagging)

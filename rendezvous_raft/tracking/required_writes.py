@@ -7,8 +7,19 @@ confirm the writes that the reader cannot check for itself.
 For example, a service calls A and B in parallel. A writes, and then B reads. B's context cannot
 name that write, so B asks its node for the request's branches, and checks for A's marker too.
 
-The invariant: if the context admits to *unnamed* writes, and neither a node nor a checkpoint covers
-them, `RequiredWrites.uncertainty` returns an error. The read then has no evidence.
+A context can say that its request has *unnamed* writes, for which it lists no marker. The
+invariant: if neither a node nor a checkpoint covers those writes, `RequiredWrites.uncertainty`
+returns an error. `reads.py`, which builds these objects for each read, then has no *evidence*: no
+proof that the server has the writes.
+
+Further terms:
+
+- A *checkpoint* is a marker without data on the primary. A replica that shows a checkpoint has all
+  earlier commits.
+- A marker's *origin* identifies the database that took the write.
+- A *revision* is a version of the cluster's state.
+- A `Session` is what this process knows about one request. Among its unacknowledged branches,
+  `LOST` stands for an unreadable context, and `UNCONFIRMED` for ids that did not fit.
 """
 
 from __future__ import annotations
@@ -65,9 +76,9 @@ class NodeAnswer:
     required: frozenset[str] = frozenset()
     """The unacknowledged branches of the context at that time, other than its markers."""
     markers: dict[str, str] = field(default_factory=dict)
-    """The origin of each write with a marker beside it."""
+    """The origin of each write whose marker is in the same database as its data, by branch id."""
     others: dict[str, bool] = field(default_factory=dict)
-    """The other branches, such as those of shims, each with whether a monitor closes it."""
+    """For each other branch, such as one from an SDK call, whether a monitor closes the branch."""
     closed: set[str] = field(default_factory=set)
     withdrawn: set[str] = field(default_factory=set)
     """The branches whose writes were rolled back."""
@@ -85,7 +96,7 @@ class NodeAnswers:
     """The error of a call that has used up its time. Later reads do not pay for it again. It is a
     copy that nobody raises, as a traceback would tie the application's objects to the session."""
     backoff: Backoff = field(default_factory=Backoff)
-    """While it is active, that error stands for the node's answer."""
+    """While this back-off is active, reads get the error in `outage` without calling a node."""
 
 
 class ClusterAccess:
@@ -103,7 +114,7 @@ class RequiredWrites:
     """The writes of one request that one read needs.
 
     Args:
-        session: The request. It is the current one, or one that the current one follows.
+        session: The current request, or an earlier one whose writes the current request needs too.
         rule: The rule of the read.
         cluster: None: standalone.
         node_answers: What nodes have told the current request.
@@ -117,14 +128,17 @@ class RequiredWrites:
         node_answers: NodeAnswers,
     ) -> None:
         self.session, self._rule, self._node_answers = session, rule, node_answers
+        # No cluster knows the session of code outside of requests (`is_lasting`).
         self._cluster = cluster = None if session.is_lasting else cluster
         self._prefix = prefix = branch_prefix(rule.service)
         named = session.markers
         self._named = {one: named[one] for one in named if one[: one.rfind("-") + 1] == prefix}
+        """The context's markers for the rule's service, each with its origin."""
         self.error: RendezvousError | None = None
         """Why no node can help."""
         self._answer: NodeAnswer | None = None
         self._again_s = 0.0
+        """The earliest time at which `ask` calls the node again."""
         unnamed = session.unnamed
         self._has_unnamed = bool(unnamed) and not {prefix, *_ANY}.isdisjoint(unnamed)
         self._required = frozenset(session.unacknowledged).difference(named) if unnamed else _NONE
@@ -137,6 +151,7 @@ class RequiredWrites:
         )
         self.is_complete = not self._has_unnamed or is_listed
         """Whether the context names all writes that it knows of."""
+        # A standalone reader ignores `UNREPORTED`, which only says that somebody may have written.
         if cluster is None and unnamed and not self.is_complete:
             self.is_complete = {prefix, ANY_SERVICE, CUT_OFF}.isdisjoint(unnamed)
 
@@ -153,7 +168,7 @@ class RequiredWrites:
         self._cluster, self._required, self.is_complete = None, self._required - {LOST}, True
 
     def wanted(self, *, in_snapshot: bool) -> dict[str, str | None]:
-        """Returns the branches to check for, each with its origin, or None if it may lack a marker.
+        """Returns the origin of each branch to check for. None: the write may have no marker.
 
         Args:
             in_snapshot: Whether a closed branch may still be missing, because a snapshot is older.
@@ -176,7 +191,10 @@ class RequiredWrites:
         }
 
     def blockers(self, absent: Mapping[str, AbsenceReason]) -> list[str]:
-        """Returns the absent branches that may arrive, and for which no monitor vouches."""
+        """Returns the absent branches for which the read must keep waiting.
+
+        A closed branch blocks the read only if the read's own server is known to lag.
+        """
         return [
             one
             for one, absence in absent.items()
@@ -198,7 +216,7 @@ class RequiredWrites:
 
     @property
     def has_node(self) -> bool:
-        """Whether the monitors can still vouch for a write."""
+        """Whether there is a cluster, and no call to it has failed for this read."""
         return self._cluster is not None and self.error is None
 
     @property
@@ -255,7 +273,11 @@ class RequiredWrites:
     # The cluster
 
     async def ask(self, left_s: float, *, is_blocked: bool) -> None:
-        """Learns the branches of the service from a node, unless a recent answer has them."""
+        """Learns the branches of the service from a node, unless a recent answer has them.
+
+        `left_s` is the time that the read may still wait. `is_blocked` means that the read is
+        already waiting for a write, and so does not reuse the answer that an earlier read got.
+        """
         session, key = self.session, (self.session.identity, self._rule.service)
         if not self.has_node or LOST in self._required or clock.monotonic() < self._again_s:
             return
@@ -276,12 +298,16 @@ class RequiredWrites:
         is_unchecked = self._rule.service not in self._cluster.known_services
         will_wait = is_blocked or answer.needs_wait or not answer.closed.issuperset(answer.others)
         if not will_wait and (self._has_unnamed or is_unchecked):
-            await self.wait(POLL_TIMEOUT_S, continues=True)  # only a wait knows of evicted requests
+            # Only a wait reports an evicted request or a mistyped service.
+            await self.wait(POLL_TIMEOUT_S, continues=True)
         if self.error is None:
             self._node_answers.answers[key] = answer
 
     async def wait(self, timeout_s: float, *, continues: bool) -> None:
-        """Waits until the monitors have closed all branches of the service, or the time is over."""
+        """Waits until the monitors have closed all branches of the service, or the time is over.
+
+        `continues` tells the node's metrics that the read keeps waiting if this call times out.
+        """
         answer = self._answer
         waited_for = {*self._named, *((*answer.others, *answer.markers) if answer else ())}
         if await self._call(self._wait, timeout_s, continues=continues) and answer is not None:
@@ -295,7 +321,7 @@ class RequiredWrites:
             return None
         known, required = self._node_answers.answers.get(key), frozenset(session.unacknowledged)
         if known and 0 < session.min_revision <= known.revision and required <= known.required:
-            return None  # visible data stays visible (V4)
+            return None  # An earlier wait has covered these writes, and they stay visible (V4).
         self.is_complete = False
         timeout_s = max(left_s, min(self._rule.timeout, POLL_TIMEOUT_S))
         if (revision := await self._call(self._granted, timeout_s, continues=False)) is not None:
@@ -339,7 +365,7 @@ class RequiredWrites:
         return is_granted
 
     async def _granted(self, cluster: ClusterAccess, timeout_s: float, *, continues: bool) -> int:
-        """Returns the revision at which a wait was granted. Raises if it was not."""
+        """Waits for the service's branches to close, and returns the revision, or raises."""
         gate = self._rule.gate(cluster.client.region)
         with use_session(self.session):
             ask = gate.ask_async if cluster.is_async else gate.ask
@@ -404,17 +430,24 @@ class CheckpointWrites(RequiredWrites):
 
 
 _ANY = frozenset({ANY_SERVICE, CUT_OFF, UNREPORTED})
+"""The entries of `Session.unnamed` that may stand for writes to any service."""
 _NONE: frozenset[str] = frozenset()
 
 
 def _add_branches(branches: Sequence[BranchDescription], region: str, answer: NodeAnswer) -> None:
-    """Adds the branches that a node has described to its answer."""
+    """Adds the branches that a node has described to its answer.
+
+    The prefix of a branch's locator says what the branch is. `BESIDE` and `COUNTED` mean a write
+    whose marker the reader can check for, and the origin follows. `WITHDRAWN` means a notice that a
+    write was rolled back, and the id of that write's branch follows.
+    """
     writers = {one.branch_id: one.writer for one in branches}
     for branch in branches:
         kind, colon, rest = branch.locator.partition(b":")
         text = rest.decode(errors="replace")
         if kind + colon == WITHDRAWN:
-            if writers.get(text, "") in ("", branch.writer):  # any client can register a notice
+            # Any client can register a notice, so ignore one from another writer than the branch's.
+            if writers.get(text, "") in ("", branch.writer):
                 answer.withdrawn.add(text)
             continue
         is_for_region = not region or any(one.region in (region, "") for one in branch.regions)
@@ -422,6 +455,7 @@ def _add_branches(branches: Sequence[BranchDescription], region: str, answer: No
             answer.markers[branch.branch_id] = text
         else:
             answer.others[branch.branch_id] = branch.monitored and is_for_region
-        # A branch without this region may have a mistyped one, which only a wait reports.
+        # The verdict `HOLDS` means that the branch blocks a wait. A branch that lacks this region
+        # is not taken as closed: its region may be mistyped, which only a wait reports.
         if is_for_region and branch.verdict not in (Verdict.HOLDS, None):
             answer.closed.add(branch.branch_id)

@@ -1,8 +1,11 @@
 """Decides whether a script's read gets a checkpoint. It does no I/O and reads no clock.
 
-A script has no request, so nobody knows which writes it needs: a loop that polls for jobs looks
-like a report. A checkpoint that begins after the read itself is right for both, but takes time.
-Four rules bound that time for each replica:
+A *checkpoint* is a marker without data on the primary. A replica that shows a checkpoint has all
+earlier commits.
+
+A script has no request, so nobody knows which writes it needs. A loop that polls for jobs needs the
+latest commits, and a report may need none. A new checkpoint for each read is safe for both, but
+takes time. `startup_reads.py` uses four rules to bound that time for each replica:
 
 1. A read gets its own checkpoint while the budget lasts. Every other read is *counted*: it may be
    stale, and increments `rendezvous_reads_without_evidence_total`.
@@ -26,8 +29,8 @@ from rendezvous_raft.tracking.backoff import PAUSE_S_MAX
 PERIOD_S = 60.0
 """The time in which a script's budget refills, so that a long-running worker stays protected.
 
-It also ends a web server's start. A server whose framework has no hook never seems to take a
-request, and its reads must not pass for startup reads forever."""
+A web server's budget expires after the same time. If its framework is not instrumented, a server
+never seems to take a request, and would otherwise count as starting forever."""
 SCRIPT_WAIT_S = 10.0
 """A script's budget. In the long run, a lagging replica takes a sixth of a script's time."""
 SERVER_WAIT_S = 2.0
@@ -47,12 +50,15 @@ class ScriptBudget:
     charged_s: float
     """When the last wait ended."""
     share_left: float = 1.0
-    """What was left at `charged_s`. The last wait can overdraw the budget, down to -1."""
+    """The share of the budget that was left at `charged_s`. A wait can overdraw it, down to -1."""
     has_failed: bool = False
     """Whether the last checkpoint could not be written."""
 
     def refusal(self, now_s: float, *, is_script: bool) -> Reason | None:
-        """Returns why a read that begins now is counted. None: it gets a checkpoint."""
+        """Returns why a read that begins now is counted. None: it gets a checkpoint.
+
+        `is_script` is False for a starting web server.
+        """
         has_expired = not is_script and self.has_expired(now_s)
         if has_expired or (self.has_failed and now_s < self.charged_s + PAUSE_S_MAX):
             return Reason.NO_REQUEST

@@ -1,13 +1,17 @@
 """The session of code that belongs to no request, such as a script or a scheduler.
 
-Such code can run for weeks. So its session keeps nothing that grows or stays wrong:
+A `Session` is what a process knows about one request, above all its markers.
+`instrument/outside_requests.py` gives code without a request a `ScriptSession`. Such code can run
+for weeks, so its session must neither grow nor keep an error forever:
 
-- It holds only markers, which belong to no request and no user. They expire, and have a limit.
-  Beyond the limit, its contexts say that they are incomplete, so their readers take a checkpoint.
-- Readers also take a checkpoint after the session has got a response that may omit writes.
-- It never talks to a cluster, like a standalone process.
-- Each context that leaves it begins a new request, so the receivers do not wait for each other.
-- Its reads may need the writes of anybody, so each takes a checkpoint or is counted. None fails.
+- The session holds only markers. They expire, and their number is limited.
+- If the limit has dropped a marker, or a response may have omitted one, the session's contexts say
+  that they are incomplete. Their receivers then wait for a *checkpoint*, a new marker on the
+  primary that stands for all earlier commits.
+- The session never talks to a cluster, like a standalone process.
+- Each context that it sends begins a new request, so the receivers do not wait for each other.
+- Its reads may need anybody's writes, and never fail. Each replica read waits for a checkpoint, or
+  increments `rendezvous_reads_without_evidence_total`.
 
 For example, a nightly job saves an invoice and sends a task. The task gets a new request id and the
 invoice's marker, so its worker waits for the invoice. Ten minutes later, the marker expires.
@@ -31,8 +35,8 @@ from rendezvous_raft.tracking.script_budget import ScriptBudget
 from rendezvous_raft.tracking.sources import MARKERS_PER_CHECK_MAX
 
 LIFETIME_S = 600.0
-"""How long a session keeps a marker at least, like the cookie of `init`. Markers must expire,
-because a write that a failover has lost would otherwise delay the script's reads forever."""
+"""How long a session keeps a marker at least. Markers must expire, because a write that a failover
+has lost would otherwise delay the script's reads forever."""
 SWEEP_S = 10.0
 """How often a session drops expired markers. Otherwise each call would visit all markers."""
 
@@ -49,14 +53,15 @@ class ScriptSession(Session):
 
     Args:
         new_id: Returns the id of a new request.
-        markers: The writes that the code inherits, each with its origin.
+        markers: The branch ids that the code inherits, each with the id of its database.
         serves_others: Returns whether the code may work for requests that it does not know.
         has_served: Returns whether its process is known to have taken a call or a message.
     """
 
     is_lasting = True
-    """The released name for "this is a script session"."""
+    """Marks a script session. The name is part of the public interface of `Session`."""
     unprotected = Reason.NO_REQUEST
+    """The reason under which the metric counts this session's unprotected reads."""
 
     def __init__(
         self,
@@ -92,7 +97,8 @@ class ScriptSession(Session):
         own = self.context_for_cookie()
         unacknowledged, lineage = own.unacknowledged, own.lineage
         if self.lacks_markers:
-            unacknowledged = (UNCONFIRMED,)  # no node knows the missing writes either
+            # These placeholders say that ids are missing, both to a node and to a marker check.
+            unacknowledged = (UNCONFIRMED,)
             lineage = replace(lineage or Lineage(), unnamed=(CUT_OFF,))
         if self.lacks_response:
             # As after a full cookie, the receiver takes a checkpoint, and none of its reads fails.
@@ -117,7 +123,7 @@ class ScriptSession(Session):
         self._progress.lost_s = clock.monotonic()
 
     def repair_since_s(self, prefix: str) -> None:
-        """Returns None: each read of this session takes its own checkpoint, or is counted."""
+        """Returns None, because `startup_reads.py` chooses the checkpoints for this session."""
 
     def swept(self) -> ScriptSession:
         """Returns this session, without the markers that have expired."""
@@ -159,7 +165,7 @@ class ScriptSession(Session):
 
     def note_loss(self, *, in_response: bool = False, may_repair: bool = True) -> None:
         """Makes later reads, tasks and calls cover the writes that a response has omitted."""
-        del may_repair  # A checkpoint is the only evidence that such code has.
+        del may_repair  # A checkpoint is the only way for such code to cover those writes.
         if in_response:
             self._lost_response.at_s = now_s = clock.monotonic()
             if self.fresh_block is not None:  # The block's checkpoint is older than those writes.

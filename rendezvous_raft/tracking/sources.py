@@ -3,6 +3,17 @@
 For each read, the datastore's instrumentation builds a `Source`: the functions that check for
 markers on the read's connection, fall back to the primary, and write a checkpoint. The connection
 keeps the results in its `SeenMarkers`. `RuleSettings` is the datastore's entry in the rules file.
+
+The interface uses these terms:
+
+- *Evidence* is proof that the server of a read has the writes that the read needs.
+- A *checkpoint* is a marker without data on the primary. A replica that shows a checkpoint has all
+  earlier commits.
+- A marker's *origin* identifies the database that took the write.
+- The *horizon* is a time that writers store before they delete older markers. A server that shows
+  the horizon has the writes of those markers.
+- A `Session` is what this process knows about one request. Its `changes` is a number that grows
+  whenever the request's reads may need more writes.
 """
 
 from __future__ import annotations
@@ -96,7 +107,7 @@ class CheckpointWriter(Protocol):
 
     @property
     def key(self) -> Hashable:
-        """Equal for reads that one checkpoint can serve."""
+        """A value that is equal for all reads that can share a checkpoint."""
 
     async def is_primary(self, rule: Any, /) -> bool:
         """Returns whether the read's own server replicates no other server. Never raises."""
@@ -105,7 +116,8 @@ class CheckpointWriter(Protocol):
         """Commits a marker after all earlier commits, and returns its id. Raises `NoCheckpoint`.
 
         The write joins no transaction of the application. The timeout applies to each answer of a
-        server. The writer reports its progress with `note_answer` and `note_primary`.
+        server. The writer reports its progress to `note_answer` and `note_primary` in
+        `checkpoints.py`.
         """
 
 
@@ -140,8 +152,8 @@ class SeenMarkers:
         identity: What the connection itself has said about its server. It differs after a failover,
             and is never an address. Empty: not known.
         is_direct: Whether the server that takes the writes of the connection serves its reads too.
-        lasts: Whether the connection ends before its server can lose data, as in SQL. What it has
-            found then serves later requests too, such as the next pages of the same browser.
+        lasts: Whether found markers stay valid for later requests, such as a browser's next pages.
+            That is safe if a server cannot lose data without ending the connection, as in SQL.
     """
 
     def __init__(self, identity: str = "", *, is_direct: bool = True, lasts: bool = False) -> None:
@@ -169,13 +181,13 @@ class SeenMarkers:
         self._request: object = None
 
     def is_settled(self, session: Session, service: str) -> bool:
-        """Returns whether a read needs nothing that an earlier one has not shown."""
+        """Returns whether an earlier read has found all that the request needs of a service."""
         if self._request is not session.identity or self.settled.get(service) != session.changes:
             return False
         return session.fresh_block is None or session.fresh_block is self._settled_in.get(service)
 
     def settle(self, session: Session, service: str, found: Iterable[str], changes: int) -> None:
-        """Notes markers that are all the evidence for a request at these `Session.changes`."""
+        """Records found markers, and settles a service while `Session.changes` is `changes`."""
         self.serve(session)
         self.found.update(found)
         self.settled[service], self._settled_in[service] = changes, session.fresh_block
@@ -188,6 +200,7 @@ class SeenMarkers:
                 self.found = set()
             self.foreign, self.settled, self.settled_for = set(), {}, None
         elif session.is_lasting and len(self.found) + len(self.foreign) > 2 * MARKERS_PER_CHECK_MAX:
+            # A script keeps one session for its whole run, so these sets would grow forever.
             self.found, self.foreign = set(), set()
 
 
@@ -199,7 +212,8 @@ class Snapshot:
         self.covered: set[str] = set()
         """The branches for which the transaction has evidence."""
         self.is_current = False
-        """Outside of a request: whether its first read had evidence, which serves all others."""
+        """Whether the transaction's first read had evidence, which then covers its later reads.
+        Only code outside of requests uses this flag."""
 
     @property
     def is_taken(self) -> bool:
@@ -213,10 +227,13 @@ FindMarkers: TypeAlias = Callable[[Any, Sequence[str]], Iterable[str] | Awaitabl
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """The connection of a read. Its functions may return awaitables; their errors prove nothing.
+    """The functions with which a reader works on the connection of one read.
 
-    Four fields keep their released names: `look` is the marker check, `witness` holds the seen
-    markers, `move` is the fallback, and `upstream` returns the checkpoint writer.
+    The functions may return awaitables. An error from one never proves that a write is present.
+
+    Four field names are public and differ from the manual's terms: `look` is the marker check,
+    `witness` holds the seen markers, `move` is the fallback, and `upstream` returns the checkpoint
+    writer.
     """
 
     server: str
@@ -228,23 +245,26 @@ class Source:
     """Returns `servers/database`, a text that a primary shares with its replicas."""
     snapshot: Snapshot | None = None
     witness: SeenMarkers | None = None
-    """None: all connections to `server` reach the same server."""
+    """The markers that the connection has seen. With None, a request assumes that all its
+    connections to `server` reach the same server."""
     explain: Callable[[Any, Mapping[str, str]], Awaitable[Mapping[str, AbsenceReason]]] | None = (
         None
     )
     """Gets a rule and the origin of each missing marker, and returns why each is missing. For a
     marker that it leaves out, the reader compares the marker's origin with `origin`."""
     hold: Callable[[Any, Sequence[str]], Awaitable[bool]] | None = None
-    """Behind a pooler: keeps a server with these markers for the read. False: it lacks one."""
+    """Gets a rule and markers, and makes a connection pooler keep one server for the read. Returns
+    False if that server lacks one of the markers."""
     move: Callable[[Any, float], Awaitable[bool]] | None = None
     """Chooses the primary for the read, if it can prove that this server replicates that primary.
 
-    It gets a rule and the seconds that the request has left, which may be none. A repeated False is
-    cheap. After True, the read passes `Reader.wait` on the primary, without a further fallback.
+    The function gets a rule and the seconds that the request has left, which may be zero or less.
+    After False, further calls are cheap. After True, the caller runs `Reader.wait` again on the
+    primary, without a further fallback.
     """
     has_lost: Callable[[Any, Sequence[str]], Awaitable[bool]] | None = None
     """Gets a rule and missing markers. Returns True if replication is unlikely to bring them."""
     upstream: Callable[[], CheckpointWriter] | None = None
-    """None: no checkpoint is possible."""
+    """Returns the checkpoint writer for the read's server. None: no checkpoint is possible."""
     is_replica: Callable[[], bool | Awaitable[bool]] = bool
     """Returns whether the server is known to be a replica. Never raises."""

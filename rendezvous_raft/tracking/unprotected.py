@@ -1,12 +1,13 @@
-"""Reports reads of replicas that Rendezvous cannot protect, so that none is stale in silence.
+"""Reports the replica reads that Rendezvous cannot protect, so that none is stale unnoticed.
 
 Such a read runs outside of any request, for a task that came without a context, or while the
 request's own transaction is still open. Each one increments
 `rendezvous_reads_without_evidence_total`. The first one at each line of the application's code also
 logs a warning.
 
-An instrumentor asks whether a server is a replica only if there is no request, or if
-`Session.unprotected` is set. So ordinary requests pay nothing for `note_read`.
+The instrumentation of a datastore calls `note_read` before a read. It asks whether the server is a
+replica only if there is no request, or if the request's state has `Session.unprotected` set. So
+ordinary requests send no query for this report.
 """
 
 from __future__ import annotations
@@ -46,17 +47,18 @@ class ContextlessSession(Session):
 
 
 def note_read(rules: Sequence[RuleSettings], *, is_replica: bool, has_source: bool = True) -> None:
-    """Counts a read as one without evidence, unless the current request protects it.
+    """Increments the metric for a read, unless the current request protects the read.
 
     Args:
         rules: The rules for the data that is read.
         is_replica: Whether the server is known to be a replica. Some replicas cannot be told from a
             primary. So if an expected context is missing, the first read counts on any server.
-        has_source: Whether the read can check for markers. A script's read may then get a
-            checkpoint, so `startup_reads.py` decides whether to count it.
+        has_source: Whether the read can check for markers. `startup_reads.py` then protects or
+            counts the reads of a script.
     """
     session = current_session()
-    if session is not None:  # A fresh read needs no context.
+    # A fresh read waits for all earlier commits, so it needs no context.
+    if session is not None:
         rules = [one for one in rules if not (session.fresh_block or one.is_fresh_for(session))]
     name = Reason.NO_REQUEST if session is None else session.unprotected
     if not (name and rules and (claim_missing_context() or is_replica)):
@@ -66,7 +68,7 @@ def note_read(rules: Sequence[RuleSettings], *, is_replica: bool, has_source: bo
     if not observations.is_on():
         if not (has_source and script):
             count(reason, service)
-    elif not (script and script.is_script and script.markers):  # A marker check judges those.
+    elif not (script and script.is_script and script.markers):  # `reads.py` judges such a script.
         finding = observations.Finding.UNPROTECTED
         observations.note(finding, service, place_in_application(), f"it runs {_CAUSES[reason]}")
 

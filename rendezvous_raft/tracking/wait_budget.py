@@ -1,7 +1,9 @@
-"""The time that one request may wait, and the other state that its reads and holds share.
+"""The time that one request may wait, and the other state that its waits share.
 
 A rule's `timeout` applies to the whole request. Otherwise a page with 20 queries would wait 20
 times for a stuck replica.
+
+`read_state_of` keeps this state in the `Session`, which is what the process knows about a request.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ class WaitBudget:
     _spent_s = _counted_until_s = _renewal_s = 0.0
 
     def spent_s(self, now_s: float) -> float:
-        """Returns what a read that begins now finds used up."""
+        """Returns the seconds that are used up at `now_s`, which is 0 once a renewal is due."""
         return self._spent_s if now_s < self._renewal_s else 0.0
 
     def charge(self, began_s: float, now_s: float) -> None:
@@ -45,18 +47,21 @@ class SharedReadState:
 
     budget: WaitBudget = field(default_factory=WaitBudget)
     cookie_budget: WaitBudget = field(default_factory=WaitBudget)
-    """Pays for a cookie's writes if reads can fail, so that a cookie never causes an error."""
+    """The time spent on the writes in the user's cookie, if reads fail closed. It is separate so
+    that a cookie cannot use up `budget` and cause an error."""
     node_answers: NodeAnswers = field(default_factory=NodeAnswers)
     seen_by_server: dict[str, SeenMarkers] = field(default_factory=dict)
-    """For each server whose `Source` brings no `SeenMarkers`."""
+    """The markers found on each server, for connections that do not remember their own."""
     other_budgets: dict[str, WaitBudget] = field(default_factory=dict)
-    """For each kind of work by its name, and for holds under the empty name."""
+    """The time spent waiting for background jobs, by the name of their kind. The empty name is for
+    holds, which delay a response until its writes have replicated."""
     checkpoints: dict[CheckpointQueue, Checkpoint] = field(default_factory=dict)
-    """The last checkpoint from each queue. A failed one stays too, so the request pays only once.
-    """
+    """The request's last checkpoint from each queue. A checkpoint is a marker that stands for all
+    earlier commits. A failed one is kept too, so that the request does not try again."""
     last_used: Checkpoint | None = None
     """The last checkpoint whose outcome the request has reported to `CheckpointQueue.note_use`."""
     has_warned: bool = False
+    """Whether the request has reported a read that may be stale. This limits its warnings."""
 
 
 def read_state_of(session: Session) -> SharedReadState:

@@ -1,8 +1,9 @@
 """Waits at a node before a read, for code that does not call `wait_request` itself.
 
-The handler for serverless functions and the instrumentation use this. A read runs once the node
-reports that the request's writes are visible. Without that evidence, `client/evidence.py` applies
-the application's policy: it raises the error, or counts the read and lets it run.
+The handler for serverless functions and the instrumentation use this module. A read runs once it
+has *evidence*: the node's report that the request's writes are visible. Without evidence, the
+application's policy either raises the error, or lets the read run and counts it in
+`rendezvous_reads_without_evidence_total`.
 """
 
 from __future__ import annotations
@@ -81,7 +82,8 @@ class WaitBeforeRead:
     ) -> WaitResult | None:
         """Waits without applying `on_timeout`, for callers that can find evidence elsewhere.
 
-        Returns None if the cluster does not hold the request, and it has no writes to wait for.
+        Returns None if the request has no writes to wait for and the cluster does not know it.
+        `continues` tells the node's metrics that the caller keeps waiting if this call times out.
 
         Raises:
             RendezvousError: There is no evidence. Find some, or call `without_evidence`.
@@ -130,7 +132,7 @@ def _is_blank() -> bool:
 
 @contextmanager
 def _accepting_absence() -> Generator[None]:
-    """Ends a wait for a request that the cluster does not hold, if it cannot have open writes."""
+    """Ignores the error for an unknown or expired request, if it cannot have open writes."""
     session = entered_session()
     names_writes = session is not None and bool(session.unacknowledged)
     try:

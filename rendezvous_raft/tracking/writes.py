@@ -1,13 +1,14 @@
 """Tracks a write from its first statement to its end, and remembers where it was committed.
 
-An instrumentor creates a `Write`, stores its markers with the data, and reports the outcome. The
-context names the markers from the first statement on. With a cluster, each marker is also a branch,
-which is registered as soon as somebody may ask the cluster about it (`Session.defer`).
+The instrumentation of a datastore creates a `Write`, stores its markers with the data, and reports
+the outcome. From the first statement on, the markers are in the `Session`, the request's state in
+this process, and so in every context that the request sends. With a cluster, each marker is also a
+branch. `Session.defer` postpones its registration until somebody may ask the cluster about it.
 
 | the write ends with | its marker | its branch |
 |---|---|---|
 | `committed` | replaces those that its server already had | monitors close it |
-| `rolled_back` | leaves the context. If that was sent, it is written without data | is closed |
+| `rolled_back` | leaves the context; is still written if a sent context names it | is closed |
 | `in_doubt` | stays in the context | stays open until a monitor finds the marker |
 | `marker_failed` | is written again in the background | stays open until a monitor finds it |
 
@@ -17,6 +18,10 @@ has both writes. This keeps the context small.
 
 For example, a request commits A and then B on one primary. Its context names only B. If a failover
 happens between the two, the new primary may have lost A, so the context names both.
+
+Three names describe where a write went. `server` is an address. The *identity* names the server
+behind that address, and changes in a failover. The *origin* names the database, and is the same on
+a primary and its replicas.
 """
 
 from __future__ import annotations
@@ -63,9 +68,10 @@ ENDED_MAX = 25_000
 A read needs a marker check for an older write, even on the server that has committed it.
 """
 UNREPLACED_MAX = 3
-"""A write first checks for other processes' markers once the context has this many for its server.
+"""The number of unverified markers at which `find_earlier_markers` checks for them.
 
-The check costs a query. Without it, the context would grow until it has to drop markers.
+A write can replace only markers that its server is known to have. Verifying them costs a query, so
+a few may accumulate first.
 """
 CLOCK_ERROR_MS_MAX = 60_000
 """How far the time in a branch id may differ from the server's clock. `ServerClock` says why."""
@@ -94,7 +100,10 @@ class ServerClock:
         self._first_ms = 0
 
     def stay_after(self, latest_horizon: str) -> None:
-        """Makes new ids later than a horizon that was stored while the server's clock was ahead."""
+        """Keeps the time in new ids later than the server's stored horizon.
+
+        This matters if the horizon was stored while the server's clock was ahead.
+        """
         if len(latest_horizon) == horizon.TIME_LENGTH and not latest_horizon.strip(horizon.DIGITS):
             self._first_ms = max(self._first_ms, horizon.time_ms(latest_horizon) + 1)
 
@@ -113,7 +122,7 @@ class ServerClock:
         return max(own_ms if is_near else server_ms, self._first_ms)
 
     def ulid(self, request_id: str = "") -> str:
-        """Returns the end of a new branch id."""
+        """Returns the ULID for a new branch id. In a sharded cluster, its end names the shard."""
         return with_hint(IdFactory(now_ms=self.now_ms).request_id(), request_id)
 
 
@@ -137,7 +146,8 @@ class Write:
         witness: The markers seen on the write's connection, and the identity of its server. None:
             all connections to `server` reach the same server.
         ulid: Returns what a new branch id ends with.
-        locator: Tells monitors where the data is. Empty: `BESIDE` and the origin.
+        locator: Tells monitors where the marker is. Empty: beside the data, in the database that
+            `origin` names.
         is_async: Whether the driver is one for asyncio. None: whether the client is.
     """
 
@@ -161,23 +171,26 @@ class Write:
         self.witness = witness
         self.thread = threading.get_ident()
         self.markers: list[tuple[Any, str]] = []
-        """The branch id to store for each rule."""
+        """Each rule that covers the write, with the branch id to store as its marker."""
         self.is_marked = False
         """Whether the write has ended with `committed`."""
         self.is_awaited = False
-        """Whether the write was rolled back after the context was sent. A reader may already wait
-        for the marker, so the instrumentor must write the marker without data."""
+        """Whether a reader may wait for the marker although the write was rolled back, because a
+        context was sent in between. The instrumentation must then write the marker without data."""
         self.is_pending = False
         """Whether the write has changed data in a transaction that outlasts the call."""
         self.is_missed_on: dict[str, bool] = {}
-        """For each replica that the request has read before the commit, whether that replica holds
-        the database of this write."""
+        """Whether reads miss this uncommitted write, for each replica that the request has read.
+        The value is False for a replica of another database. `marker_checks.py` fills this
+        cache."""
         self._client, self._origin, self._ulid = client, origin, ulid
         self._locator = (locator or BESIDE + origin.encode())[:LOCATOR_BYTES_MAX]
         self._branches: list[Registration] = []
         self._replaces: list[tuple[Session, str, RuleSettings]] = []
         self._exports = session.exports
+        """How many contexts the request had handed out when the write began."""
         self._is_confirmed = False
+        """Whether `confirm` must wait for the registrations, as within `confirm_writes`."""
         self._has_ended = self._is_withdrawn = False
 
     def add(self, rules: Iterable[RuleSettings]) -> None:
@@ -191,13 +204,15 @@ class Write:
             branch_id = branch_prefix(rule.service) + self._ulid()
             self.markers.append((rule, branch_id))
             recent_writes.begin(self, branch_id)
+            # From now on, the request's contexts list the marker.
             self.session.name_marker(
                 branch_id, self._origin, is_registered=bool(self._client), is_open=True
             )
             if self._client is None:
                 continue
             register = partial(self._register, rule, branch_id)
-            # Only explicit waits use a tag, and readers without marker checks need the monitors.
+            # Register at once if somebody needs the branch in any case. A rule's `tag` exists for
+            # `wait_request` to select, and readers without `trust_connection` rely on the monitors.
             is_asked_for = is_confirming() or rule.tag or not rule.trust_connection
             if is_asked_for or not self.session.defer(branch_id, register):
                 register(is_urgent=is_confirming())
@@ -226,7 +241,7 @@ class Write:
         self._end(self._identity, is_marked=True)
 
     def marker_is_due(self, *, is_committed: bool) -> None:
-        """Notes that the request must wait for the write, although its marker is yet to follow.
+        """Makes the request's reads wait for this write, whose marker will be written later.
 
         Args:
             is_committed: Whether the server of the write has the data already.
@@ -285,7 +300,8 @@ class Write:
         loop = None
         with ignore(RuntimeError):  # Without a loop, the attempts fail, and are logged.
             loop = asyncio.get_running_loop() if self.is_async else None
-        if isinstance(error, MissingTable):  # `retries` logs the remedy, so readers need not.
+        # `retries` logs the missing table. Mark it as reported, so that reads do not log it again.
+        if isinstance(error, MissingTable):
             missing_evidence.reported.add((EvidenceGap.NO_TABLE, self.markers[0][0].service))
         retries.add((self.server, loop), self.markers[0][1], error, retry)
 
@@ -311,11 +327,12 @@ class Write:
         self._is_confirmed |= is_urgent
         branch = _registrar().Registration(self._client, self.session, spec, is_urgent=is_urgent)
         self._branches.append(branch)
-        if self._is_withdrawn:  # by another thread, while this one began a deferred registration
+        if self._is_withdrawn:  # Another thread rolled back during this deferred registration.
             self._withdraw()
 
     def _withdraw(self) -> None:
-        with ignore(IndexError):  # Each branch goes to one thread.
+        """Closes the branches of a rolled-back write, and tells readers not to wait for them."""
+        with ignore(IndexError):  # `pop` is atomic, so no two threads withdraw the same branch.
             while True:
                 self._branches.pop(0).withdraw(with_notice=True)
 
@@ -325,19 +342,20 @@ class Write:
         seen = self.witness
         if seen is None:
             return recent_writes.is_committed(branch_id, self.server)
-        seen.serve(self.session)
+        seen.serve(self.session)  # Forgets what was valid only for the previous request.
         # The origin must match: a horizon also makes other shards' old markers count as found.
         is_found = branch_id in seen.found and origin == self._origin
         return is_found or recent_writes.is_committed(branch_id, seen.identity)
 
     def _end(self, identity: str, *, is_marked: bool) -> bool:
-        """Records the outcome, and drops the replaced markers. False: the write had ended."""
+        """Records the outcome, and drops the replaced markers. Returns False if called again."""
         if self._has_ended:
             return False
         self._has_ended, self.is_marked = True, is_marked
         for _, branch_id in self.markers:
             recent_writes.end(branch_id, identity, is_marked=is_marked)
         for session, branch_id, rule in self._replaces:
+            # If other services may know the old marker, the context tells them to drop it too.
             if not session.is_unsent(branch_id):
                 self.session.note_replaced([branch_id])
             session.drop_markers([branch_id], keeps_branches=bool(rule.tag and self._client))
@@ -370,16 +388,19 @@ async def find_earlier_markers(
         and not recent_writes.is_committed(branch_id, seen.identity)
     ]
     if len(unknown) >= at_least:
+        # `suppress` keeps the instrumentation from treating the query as an application's read.
         with ignore(Exception), suppress():  # tidy: allow swallowing: they stay in the context
             seen.found.update(await resolved(find_markers(rule, unknown[:MARKERS_PER_CHECK_MAX])))
 
 
 def _earlier_markers(session: Session, rule: RuleSettings) -> list[tuple[Session, str, str]]:
-    """Returns the markers of a service in a request and in its cookie, each with its origin."""
+    """Returns the session, id and origin of a service's markers in a request and its cookie."""
     earlier = session.earlier
     if earlier is None and not session.markers:
         return []
     prefix = branch_prefix(rule.service)
+    # `earlier` holds other requests whose writes this request needs. Those from a cookie have their
+    # own time limit, `patience_s`.
     cookie = earlier.sessions if earlier and earlier.patience_s is not None else ()
     return [
         (owner, branch_id, origin)
@@ -411,7 +432,7 @@ _NOWHERE = ""
 
 @lru_cache(maxsize=256)
 def _shared(outcome: tuple[str, bool]) -> tuple[str, bool]:
-    """Returns one tuple for equal outcomes, so that a busy writer causes fewer collections."""
+    """Returns one tuple for equal outcomes, so that the garbage collector runs less often."""
     return outcome
 
 
@@ -461,7 +482,7 @@ class RecentWrites:
             for branch_id in (session.markers if self._open else ())
             if (write := self._open_write(branch_id)) is not None and write.is_pending
             if write.session.identity is session.identity
-            # The threads outside of requests share a session, but not their work.
+            # Outside of requests (`is_lasting`), threads share a session but no transactions.
             and (not session.is_lasting or write.thread == threading.get_ident())
             and branch_id[: branch_id.rfind("-") + 1] == branch_prefix(service)
         ]
