@@ -3,6 +3,10 @@
 This instrumentor serves `[[sqlalchemy]]` rules. It puts the `Call` of `sql/call.py` around the
 methods of SQLAlchemy's `Connection`, and not around those of a driver. So it also covers drivers
 without an adapter, such as pg8000, but sees nothing that the application does without SQLAlchemy.
+
+A `Call` is the block that waits before a read, and adds the marker to a write. A `Link` wraps a
+connection in the interface that all drivers share. The hooks are wrapped in `Always` so that they
+also run outside of requests, where a transaction may begin or end.
 """
 # ruff: noqa: SLF001 - the library has no public way to do this
 
@@ -69,11 +73,14 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
     def _execute(
         self, original: Hook, connection: Connection, dialect: Any, context: Any, *more: Any
     ) -> Any:
+        """Runs a statement within a `Call`. A `FallbackCursor` arranges its own wait."""
         if not _is_supported(connection) or isinstance(context.cursor, FallbackCursor):
             return original(connection, dialect, context, *more)
         link, is_lazy = _SqlAlchemyLink(connection), bool(context._is_server_side)
         text = context.statement
         with self._call(link, text, is_many=context.executemany, is_lazy=is_lazy):
+            # Rendezvous's statements overwrite MySQL's warnings and row counts. A statement that
+            # asks for those values is rewritten to return the saved ones.
             if isinstance(link.native, MysqlLink):
                 context.statement = link.native.with_diagnostics(text)
             result = original(connection, dialect, context, *more)
@@ -83,19 +90,21 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
             return result
 
     def _end(self, name: str, original: Hook, connection: Connection, *arguments: Any) -> None:
+        """Runs a method of `_ENDS`. Its second argument, if any, is SQLAlchemy's `is_prepared`."""
         if not _is_supported(connection):
             original(connection, *arguments)
             return
         link = _SqlAlchemyLink(connection)
         statement: Statement | None = _ENDS[name][any(arguments[1:])]
         if link.has_autocommit() and not link.dialect.is_mysql:
-            statement = None  # most drivers send nothing
+            statement = None  # With autocommit, most drivers send no COMMIT or ROLLBACK.
         with self._call(link, statement):
             if isinstance(link.native, MysqlLink):
                 link.native.with_diagnostics("")
             original(connection, *arguments)
             if statement is None and link.native is None and self.tracked(link).state.is_open:
-                # Others, such as pg8000, end a transaction that the text BEGIN has opened.
+                # If the application has executed BEGIN itself, some drivers, such as pg8000, do end
+                # that transaction. Only the server can tell what has happened.
                 state = self.tracked(link).state
                 state.is_unsure = state.may_have_committed = True
                 state.is_pristine = False
@@ -110,7 +119,7 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
         **options: Any,
     ) -> None:
         """Hooks the second phase of a transaction that another connection may have prepared."""
-        # For MySQL, SQLAlchemy executes a text, which the other hook sees.
+        # For MySQL, SQLAlchemy executes an ordinary statement, which `_execute` sees.
         if not _is_supported(connection) or connection.dialect.name != "postgresql":
             original(connection, xid, *more, **options)
             return
@@ -145,11 +154,11 @@ _ENDS = {
     "_commit_twophase_impl": (statements.COMMIT, statements.COMMIT_PREPARED),
     "_rollback_twophase_impl": (statements.ROLLBACK, statements.ROLLBACK_PREPARED),
 }
-"""What each method sends, and what it sends for a transaction that is prepared."""
+"""For each method: the statement that it sends, and the one that it sends after a PREPARE."""
 
 
 def _is_supported(connection: Connection) -> bool:
-    # SQLAlchemy itself uses a connection without transactions to inspect a server.
+    # SQLAlchemy turns `_allow_autobegin` off on the connection with which it inspects a server.
     return (
         connection.dialect.name in SQLALCHEMY_DIALECTS
         and connection._allow_autobegin
@@ -165,6 +174,8 @@ class _SqlAlchemyLink(Link):
         self.dialect = POSTGRES if connection.dialect.name == "postgresql" else MYSQL
         self.is_async = connection.dialect.is_async
         self.has_unread = False
+        """Whether MySQL may have unread results, which another statement would disturb."""
+        # SQLAlchemy translates asyncpg's errors, and `run` bypasses that translation.
         self.has_own_errors = connection.dialect.driver != "asyncpg"
         self._dbapi: Any = connection.connection.dbapi_connection
         self._driver: Any = connection.connection.driver_connection
@@ -175,7 +186,7 @@ class _SqlAlchemyLink(Link):
         if self.native is not None:
             address = self.native.address()
             return address._replace(database=address.database or url.database or "")
-        # An engine with a `creator` has an empty URL, and must not pass for another one.
+        # An engine with a `creator` has an empty URL, so the id of its pool tells it apart.
         host = url.host or f"engine-{id(self.connection.engine.pool)}"
         port = url.port or (3306 if self.dialect.is_mysql else 5432)
         return Address(host, port, url.database or "", url.username or "")
@@ -209,7 +220,7 @@ class _SqlAlchemyLink(Link):
         return self.native.backend() if self.native else None
 
     def shows_all_calls(self) -> bool:
-        return False  # events and raw connections use the driver
+        return False  # Event listeners and raw connections call the driver directly.
 
     async def run(self, text: str) -> Rows:
         if self.native is not None:
@@ -248,7 +259,7 @@ class _SqlAlchemyLink(Link):
 
     def reopener(self) -> Reopen:
         if self.native is not None and self.connection.dialect.driver != "mysqldb":
-            return self.native.reopener()  # the pool may be exhausted
+            return self.native.reopener()  # This avoids the engine's pool, which may be exhausted.
         return partial(_reopen, self.connection.engine)
 
     def options(self) -> Hashable:

@@ -17,6 +17,11 @@ call is unclear, its marker becomes *due*, and is inserted as soon as the connec
 For example, `CALL archive()` fails, but the procedure may have committed half of its work. `Call`
 does not try to find out. It inserts the marker afterwards, and a replica that has this marker also
 has whatever the procedure has committed.
+
+A `Session` is the state of one request in this process, and a `Write` holds the request's branches
+in one transaction. *Internal statements* are those that Rendezvous adds on the application's
+connection. All drivers share the coroutines here: with a synchronous driver they never suspend, so
+`run_now` runs them without an event loop.
 """
 
 from __future__ import annotations
@@ -56,6 +61,7 @@ VARIABLES_MAX = 100
 more of them, reads wait for the replica, because the primary might return other rows."""
 _TOO_MANY = frozenset({statements.HIDDEN})
 _FILLS_TABLE = frozenset({"refresh", "truncate"})
+"""The statements of `Kind.DEFINITION` that change a table's rows, and not the schema."""
 _SECOND_PHASE = {Kind.COMMIT_PREPARED, Kind.ROLLBACK_PREPARED}
 
 
@@ -63,8 +69,8 @@ class Call:
     """A block for `with` or `async with`, in which the adapter calls the driver.
 
     Args:
-        owner: The instrumentor.
-        link: The application's connection.
+        owner: The instrumentor, which has the rules and keeps the state between calls.
+        link: The application's connection, behind the interface that all drivers share.
         statement: What the call sends. None if the call sends no statement, but may leave the
             connection idle, as fetching the last result does.
         is_many: Whether the call repeats the statement, so that only a part may fail.
@@ -107,7 +113,7 @@ class Call:
     async def __aenter__(self) -> None:
         """Prepares the connection for the statement of the application.
 
-        1. Ends the writes of a transaction that has ended unseen, and writes overdue markers.
+        1. Ends the writes of a transaction that has ended between calls, and inserts due markers.
         2. Waits for what the statement reads, and begins the branches of what it writes.
         3. If the statement commits, inserts the markers, so that they commit with the data.
 
@@ -124,6 +130,7 @@ class Call:
         if is_usable and (self._session is not None or not is_suppressed()):
             self._link.is_preparing = True
             try:
+                # A pooler may offer the database under a name that no rule has.
                 if self.tracked.may_be_alias:
                     await database_aliases.resolve(self._owner, self.tracked, self._internal)
                 if self._owner.reader.observes:
@@ -149,6 +156,8 @@ class Call:
                     self._transaction_id = await two_phase.transaction_id(self._internal)
         if self._internal.fatal is not None:
             await self._abort()
+            # If the link's errors have other classes than the application expects, the
+            # application's own statement reports a lost connection.
             if self._link.has_own_errors or self._link.status() is not Status.LOST:
                 raise self._internal.fatal
 
@@ -160,6 +169,8 @@ class Call:
         """
         link, tracked, statement = self._link, self.tracked, self._statement
         tracked.peer.note_call(statement)
+        # Behind a pooler, the marker check may have begun a transaction in spite of autocommit, so
+        # that the check and the read reach the same server.
         if self._marker_check.is_wrapped:
             await link.end("COMMIT")
         writes = list(tracked.writes.values())
@@ -189,17 +200,21 @@ class Call:
         if link.status() is Status.LOST:
             tracked.abandon()
         elif error is None or isinstance(error, Exception | GeneratorExit):
-            await self._write_due_markers()  # a cancelled task must not wait for it
+            await self._write_due_markers()  # A cancelled task must not wait for this INSERT.
         for write in writes if error is None and not tracked.writes else ():
             if write.is_marked:
                 for rule, branch_id in write.markers:
                     identity = tracked.peer.seen.identity
                     self._owner.primaries.note_marker(identity, rule.service, branch_id)
                 await self._tidy(write)
+            # This waits for the registration if the application has asked for that.
             await write.confirm_async()
 
     async def checkpoint(self) -> bool:
-        """Commits a marker without data. Returns False if no rule covers the connection."""
+        """Commits a marker without data. Returns False if no rule covers the connection.
+
+        A replica that shows such a *checkpoint* also has every earlier commit.
+        """
         server = self.tracked.address.server
         async with self:
             await database_aliases.resolve(self._owner, self.tracked, self._internal)
@@ -222,7 +237,9 @@ class Call:
             tracked.rules = self._owner.whole_rules(tracked.address.server)
         if not (rules := self._owner.select(tracked.address.server)):
             return
-        if has_pipeline := self._link.has_pipeline():  # it may be free only now
+        # Internal statements cannot run in the middle of a psycopg pipeline, so this may be the
+        # first chance to insert the due markers.
+        if has_pipeline := self._link.has_pipeline():
             self._is_lazy = True
             self._conclude(state.observe(self._link.status()))
             await self._write_due_markers()
@@ -234,7 +251,9 @@ class Call:
         in_transaction = state.is_open or not self._had_autocommit
         has_waited = False
         if in_transaction and not state.snapshot.is_taken and state.takes_snapshot(statement):
-            # The snapshot serves the later reads too, whatever this statement reads.
+            # Later reads may use this statement's snapshot, so the wait covers all rules.
+            # `is_whole` means that a rule covers every table, and `is_fixed` that the transaction
+            # keeps its first snapshot.
             has_waited = statement.reads and all(rule.is_whole for rule in rules)
             if not has_waited and (statement.reads or Kind.QUERY in statement.kinds):
                 has_waited = await internal.is_fixed()
@@ -248,10 +267,13 @@ class Call:
         writes = bool(access.written) and await self._can_write(
             statement, access.written[0], has_changed=has_changed
         )
+        # `is_lasting` marks the session of a script, which runs outside of any request.
         if writes and session.is_lasting and not await self._can_track_in_script(statement):
             session.note_loss()
             writes, self._is_lazy = False, True
         is_lazy = self._is_lazy
+        # The marker check must not wrap a lazy read in a transaction, and the same holds for any
+        # statement that may write.
         self._is_lazy |= writes or statement.only_kind is not Kind.QUERY
         if access.read and not has_waited:
             is_fixed = in_transaction and await internal.is_fixed()
@@ -263,6 +285,8 @@ class Call:
             await self._begin(access.written, session)
             tracked.has_changed |= has_changed
             self._link.note_write()
+            # If the role may not insert markers, readers would wait in vain. So `PossibleWrite`
+            # later asks the server whether the statement has written at all.
             if is_first and not (await internal.facts()).may_mark:
                 tracked.possible_write = possible = PossibleWrite(statement, state, is_lazy=is_lazy)
                 await possible.prepare(internal, is_pooled=tracked.peer.seen.is_pooled)
@@ -272,9 +296,9 @@ class Call:
     async def _can_write(self, statement: Statement, rule: Rule, *, has_changed: bool) -> bool:
         """Returns False if the statement goes to a replica, which must not get a marker.
 
-        Behind a proxy, a replica may answer queries while the primary takes the writes. So a
-        read-only answer alone does not decide. `has_changed` says that the statement is certainly a
-        write, unlike the call of a routine.
+        A proxy may send queries to a replica and writes to the primary (`is_split`). So a read-only
+        answer alone does not decide. `has_changed` says that the statement is certainly a write,
+        unlike the call of a routine.
         """
         internal = self._internal
         if internal.catalog.is_split or not await internal.is_read_only(in_doubt=not has_changed):
@@ -295,13 +319,16 @@ class Call:
         return (await self._internal.facts()).may_mark
 
     async def _count_read(self, statement: Statement) -> None:
-        """Reports a read that no request's context protects, because it may be stale."""
+        """Reports a read that no request's context protects, because it may be stale.
+
+        Such a read of a replica increments `rendezvous_reads_without_evidence_total`.
+        """
         internal = self._internal
         if not self._link.returns_rows:
             return
         if not (rules := self._owner.select(self.tracked.address.server)):
             return
-        if self._text and self._session is None:  # it was only skimmed
+        if self._text and self._session is None:  # `__init__` has not scanned the whole text.
             statement = statements.describe(self._text, is_mysql=internal.dialect.is_mysql)
         if not statement.reads or Kind.QUERY not in statement.kinds:
             return
@@ -334,6 +361,11 @@ class Call:
                 await self._begin(rules, self._session)
 
     async def _new_write(self, rules: Sequence[Rule]) -> Write:
+        """Returns a `Write` for the current request, still without branches.
+
+        Its origin identifies the data that this primary shares with its replicas. The check for
+        earlier markers lets the new marker replace them, which keeps the context short.
+        """
         assert self._session is not None  # noqa: S101 - only a request writes
         facts, seen = await self._internal.facts(), await self._marker_check.identify()
         origin = await marker_table.origin_of_write(self._internal, rules[0])
@@ -346,9 +378,9 @@ class Call:
             self.tracked.address.server,
             origin=origin,
             is_async=self._link.is_async,
-            witness=seen,  # the released name for the markers seen on the connection
+            witness=seen,  # The markers that this connection has seen.
             ulid=partial(facts.clock.ulid, self._session.request_id),
-            locator=BESIDE + facts.origin.encode(),  # as released readers expect it
+            locator=BESIDE + facts.origin.encode(),  # Readers of older versions expect this form.
         )
 
     async def _wait(self, rules: Sequence[Rule], snapshot: Snapshot | None) -> None:
@@ -470,6 +502,7 @@ class Call:
         try:
             await self._internal.insert(writes)
         except BaseException as error:
+            # A routine that ran on a read-only server has written nothing, and needs no marker.
             if error_code(error) in READ_ONLY and not (tracked.has_changed or self._state.is_open):
                 for write in writes:
                     write.rolled_back()
@@ -482,6 +515,7 @@ class Call:
                 write.committed()
 
     async def _ask_is_open(self) -> None:
+        """Asks the server whether a transaction is open, and ends the writes if none is."""
         is_open = await self._internal.is_same_transaction() or await self._link.ask_is_open()
         self._conclude(self._state.observe(Status.OPEN if is_open else Status.IDLE))
 

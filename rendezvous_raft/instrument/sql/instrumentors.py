@@ -1,11 +1,16 @@
 """The public instrumentors for PostgreSQL and MySQL, which install the hooks of `adapters/`.
 
-An instrumentor also keeps all state that outlasts one call of a driver: a `TrackedConnection` for
-each connection, a `Catalog` for each database, and what the process knows about primaries. The
-other modules of this package call it their `owner`.
+An instrumentor patches libraries according to the rules. `rendezvous run` or the application
+creates it at startup. It also keeps all state that outlasts one call of a driver: a
+`TrackedConnection` for each connection, a `Catalog` of cached answers for each database, and what
+the process knows about primaries. The other modules of this package call it their `owner`.
 
 Django and SQLAlchemy call a driver in the end, so the drivers' hooks track their writes and delay
 their reads. The two libraries need adapters mainly for primary fallback.
+
+A `Link` wraps a connection in the interface that all drivers share. A *checkpoint* is a marker
+without data: a replica that shows it has every earlier commit. A *fresh read* waits for a
+checkpoint, and so needs no context from the writer.
 """
 
 from __future__ import annotations
@@ -63,13 +68,14 @@ class SqlInstrumentor(OrderedInstrumentor):
 
     rule_type = SqlRule
     libraries: ClassVar[tuple[str, ...]] = ("alembic",)
-    """Each has a module in `adapters`, which loads when the application has imported it."""
+    """The libraries to patch, as keys of `ADAPTERS`."""
 
     def __init__(self, rules: Iterable[Rule], **clients: Any) -> None:
         super().__init__(rules, **clients)
         self._connections: dict[int, TrackedConnection] = {}
         self._catalogs: dict[Address, Catalog] = {}
         self._additions: list[Callable[[], None]] = []
+        """The callbacks that install an adapter once its library is imported."""
         self.pooled: set[str] = set()
         """Each `Address.server` that has turned out to be a pooler or a proxy."""
         self.routes: dict[tuple[Address, Address], Route] = {}
@@ -88,7 +94,8 @@ class SqlInstrumentor(OrderedInstrumentor):
     def writers(self) -> dict[str, tuple[Address, str]]:
         """The address and `DatabaseFacts.identity` of each server that has said it takes writes.
 
-        These servers are only candidates for a fallback. An address is never evidence for a read.
+        These servers are only candidates for a fallback. After a failover, the same address may
+        lead to a server that lacks the request's writes.
         """
         known = ((address, one.known_facts) for address, one in list(self._catalogs.items()))
         return {
@@ -125,7 +132,8 @@ class SqlInstrumentor(OrderedInstrumentor):
         """
         connection: Any = of_this_thread(target)
         if packages_of(connection).isdisjoint(("django", "sqlalchemy", *self.libraries)):
-            return False  # a `Database` of pymongo has every attribute
+            # The tests below would accept pymongo's `Database`, which has every attribute.
+            return False
         if hasattr(connection, "run_sync"):  # SQLAlchemy with asyncio
             link = await connection.run_sync(self.link_to)
         else:
@@ -149,14 +157,14 @@ class SqlInstrumentor(OrderedInstrumentor):
         return known.get(id(connection)) or known.get(id(unwrapped(connection)))
 
     def whole_rules(self, server: str) -> list[Rule] | None:
-        """Returns the rules of a server, or None if one of them has patterns."""
+        """Returns the rules of a server, or None if one of them covers only some tables."""
         rules = self.rules_of(server)
         return rules if all(rule.is_whole for rule in rules) else None
 
     def closed(self, connection: object) -> None:
         """Notes that a connection has ended. The same object may connect again."""
         tracked = self._connections.get(id(connection))
-        # A call in flight may be a COMMIT that takes effect. It notices the end itself.
+        # A call in flight may be a COMMIT that still succeeds, so that call ends the writes.
         if tracked and not (tracked.is_in_call or tracked.lock.locked()):
             tracked.abandon()
 
@@ -188,6 +196,8 @@ class SqlInstrumentor(OrderedInstrumentor):
 
     @classmethod
     def _check_adapters(cls, rules: Sequence[Any], library: str) -> list[versions.AdapterCheck]:
+        """Checks whether the adapters fit the installed libraries, without installing hooks."""
+
         def load(module: str) -> None:
             check_hooks(_hooks(module, None))
 
@@ -202,7 +212,8 @@ class SqlInstrumentor(OrderedInstrumentor):
         return *cls.libraries, *(MAPPERS if falls_back else ()), "sqlalchemy.orm"
 
     def _add(self, library: str) -> None:
-        if sys.modules[library].__name__ != library:  # see pymysql.install_as_MySQLdb
+        """Installs the hooks for a library that the application has imported."""
+        if sys.modules[library].__name__ != library:  # PyMySQL can install itself as `MySQLdb`.
             return
         name = _name_on_pypi(library)
         self._load(name, lambda patches: self._replace(patches, _hooks(library, self)))
@@ -212,6 +223,7 @@ class SqlInstrumentor(OrderedInstrumentor):
             _unusable.discard(library)
 
     def _forget(self, key: int, pid: int) -> None:
+        """Drops the state of a connection that was garbage collected."""
         tracked = self._connections.pop(key, None)
         if tracked is not None and pid == os.getpid():  # a parent process may still commit
             tracked.abandon()
@@ -220,7 +232,7 @@ class SqlInstrumentor(OrderedInstrumentor):
 class PostgresInstrumentor(SqlInstrumentor):
     """Instruments psycopg, psycopg2 and asyncpg. See `Instrumentor`.
 
-    Connections of psycopg2 that exist already stay as they are.
+    Connections of psycopg2 that were opened before `instrument()` are not instrumented.
 
     Example:
         ```python
@@ -255,7 +267,7 @@ def link_to(connection: Any, libraries: Iterable[str]) -> Link | None:
 
 
 def _factories() -> Iterator[Factory]:
-    """Yields the application's Django databases and SQLAlchemy engines."""
+    """Yields a connection factory for each Django database and each SQLAlchemy engine."""
     for library in ("django.db.backends.utils", "sqlalchemy"):
         if library in sys.modules and library not in _unusable:
             with suppress(Exception):  # tidy: allow swallowing: it may not be set up
@@ -265,7 +277,8 @@ def _factories() -> Iterator[Factory]:
 def _hooks(library: str, instrumentor: SqlInstrumentor | None) -> list[tuple[Any, str, Hook]]:
     versions.check_version(_name_on_pypi(library))
     hooks = adapter(library).hooks()
-    # A transaction may begin before its request, and end after it.
+    # The hooks also run outside of requests (`Always`), because a transaction may begin before its
+    # request, and end after it.
     return [(owner, name, Always(hook, instrumentor)) for owner, name, hook in hooks]
 
 

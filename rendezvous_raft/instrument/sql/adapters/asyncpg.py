@@ -1,6 +1,12 @@
 """Hooks asyncpg, so that its writes get markers and its reads wait for them.
 
+The instrumentor (`owner`) installs the hooks once the application has imported the driver. Each
+statement then runs within a `Call`, which waits before a read and adds the marker to a write.
 asyncpg's transaction blocks send BEGIN and COMMIT through `execute`, so they need no hooks.
+
+A `Link` gives all drivers one interface. Rendezvous uses it to send its own *internal statements*,
+such as the INSERT of a marker, and to open *primary connections*, on which reads run while their
+replica lags.
 """
 # ruff: noqa: SLF001 - the library has no public way to do this
 
@@ -77,7 +83,8 @@ class AsyncpgLink(Link):
     async def run(self, text: str) -> Rows:
         """Runs an internal statement, bypassing the driver's statement cache and loggers."""
         protocol = self.connection._protocol
-        if text.startswith("SHOW"):  # without a name, the prepared statement does not last
+        # COPY cannot run SHOW. An unnamed prepared statement leaves nothing behind on the server.
+        if text.startswith("SHOW"):
             shown = await self.connection._get_statement(text, None, use_cache=False)
             return as_rows(await protocol.bind_execute(shown, (), "", 0, False, None))
         if not text.lstrip().startswith(("SELECT", "WITH")):
@@ -130,7 +137,7 @@ class AsyncpgLink(Link):
     async def copy_conversions(self, primary: Link) -> None:
         """Copies the custom codecs to a primary connection."""
         if await asyncpg_codecs.copy(self.connection, primary.connection):
-            primary.prepared = None  # a statement keeps its codecs
+            primary.prepared = None  # The cached statements would keep the old codecs.
 
     def fileno(self) -> int:
         """Returns the descriptor of the transport's socket."""
@@ -176,7 +183,7 @@ async def _copy_records(
 async def _prepare(
     owner: SqlInstrumentor, original: Hook, connection: Any, /, query: Any, **options: Any
 ) -> Any:
-    """Preparing a query reads the schema and fixes the snapshot, so it waits as its read would."""
+    """Waits before preparing a query, because that reads the schema and takes the snapshot."""
     send = partial(original, connection, query, **options)
     if not isinstance(query, str) or connection.is_closed():
         return await send()
@@ -185,6 +192,7 @@ async def _prepare(
         if statement.only_kind is Kind.CHANGE and connection.is_in_transaction():
             owner.tracked(AsyncpgLink(connection)).state.note_snapshot()
         return await send()
+    # Preparing runs none of the query's functions, so it needs no marker.
     statement = replace(statement, calls=frozenset())
     return await _call(owner, connection, statement, send, returns_rows=False)
 
@@ -202,6 +210,7 @@ async def _execute_prepared(
 
 
 def _iterate(owner: SqlInstrumentor, original: Hook, cursor: Any) -> Any:
+    """Runs only the first step of a cursor within a `Call`, because that step starts the query."""
     has_begun = cursor._portal_name or cursor._exhausted
     return original(cursor) if has_begun else _execute_prepared(owner, original, cursor)
 
@@ -216,7 +225,8 @@ async def _call(
     link.returns_rows = returns_rows
     tracked = owner.tracked(link)
     if tracked.lock.locked():
-        if tracked.is_in_call:  # the driver calls itself, or refuses a second task itself
+        # This is either a nested call of the driver, or a second task that the driver will refuse.
+        if tracked.is_in_call:
             return await send()
         raise asyncpg.InterfaceError("cannot perform operation: another operation is in progress")
     async with tracked.lock, Call(owner, link, query):
@@ -228,6 +238,8 @@ async def _call(
 
 
 async def _connect(owner: SqlInstrumentor, original: Hook, /, **options: Any) -> Any:
+    """Connects. `log_in` retries if Rendezvous's own connections may have filled the server."""
+
     def parse() -> dict[str, Any]:
         url = urlsplit(options.get("dsn") or "")
         given = {name: options[name] for name in ("host", "port") if options.get(name)}
@@ -240,6 +252,7 @@ async def _connect(owner: SqlInstrumentor, original: Hook, /, **options: Any) ->
 def _open(
     owner: SqlInstrumentor, original: Hook, connection: Any, /, *arguments: Any, **options: Any
 ) -> None:
+    """Remembers the server of a new connection as a possible primary."""
     original(connection, *arguments, **options)
     owner.primaries.note(AsyncpgLink(connection))
 

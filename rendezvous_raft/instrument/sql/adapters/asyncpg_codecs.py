@@ -1,7 +1,8 @@
 """Records the codecs of each connection of asyncpg, which the driver cannot list.
 
-A fallback read has to decode its rows as the application's connection would. So the primary
-connection repeats the recorded calls, such as `set_type_codec("json", ...)`.
+A read whose replica lags can run on a *primary connection*, which Rendezvous opens. That connection
+has to decode rows as the application's connection would. So before such a read, `asyncpg.py` calls
+`copy`, which repeats the recorded calls, such as `set_type_codec("json", ...)`.
 """
 
 from __future__ import annotations
@@ -48,7 +49,10 @@ async def copy(connection: Any, primary: Any) -> bool:
 
 
 def _effect(method: str, options: dict[str, Any]) -> object:
-    """Returns what equal codecs share. SQLAlchemy defines its functions for each connection."""
+    """Returns a value that is equal for two calls that set the same codec.
+
+    SQLAlchemy creates new functions for each connection, so those are compared by their code.
+    """
     return method, {
         name: (one.__code__, one.__closure__, one.__defaults__)
         if isinstance(one, FunctionType) and str(one.__module__).startswith("sqlalchemy.")

@@ -1,11 +1,12 @@
 """Lets a query of Django fall back to the primary while its replica lags.
 
-The hook is in Django's cursor, so it serves routers, `using()` and raw SQL alike. It offers each
-query to a `FallbackRead`. After a fallback, the application keeps its cursor object, but a
-`FallbackCursor` with the primary's rows replaces the driver's cursor inside it.
+The hook is in Django's cursor, so it serves routers, `using()` and raw SQL alike. It passes each
+query to a `FallbackRead`, which returns the primary's rows, or None if the replica is to run the
+query. After a fallback, the application keeps its cursor object, but a `FallbackCursor` with the
+primary's rows replaces the driver's cursor inside it.
 
 The module also turns each entry of `DATABASES` into a factory, with which Rendezvous opens its
-connections to primaries.
+connections to primaries. A `Link` wraps a connection in the interface that all drivers share.
 """
 
 from __future__ import annotations
@@ -97,7 +98,7 @@ def _factory_of(alias: str) -> _Database | None:
 
 
 def _note_factory(owner: SqlInstrumentor, database: Any) -> None:
-    """Records which database has opened a connection, so that Rendezvous can log in alike."""
+    """Records which entry of `DATABASES` opened a connection, so that its login can be reused."""
     with suppress(Exception):  # tidy: allow swallowing: it must not fail the application's call
         if link := link_to(database.connection, owner.libraries):
             known = _factory_of(database.alias) if database.alias in connections else None
@@ -109,6 +110,7 @@ def _note_factory(owner: SqlInstrumentor, database: Any) -> None:
 def _execute(
     owner: SqlInstrumentor, original: Hook, cursor: Any, sql: Any, params: Any, *rest: Any
 ) -> Any:
+    # If the previous query fell back, the driver's cursor has to be restored.
     if type(cursor.cursor) is FallbackCursor:
         cursor.cursor = cursor.cursor.own
     database = cursor.db
@@ -128,6 +130,7 @@ def _execute(
             result = run_now(fallback.run(partial(_send, cursor, arguments), streams=streams))
         if result is not None:
             cursor.cursor = FallbackCursor(cursor.cursor, result)
+            # `...` means that the driver's `execute` has returned its own cursor.
             return cursor.cursor if result.returned is ... else result.returned
     return original(cursor, sql, params, *rest)
 

@@ -1,4 +1,7 @@
-"""What the adapters for psycopg and psycopg2 share, because both drivers use libpq."""
+"""What the adapters for psycopg and psycopg2 share, because both drivers use libpq.
+
+A `Link` wraps a connection in the interface that all drivers share.
+"""
 
 from __future__ import annotations
 

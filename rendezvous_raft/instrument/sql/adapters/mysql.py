@@ -1,8 +1,12 @@
 """What the adapters for PyMySQL and mysqlclient share.
 
-Most of it keeps internal statements from changing `ROW_COUNT()`, `FOUND_ROWS()` and the warnings.
-Each connection has a `Diagnostics` object, which sees every statement of the application, and saves
-those values before every internal statement.
+A `Link` gives all drivers one interface. Rendezvous uses it to send its own *internal statements*,
+such as the INSERT of a marker, and to open *primary connections*, on which reads run while their
+replica lags.
+
+An internal statement overwrites MySQL's *diagnostics*: `ROW_COUNT()`, `FOUND_ROWS()` and the
+warnings. So each connection has a `Diagnostics` object, which saves those values first. If the
+application then asks for a value, its statement is rewritten to return the saved one.
 """
 
 from __future__ import annotations
@@ -63,15 +67,21 @@ class MysqlLink(Link):
         diagnostics_of[self.connection] = diagnostics_of.pop(primary.connection)
 
     def note_write(self) -> None:
-        """Notes that the statement may use tables, which clears the warnings in MariaDB."""
+        """Notes that the application's statement may write.
+
+        A write uses a table, even if the text shows only a function. MariaDB then clears its
+        warnings, so the saved warnings must be cleared too.
+        """
         self.diagnostics().may_write = True
 
     def with_diagnostics(self, query: Any, text: str | None = None) -> Any:
-        """Returns the application's next statement, with saved diagnostics if it asks for any.
+        """Records the application's next statement, and returns the statement to send.
+
+        The result is `query` itself, unless `query` asks for diagnostics that were overwritten.
 
         Args:
-            query: The statement. Empty: a command without a result, such as a commit.
-            text: The same as text, if the caller has that.
+            query: The statement, as text or bytes. It is empty for a method such as `commit()`.
+            text: The decoded statement, if the caller already has it.
         """
         if not self.connection.open:
             return query
@@ -86,13 +96,15 @@ class MysqlLink(Link):
         if (known := diagnostics_of.get(self.connection)) is None:
             is_mariadb = "MariaDB" in self.connection.get_server_info()
             known = diagnostics_of[self.connection] = Diagnostics(is_mariadb=is_mariadb)
+        # `unseen` is the statement whose result is not recorded yet, or None. It is empty after a
+        # method such as `commit()`, which has no rows and no warnings.
         if known.unseen is not None and self.connection.open:
             known.note(self.last_result() if known.unseen else LastResult(0, has_conditions=False))
         return known
 
 
 def place_of(address: Address) -> dict[str, Any]:
-    """Returns an address as the options of both drivers."""
+    """Returns the drivers' `host`, `port` and `unix_socket`. The last is empty for TCP."""
     is_socket = address.host.startswith("/")
     host = "localhost" if is_socket or not address.host else address.host
     return {"host": host, "port": address.port, "unix_socket": address.host * is_socket}
@@ -108,7 +120,11 @@ def redirected_mysql(options: Mapping[str, Any], address: Address) -> dict[str, 
 
 
 def connection_hooks(kind: type, link: type[MysqlLink]) -> Iterable[tuple[Any, str, Hook]]:
-    """Yields the hooks for the methods that the connections of both drivers have."""
+    """Yields the hooks for the methods that the connections of both drivers have.
+
+    `kind` is the driver's connection class. `outermost` surrounds a call of the driver: it waits
+    before a read, and adds the marker to a write.
+    """
 
     def send(
         name: str,
@@ -122,8 +138,10 @@ def connection_hooks(kind: type, link: type[MysqlLink]) -> Iterable[tuple[Any, s
         statement = _COMMANDS[name]
         if name == "select_db":
             database = as_text(next(iter((*arguments, *options.values())), ""))
+            # The method has the effect of the statement `USE database`.
             statement = replace(statement, words=frozenset({"use"}), subject=database)
         with outermost(owner, own := link(connection), statement):
+            # This only records that a command replaces the last statement's diagnostics.
             own.with_diagnostics("")
             return original(connection, *arguments, **options)
 
@@ -142,6 +160,7 @@ _COMMANDS = {
 
 
 def _show_warnings(_: object, original: Hook, connection: Any) -> Any:
+    """Returns the saved warnings if an internal statement has overwritten those of the server."""
     known = diagnostics_of.get(connection)
     if known is None or not known.is_displaced or known.conditions is None:
         return original(connection)

@@ -2,6 +2,14 @@
 
 The driver is written in C, and shows neither the arguments of a connection nor whether results are
 unread. So the hooks record both.
+
+The instrumentor (`owner`) installs the hooks once the application has imported the driver.
+`outermost` surrounds a call of the driver: it waits before a read, and adds the marker to a write.
+
+A `Link` gives all drivers one interface. Rendezvous uses it to send its own *internal statements*,
+such as the INSERT of a marker, and to open *primary connections*, on which reads run while their
+replica lags. Internal statements overwrite the warnings and row counts, so `diagnostics_of` keeps
+the application's values.
 """
 # ruff: noqa: SLF001 - the library has no public way to do this
 
@@ -141,13 +149,18 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
         (BaseCursor, "_query", _execute),
     )
     for kind, name, hook in found:
-        setattr(kind, name, getattr(kind, name))  # a hook replaces only a class's own methods
+        # A hook cannot replace an inherited method, so the class gets its own copy.
+        setattr(kind, name, getattr(kind, name))
         yield kind, name, hook
 
 
 def _connect(
     owner: SqlInstrumentor, original: Hook, connection: Any, /, *arguments: Any, **options: Any
 ) -> None:
+    """Records the arguments, connects, and remembers the server as a possible primary.
+
+    `log_in` retries if Rendezvous's own connections may have filled the server.
+    """
     _settings[connection] = partial(Connection, *arguments, **options)
     servers = named_in(lambda: {"host": arguments[:1]} | options, is_mysql=True)
     run_now(log_in(owner, partial(original, connection, *arguments, **options), servers))
@@ -179,20 +192,24 @@ def _query(owner: SqlInstrumentor, original: Hook, connection: Any, query: Any) 
 
 
 def _has_more(connection: Any, text: str) -> bool:
+    """Returns whether more result sets may follow, as after a script or a procedure."""
     if hasattr(connection, "more_results"):  # not in all versions
         return bool(connection.more_results())
     return statements.skim(text, is_mysql=True).only_kind in {None, Kind.UNKNOWN}
 
 
 def _next_result(owner: SqlInstrumentor, original: Hook, connection: Any) -> Any:
+    """Advances to the next result set. After the last one, delayed markers can be inserted."""
     if not connection.open:
         return original(connection)
     link = MysqldbLink(connection)
-    known = link.diagnostics()  # the call resets the counts of the driver, even without a result
+    # This records the driver's row counts, which the call resets even if no result follows.
+    known = link.diagnostics()
     if connection not in _unread:
         return original(connection)
     with outermost(owner, link, None):
         _unread.discard(connection)
+        # If another result follows (0), its diagnostics belong to the latest statement.
         known.unseen = known.latest
         if (answer := original(connection)) == 0:
             _unread.add(connection)
@@ -202,6 +219,7 @@ def _next_result(owner: SqlInstrumentor, original: Hook, connection: Any) -> Any
 
 
 def _saved_result(name: str, _: object, original: Hook, connection: Any) -> Any:
+    """Returns a value such as `insert_id()` as it was before any internal statement."""
     known = diagnostics_of.get(connection)
     is_displaced = known is not None and known.is_displaced and connection in _saved_results
     return _saved_results[connection][name] if is_displaced else original(connection)

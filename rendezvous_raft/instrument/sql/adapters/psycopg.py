@@ -1,7 +1,13 @@
 """Hooks psycopg 3, sync and async, so that its writes get markers and its reads wait for them.
 
-For each hooked method, a small function such as `_query` or `_end` returns a `_Plan` of what the
-method will send. `_call` or `_call_async` then runs the method within a `Call`.
+The instrumentor (`owner`) installs the hooks once the application has imported the driver. For each
+hooked method, a small function such as `_query` or `_end` returns a `_Plan` of what the method will
+send. `_call` or `_call_async` then runs the method within a `Call`, which waits before a read and
+adds the marker to a write.
+
+A `Link` gives all drivers one interface. Rendezvous uses it to send its own *internal statements*,
+such as the INSERT of a marker, and to open *primary connections*, on which reads run while their
+replica lags.
 
 The statements of a pipeline fail together, so no internal statement may join them. Markers wait
 until the application synchronizes the pipeline. Marker checks run only before the first statement
@@ -114,7 +120,7 @@ class PsycopgLink(LibpqLink):
         return clone
 
     async def use_autocommit(self) -> None:
-        """Commits what the application's factory has sent, and turns autocommit on."""
+        """Commits any setup statements of a new primary connection, and turns autocommit on."""
         await self.end("COMMIT")
         if self.is_async:
             await self.connection.set_autocommit(True)
@@ -167,7 +173,7 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
     """Yields hooks for the methods that send a statement, end a transaction, connect or close."""
     yield psycopg.Pipeline.__base__, "_process_results", _note_results
     yield psycopg.BaseConnection, "__init__", _open
-    # This function is bound to the method before any hook exists.
+    # `psycopg.connect` is an alias of the original `Connection.connect`, so it needs its own hook.
     yield psycopg, "connect", partial(_connect, psycopg.Connection)
     for prefix, a, call, stream, copy_ in (
         ("", "", _call, _stream, _copy),
@@ -208,10 +214,14 @@ class _Plan:
     connection: Any
     statement: Statement | str | None
     is_many: bool = False
+    """Whether the method repeats the statement, as `executemany` does."""
     is_lazy: bool = False
+    """Whether the application fetches the rows later, from a server-side cursor."""
     synchronizes: bool = False
+    """Whether the method synchronizes the pipeline, if there is one."""
     is_exit: bool = False
-    """Whether it ends a block, so that it has to run even if the marker raises."""
+    """Whether the method is the exit of a transaction block, which has to run even if inserting the
+    marker raises."""
 
 
 def _query(cursor: Any, arguments: Any, options: Any, **details: bool) -> _Plan | None:
@@ -229,6 +239,7 @@ def _query(cursor: Any, arguments: Any, options: Any, **details: bool) -> _Plan 
 
 
 def _end(name: str, connection: Any, arguments: Any, options: Any) -> _Plan | None:
+    """Plans a method of `_ENDS`. The driver's `_tpc` is None, or (xid, is prepared)."""
     statement, two_phase = _ENDS[name], connection._tpc
     xid = next(iter((*arguments, *options.values())), None)
     is_own = name.startswith("tpc") and xid is None
@@ -240,6 +251,7 @@ def _end(name: str, connection: Any, arguments: Any, options: Any) -> _Plan | No
 
 
 def _enter_block(block: Any, *_: Any) -> _Plan:
+    """Plans the start of `connection.transaction()`. A savepoint counts as a `SETTING`."""
     is_outer = block.pgconn.transaction_status == pq.TransactionStatus.IDLE
     is_plain = is_outer and not block.savepoint_name
     return _Plan(block.connection, statements.BEGIN if is_plain else statements.SETTING)
@@ -268,7 +280,7 @@ def _begin(owner: SqlInstrumentor, plan: _Plan | None) -> tuple[Call, PsycopgLin
         return None
     link = PsycopgLink(plan.connection)
     call = Call(owner, link, plan.statement, is_many=plan.is_many, is_lazy=plan.is_lazy)
-    # executemany() has a pipeline of its own.
+    # executemany() synchronizes its own pipeline, while its `Call` already holds the lock.
     return None if plan.statement is None and call.tracked.lock.locked() else (call, link, plan)
 
 
@@ -381,6 +393,8 @@ async def _copy_async(
 def _connect(
     kind: type, owner: SqlInstrumentor, original: Hook, /, *arguments: Any, **options: Any
 ) -> Any:
+    """Connects. `log_in` retries if Rendezvous's own connections may have filled the server."""
+
     def parse() -> dict[str, Any]:
         text = next((one for one in arguments if isinstance(one, str)), options.get("conninfo", ""))
         return conninfo.conninfo_to_dict(text) | options
@@ -394,13 +408,14 @@ def _connect(
 def _open(
     owner: SqlInstrumentor, original: Hook, connection: Any, /, *arguments: Any, **options: Any
 ) -> None:
+    """Remembers the server of a new connection as a possible primary."""
     original(connection, *arguments, **options)
     owner.primaries.note(PsycopgLink(connection))
 
 
 def _close(owner: SqlInstrumentor, original: Hook, connection: Any) -> None:
     original(connection)
-    if connection.closed:  # or it has returned to its pool
+    if connection.closed:  # `close()` may only have returned the connection to its pool.
         owner.closed(connection)
 
 

@@ -4,6 +4,13 @@ The driver's classes are written in C, and their methods cannot be replaced. So 
 their cursors get a subclass of the class that the application has asked for. For example, a
 `DictCursor` becomes a class with the bases `(_Cursor, DictCursor)`. The methods of the mixin
 `_Cursor` only call `super()`, and the hooks replace those methods.
+
+The instrumentor (`owner`) installs the hooks once the application has imported the driver.
+`outermost` surrounds a call of the driver: it waits before a read, and adds the marker to a write.
+
+A `Link` gives all drivers one interface. Rendezvous uses it to send its own *internal statements*,
+such as the INSERT of a marker, and to open *primary connections*, on which reads run while their
+replica lags.
 """
 
 from __future__ import annotations
@@ -57,7 +64,11 @@ class Psycopg2Link(LibpqLink):
         return LIBPQ_STATUS[int(self.connection.get_transaction_status())]
 
     def has_autocommit(self) -> bool:
-        """Returns whether the driver sends no BEGIN, which also holds after a COMMIT as text."""
+        """Returns whether the driver sends no BEGIN before the next statement.
+
+        That includes the time after `execute("COMMIT")`, when the driver still assumes an open
+        transaction.
+        """
         connection = self.connection
         if connection.status == extensions.STATUS_BEGIN:
             return self.status() is Status.IDLE
@@ -81,7 +92,8 @@ class Psycopg2Link(LibpqLink):
     async def end(self, verb: str) -> None:
         """Ends a transaction in a way that keeps the driver's own status correct."""
         if self.is_preparing and self.connection.status == extensions.STATUS_BEGIN:
-            # Its own rollback would invalidate the named cursors that wait for their query.
+            # The application's statement follows. The driver's `rollback()` would invalidate a
+            # named cursor that has not run its query yet.
             await super().end(f"{verb} AND CHAIN")
             return
         if not self.connection.closed:
@@ -103,7 +115,7 @@ class Psycopg2Link(LibpqLink):
         return clone
 
     async def use_autocommit(self) -> None:
-        """Commits what the application's factory has sent, and turns autocommit on."""
+        """Commits any setup statements of a new primary connection, and turns autocommit on."""
         await self.end("COMMIT")
         self.connection.autocommit = True
 
@@ -129,7 +141,7 @@ def link_to(connection: Any) -> Link | None:
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
     """Yields hooks for `connect`, and for the methods of the two mixins."""
-    yield psycopg2, "_connect", _connect  # also serves those who have imported connect() by name
+    yield psycopg2, "_connect", _connect  # This also covers `from psycopg2 import connect`.
     yield _Connection, "close", _close
     for name in _ENDS:
         yield _Connection, name, partial(_end, name)
@@ -155,7 +167,8 @@ _STATEMENTS = {
     "copy_from": (1, "table", 'COPY "{}" FROM STDIN'),
     "copy_to": (1, "table", 'COPY "{}" TO STDOUT'),
 }
-"""For each method of a cursor: the position and name of an argument, and what it becomes."""
+"""For each method of a cursor: the position and name of the argument that says what runs, and a
+template that turns this argument into SQL."""
 
 
 class _Cursor:
@@ -171,10 +184,10 @@ class _Connection:
 
 
 class _Base(extensions.connection):  # type: ignore[misc]
-    """The last base of a connection, which sees the cursor class that the others have chosen."""
+    """The last base class of a connection. It extends the cursor class that the others choose."""
 
     _rendezvous_is_entered = False
-    """Within `with`, the driver begins a transaction in spite of autocommit."""
+    """Whether a `with` block is active, in which the driver sends BEGIN in spite of autocommit."""
 
     def cursor(
         self, name: Any = None, cursor_factory: Any = None, *more: Any, **options: Any
@@ -222,7 +235,8 @@ class _EqualToBase(type):
 
 
 _subclasses: WeakValueDictionary[int, type] = WeakValueDictionary()
-"""By the identity of the class that they extend. Tracers make a class for each connection."""
+"""The generated subclasses, by the `id` of the class that they extend. The references are weak,
+because tracing libraries create a class for each connection."""
 
 
 def _extend(factory: Any, mixin: type) -> Any:
@@ -239,7 +253,8 @@ def _extend(factory: Any, mixin: type) -> Any:
         for name in vars(mixin):
             if isfunction(own := getattr(factory, name, None)):
                 members[name] = _in_place_of(own, mixin, name)
-        kind = _EqualToBase if type(factory) is type else type  # which finds any other metaclass
+        # If the class has a custom metaclass, `type` picks that one.
+        kind = _EqualToBase if type(factory) is type else type
         subclass = _subclasses[id(factory)] = kind(factory.__name__, bases, members)
     return subclass
 
@@ -276,7 +291,11 @@ def _report(kind: str) -> None:
 def _connect(
     owner: SqlInstrumentor, original: Hook, dsn: str, connection_factory: Any = None, **options: Any
 ) -> Any:
-    if any(options.values()):  # the application polls for the results itself
+    """Opens a connection with the mixin, and remembers its server as a possible primary.
+
+    `log_in` retries if Rendezvous's own connections may have filled the server.
+    """
+    if any(options.values()):  # The only option is `async`. Such connections get no hooks.
         return original(dsn, connection_factory=connection_factory, **options)
     factory = _extend(connection_factory or extensions.connection, _Connection)
     connect = partial(original, dsn, connection_factory=factory, **options)
@@ -353,5 +372,5 @@ def _close(
 
 
 def _lock(connection: Any) -> Any:
-    """Returns what keeps other threads from coming between a marker and its COMMIT."""
+    """Returns the lock that keeps other threads from running between a marker and its COMMIT."""
     return getattr(connection, "__dict__", {}).setdefault("_rendezvous_lock", threading.RLock())

@@ -2,6 +2,14 @@
 
 All statements of the driver's cursors pass through `Connection.query`. A marker cannot be sent
 while results are unread, so the methods that read the remaining results have hooks too.
+
+The instrumentor (`owner`) installs the hooks once the application has imported the driver.
+`outermost` surrounds a call of the driver: it waits before a read, and adds the marker to a write.
+
+A `Link` gives all drivers one interface. Rendezvous uses it to send its own *internal statements*,
+such as the INSERT of a marker, and to open *primary connections*, on which reads run while their
+replica lags. Internal statements overwrite the warnings and row counts, so `with_diagnostics`
+rewrites a query for them to return saved values.
 """
 # ruff: noqa: SLF001 - the library has no public way to do this
 
@@ -50,7 +58,10 @@ class PymysqlLink(MysqlLink):
         return Address(host, one.port, as_text(one.db or ""), as_text(one.user))
 
     def status(self) -> Status:
-        """Returns the status, without the transaction flag: rows and errors leave that outdated."""
+        """Returns the status, which does not say whether a transaction is open.
+
+        The driver's transaction flag is outdated after a result set or an error.
+        """
         if not self.connection.open:
             return Status.LOST
         result = self.connection._result
@@ -147,6 +158,7 @@ def _query(
     owner: SqlInstrumentor, original: Hook, connection: Any, sql: Any, *more: Any, **options: Any
 ) -> Any:
     link, text = PymysqlLink(connection), as_text(sql, connection.encoding)
+    # The only further argument is `unbuffered`, with which the rows are fetched later.
     with outermost(owner, link, text, is_lazy=any((*more, *options.values()))):
         return original(connection, link.with_diagnostics(sql, text), *more, **options)
 
@@ -162,12 +174,13 @@ def _next_result(
 
 
 def _close(owner: SqlInstrumentor, original: Hook, connection: Any) -> None:
+    """Closes a connection, but first inserts the markers that unread results have delayed."""
     link = PymysqlLink(connection)
     if link.status() is Status.BUSY and link.has_autocommit():
         tracked = owner.tracked(link)
         if tracked.writes or tracked.due:
             with suppress(connection.Error), outermost(owner, link, None):
-                connection.ping(reconnect=False)  # skips the results that delay the marker
+                connection.ping(reconnect=False)  # The ping discards the unread results.
     original(connection)
     owner.closed(connection)
 
@@ -175,6 +188,10 @@ def _close(owner: SqlInstrumentor, original: Hook, connection: Any) -> None:
 def _connect(
     owner: SqlInstrumentor, original: Hook, connection: Any, /, *arguments: Any, **options: Any
 ) -> None:
+    """Drops the state of any earlier login, connects, and notes the server as a possible primary.
+
+    `log_in` retries if Rendezvous's own connections may have filled the server.
+    """
     owner.closed(connection)
     diagnostics_of.pop(connection, None)
     connect = partial(original, connection, *arguments, **options)

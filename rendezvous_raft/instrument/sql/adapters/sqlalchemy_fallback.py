@@ -1,11 +1,14 @@
 """Lets a query of SQLAlchemy fall back to the primary while its replica lags.
 
-Such a query gets a `FallbackCursor`, whose `execute` runs a `FallbackRead`. Everything else happens
-on the application's own `Connection`, with the events, options and log of its engine. A query with
-a streamed result never falls back, and waits for its replica.
+Such a query gets a `FallbackCursor`, whose `execute` tries the primary through a `FallbackRead`.
+Everything else happens on the application's own `Connection`, with the events, options and log of
+its engine. A query with a streamed result never falls back, and waits for its replica.
 
 The module also turns each engine into a factory, with which Rendezvous opens its connections to
 primaries. It tracks no writes: the driver's adapter or `instrument/sqlalchemy.py` does that.
+
+A `Link` wraps a connection in the interface that all drivers share. Its coroutines never suspend
+with a synchronous driver, so `run_now` runs them without an event loop.
 """
 # ruff: noqa: SLF001 - the library has no public way to do this
 
@@ -53,7 +56,7 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
     # Each new engine asks for its logger. The constructor itself must stay as it is, because
     # create_engine() reads the valid options from the constructor's code.
     yield log, "instance_logger", _note_engine
-    yield Engine, "connect", _note_engine  # it may be older than the instrumentation
+    yield Engine, "connect", _note_engine  # An engine may be older than the instrumentation.
     yield _ConnectionRecord, "_ConnectionRecord__connect", _set_up
     yield DefaultExecutionContext, "create_cursor", _create_cursor
 
@@ -77,7 +80,7 @@ class _Creator(MapperFactory):
         dialect, creator = engine.dialect, engine.pool._creator
         super().__init__(is_mysql=dialect.name != "postgresql", is_async=dialect.is_async)
         self._pool = ref(engine.pool)
-        # Only the function that connects has the URL together with the `connect_args`.
+        # Only the closure of SQLAlchemy's own creator has the URL merged with `connect_args`.
         is_own = getattr(creator, "__module__", "") == "sqlalchemy.engine.create"
         known = inspect.getclosurevars(creator).nonlocals if is_own else {}
         self._arguments = known.get("cargs_tup", known.get("cargs", ()))
@@ -85,8 +88,11 @@ class _Creator(MapperFactory):
         named = {"host": url.host, "port": url.port, "database": url.database, "user": url.username}
         self._options = known.get("cparams", named)
         self.is_opaque = "cparams" not in known
+        """Whether the engine has a custom `creator`, whose arguments cannot be read or changed."""
         names = getattr(getattr(creator, "__code__", None), "co_names", ())
-        lends = "getconn" in (*names, getattr(creator, "__name__", ""))  # from a pool of psycopg
+        # A creator that calls `getconn` borrows from a psycopg pool. Rendezvous must not keep a
+        # connection that the application also uses.
+        lends = "getconn" in (*names, getattr(creator, "__name__", ""))
         is_shared = self.is_opaque and (lends or isinstance(engine.pool, StaticPool))
         self.is_usable = dialect.driver in _WITH_ADAPTER and not is_shared
 
@@ -110,13 +116,13 @@ class _Creator(MapperFactory):
             for listener in dialect.dispatch.do_connect:
                 if (made := listener(dialect, record, arguments, options)) is not None:
                     break
-            else:  # A listener may have put its own address back, together with the login.
+            else:  # Redirect again, because a listener may have overwritten the address.
                 made = dialect.connect(*arguments, **self._redirected(options, driver, address))
         connection = dialect.get_driver_connection(made)
         link = link_to(connection, DRIVERS)
-        if link is None:  # the proxy of another pool
+        if link is None:  # The creator has returned another pool's proxy object.
             made.close()
-        elif link.connection is not unwrapped(connection):  # that of asyncpg's pool
+        elif link.connection is not unwrapped(connection):  # It belongs to asyncpg's pool.
             util.await_only(connection._holder._pool.release(connection))
         elif (lender := getattr(connection, "_pool", None)) is not None:
             (util.await_only if self.is_async else bool)(lender.putconn(connection))
@@ -151,14 +157,18 @@ def _note_engine(_: object, original: Hook, /, *arguments: Any, **options: Any) 
 def _set_up(
     owner: SqlInstrumentor, original: Hook, record: Any, /, *arguments: Any, **options: Any
 ) -> None:
-    """Hooks the login of a pool, and records which factory has made the new connection."""
+    """Hooks the login of a pool, and records which factory has made the new connection.
+
+    `log_in` retries if Rendezvous's own connections may have filled the server.
+    """
     pool, connect = record._ConnectionRecord__pool, partial(original, record, *arguments, **options)
 
     def servers() -> list[Address]:
+        # Iterating creates the missing entries of `_factories`.
         list(factories())
         return _factories[pool].addresses()
 
-    # This hook also sees the logins of connectors, and of drivers that have no hooks.
+    # This hook also sees logins through a custom `creator`, and through drivers without hooks.
     with suppress():  # the queries that set a connection up neither wait nor fall back
         if getattr(pool._dialect, "name", "") not in SQLALCHEMY_DIALECTS:
             connect()
@@ -190,7 +200,8 @@ def _create_cursor(owner: SqlInstrumentor, original: Hook, context: Any) -> Any:
 
     call: Hook = partial(run_sync, is_async=link.is_async)
 
-    # An event may change the statement, or send others with this cursor first.
+    # An event listener may change the statement, or send others with this cursor first. So each
+    # `execute` decides again whether to fall back.
     async def execute(statement: Any, *arguments: Any, **options: Any) -> Any:
         def send(one: Any) -> Any:
             sent = statement
@@ -203,7 +214,9 @@ def _create_cursor(owner: SqlInstrumentor, original: Hook, context: Any) -> Any:
         fallback = FallbackRead(owner, link, str(statement))
         if result := await fallback.run(partial(call, _send, connection, cursor, send)):
             return result
-        if link.connection is not connection:  # the hooks are in the driver
+        # The replica runs the query. If the driver has hooks, they wait for the request's writes.
+        # Otherwise a `Call` does.
+        if link.connection is not connection:
             return await call(send, cursor)
         async with Call(owner, link, str(statement)):
             return await call(send, cursor)
@@ -212,10 +225,11 @@ def _create_cursor(owner: SqlInstrumentor, original: Hook, context: Any) -> Any:
 
 
 def _can_fall_back(context: Any) -> bool:
+    """Returns False for streams, `executemany`, and transactions that keep one snapshot."""
     connection = context.root_connection
     if context.dialect.name not in SQLALCHEMY_DIALECTS or context._is_server_side:
         return False
-    # The adapter of asyncpg begins its transaction later, so its driver does not know the level.
+    # SQLAlchemy begins asyncpg's transaction lazily, so the driver does not know the level yet.
     chosen = connection.get_execution_options().get("isolation_level")
     level = str(chosen or connection.default_isolation_level).upper()
     is_fixed = "REPEATABLE" in level or "SERIALIZABLE" in level
@@ -238,7 +252,8 @@ def _send(connection: Any, like: Any, execute: Hook, primary: Link) -> QueryResu
         if connection.dialect.driver == "asyncpg":
             dbapi.isolation_level = "autocommit"  # `FallbackRead` begins any transaction itself
             cache = getattr(own, "_prepared_statement_cache", None)
-            if primary.may_prepare and cache is not None:  # or the primary plans each query anew
+            # Without a cache of statements, the primary would plan each query again.
+            if primary.may_prepare and cache is not None:
                 if primary.prepared is None or primary.prepared[0] is not connection.dialect:
                     primary.prepared = connection.dialect, util.LRUCache(cache.capacity)
                 dbapi._prepared_statement_cache = primary.prepared[1]

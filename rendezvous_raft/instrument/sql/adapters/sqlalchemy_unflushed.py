@@ -28,7 +28,8 @@ NOT_FLUSHED = (
     " data. Call session.flush() or session.commit() before you send"
 )
 _NOTE = "_rendezvous_first_change"
-"""The attribute of a session with the request, its `exports` and the class of the first change."""
+"""The attribute in which an ORM session records its first unflushed change. It holds the request,
+how often the request's context had been sent (`exports`), and the name of the model."""
 
 _log = Logger("rendezvous_raft.instrument.sql.adapters.sqlalchemy_orm")  # users configure this name
 
@@ -52,6 +53,7 @@ def _modify(_: object, original: Hook, state: Any, /, *arguments: Any, **options
 
 
 def _note_change(session: Any, state: Any) -> None:
+    """Records an ORM session's first change. `current_session()` is Rendezvous's request state."""
     if (request := current_session()) is not None and session._is_clean():
         setattr(session, _NOTE, (request, request.exports, state.class_.__qualname__))
 
@@ -62,7 +64,8 @@ def _flush(_: object, original: Hook, session: Any, /, *arguments: Any, **option
         return original(session, *arguments, **options)
     named = set(request.markers)
     result = original(session, *arguments, **options)
-    # Without a new marker, the context has named the transaction, or no rule is for the data.
+    # If the flush adds no marker, no warning is needed: either the context already listed the
+    # marker of this transaction, or no rule covers the data.
     if not named.issuperset(request.markers):
         _warn_once(model)
     return result

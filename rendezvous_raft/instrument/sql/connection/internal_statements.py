@@ -14,6 +14,11 @@ fails.
 For example, the application sends `BEGIN ISOLATION LEVEL REPEATABLE READ` to a lagging replica. The
 marker check before its first query finds nothing, but takes the snapshot, in which the write would
 never appear. So `ROLLBACK AND CHAIN` follows each check, and begins an equal transaction.
+
+`call.py` creates an `InternalStatements` for each call of a driver. It reaches the connection
+through a `Link`, the interface that all drivers share, and caches the server's answers in a
+`Catalog`. A query *fixes the snapshot* if it is the first one of a transaction at REPEATABLE READ
+or above: the transaction then sees no write that arrives later.
 """
 
 from __future__ import annotations
@@ -81,7 +86,9 @@ class InternalStatements:
     async def facts(self) -> DatabaseFacts:
         """Returns what the database says about itself, from the catalog if possible."""
         is_needed = self.catalog.known_facts is None and self.dialect.is_mysql
-        if is_needed and await self.would_fix_snapshot():  # as information_schema does in MySQL
+        # In MySQL, even a query of information_schema fixes the snapshot. So another connection
+        # asks, with the instrumentation turned off by `suppress`.
+        if is_needed and await self.would_fix_snapshot():
             with ignore(Exception), suppress():  # tidy: allow swallowing: it asks again below
                 async with reopener(self._link)() as other:
                     await self.catalog.facts(InternalStatements.apart(other).ask)
@@ -92,7 +99,7 @@ class InternalStatements:
         return (await self.facts()).origin
 
     async def is_read_only(self, *, in_doubt: bool) -> bool:
-        """Returns whether a replica answers the connection's queries. No answer: `in_doubt`."""
+        """Returns whether a replica answers queries, or `in_doubt` if that cannot be confirmed."""
         if not (await self.facts()).is_read_only:
             return False
         rows = await self.ask(self._link.dialect.is_read_only)  # it may have been promoted
@@ -102,8 +109,9 @@ class InternalStatements:
         """Returns whether writes reach a primary, although a replica has answered a query.
 
         A proxy chooses the server by the statement, so only an INSERT can tell. The result is None
-        if the INSERT has failed for another reason. A refusal is remembered, and only a caller that
-        `insists` sends the INSERT again.
+        if the INSERT fails with an error that shows neither a primary nor a replica. The catalog
+        remembers a success as `is_split`. It also remembers a refusal, after which the INSERT is
+        sent again only if `insists` is true.
         """
         catalog, text = self.catalog, self.dialect.empty_insert((await self.facts()).schema(rule))
         if catalog.is_split or (text in catalog.refused and not insists):
@@ -133,7 +141,10 @@ class InternalStatements:
         return "committed" not in (level or "").lower()
 
     async def ask(self, query: str, *, notes_refusal: bool = False) -> Rows | None:
-        """Returns the rows of a query, or None if the query cannot run now or has failed."""
+        """Returns the rows of a query, or None if the query cannot run now or has failed.
+
+        With `notes_refusal`, the catalog remembers a query that fails with one of `REFUSALS`.
+        """
         try:
             if not self.dialect.is_mysql and query != self.dialect.isolation:
                 await self._protect_snapshot()
@@ -148,7 +159,7 @@ class InternalStatements:
         return None if query in self.catalog.refused else await self.ask(query, notes_refusal=True)
 
     async def find_markers(self, rule: Rule, branch_ids: Sequence[str]) -> Rows:
-        """Returns a row for each visible marker, with the ids of its branch and of the backend."""
+        """Returns a row for each visible marker: its branch id, and the server's connection id."""
         await self._protect_snapshot()
         facts = await self.facts()
         schema = facts.schema(rule)
@@ -178,9 +189,15 @@ class InternalStatements:
         return self._awaits_first_read() and await self.is_fixed()
 
     async def insert(self, writes: Sequence[Write | UnwrittenMarkers]) -> None:
-        """Inserts markers into the open transaction. If it is empty or absent, commits them."""
+        """Inserts markers into the open transaction.
+
+        If no transaction is open, or the application has only sent BEGIN, the markers commit at
+        once.
+        """
         facts = await self.facts()
-        self.catalog.checkpoints.clear()  # None of them follows this write.
+        # A checkpoint is a marker that proves all earlier commits. The cached ones are older than
+        # this write, so they must not be used again.
+        self.catalog.checkpoints.clear()
         by_schema: dict[str, list[str]] = {}
         for write in writes:
             for rule, branch_id in write.markers:
@@ -203,7 +220,7 @@ class InternalStatements:
             write.committed()
 
     async def set_commit_probe(self) -> None:
-        """Sets a savepoint before a procedure of MySQL. It is gone if the procedure commits."""
+        """Sets a savepoint before a MySQL procedure. A commit in the procedure removes it."""
         state = self._state
         if self._link.dialect.is_mysql and not state.may_have_committed:
             state.is_open, state.is_pristine = True, False
@@ -224,7 +241,8 @@ class InternalStatements:
     async def retry_later(self, writes: Sequence[Write], error: BaseException) -> None:
         """Schedules failed markers to be inserted in the background, on new connections."""
         known = self.catalog.known_facts or DatabaseFacts()
-        self.catalog.forget_facts()  # the table may be elsewhere, or the server another one
+        # The marker table may have moved, or a failover may have replaced the server.
+        self.catalog.forget_facts()
         try:
             if isinstance(error, Exception):
                 await self.facts()
@@ -232,17 +250,22 @@ class InternalStatements:
             identity = (self.catalog.known_facts or known).identity
             if error_code(error) in MISSING_TABLES:
                 error = MissingTable(f"{error}. {REMEDIES[EvidenceGap.NO_TABLE]}")
-            for write in writes:  # A failover cannot lose a write that was rolled back.
+            # `is_awaited` means that the write was rolled back, but a reader may wait for its
+            # marker. Such a write has no data that a failover could lose, so any server may take
+            # the marker.
+            for write in writes:
                 server = None if write.is_awaited else identity
                 markers = UnwrittenMarkers(write.markers)
                 retry = partial(insert_elsewhere, reopener(self._link), server, markers)
                 write.marker_failed(error, retry, checks_server=True)
 
     async def _ask_for_facts(self, query: str) -> Rows | None:
+        """Runs a query for the facts. A refused query is skipped later, if it has a substitute."""
         has_substitute = query in self.dialect.facts[:-1]
         return await (self.ask_if_allowed if has_substitute else self.ask)(query)
 
     async def _isolation(self) -> str:
+        """Returns the transaction's isolation level in lower case, or "" if it is unknown."""
         state, link = self._state, self._link
         level = state.isolation or link.isolation() or state.session_isolation
         if level == "" and (self.catalog.known_facts or not self._awaits_first_read()):
@@ -315,7 +338,7 @@ class InternalStatements:
         if link.dialect.is_mysql:
             return await link.run(text)
         try:
-            if trial:  # without rows, all drivers need one round trip
+            if trial:  # No rows are needed, so every driver can send this in one round trip.
                 return await link.run(f"{SAVEPOINT}; {trial}; RELEASE {SAVEPOINT}; {text}")
             if text.startswith("INSERT"):
                 return await link.run(f"{SAVEPOINT}; {text}; RELEASE {SAVEPOINT}")

@@ -1,7 +1,11 @@
 """Defines `Link`, the one interface through which this package uses all SQL drivers.
 
-Each driver's adapter has a subclass. A link wraps either a connection of the application, or a
-*primary connection*, which Rendezvous has opened for fallback reads and checkpoints.
+Each driver's adapter has a subclass. The hooks use a link to send *internal statements*: those that
+Rendezvous adds, such as the INSERT of a marker.
+
+A link wraps either a connection of the application, or a *primary connection*, which Rendezvous has
+opened. A primary connection runs *fallback reads*, whose replica lags. It also commits
+*checkpoints*: markers without data, which prove that a replica has every earlier commit.
 """
 
 from __future__ import annotations
@@ -42,7 +46,7 @@ class Status(Enum):
     READY = auto()
     """Idle or open: the driver does not say."""
 
-    __hash__ = object.__hash__  # That of `Enum` runs Python code for each test in a set.
+    __hash__ = object.__hash__  # `Enum.__hash__` is Python code, which slows set lookups.
 
 
 class Address(NamedTuple):
@@ -54,7 +58,8 @@ class Address(NamedTuple):
     role: str
     """What else the server's answers depend on: the user, the options, and `in_hot_standby`.
 
-    The address of a primary to connect to has its encryption options here, as a URL's query.
+    If the address is the target of a new primary connection, this field holds the encryption
+    options instead, as a URL's query string.
     """
 
     @property
@@ -77,7 +82,7 @@ class Address(NamedTuple):
 Reopen = Callable[[], AbstractAsyncContextManager["Link"]]
 """Opens another connection to the same server, and closes it after the block."""
 Clone = Callable[[Address | None], AbstractAsyncContextManager["Link"]]
-"""Does so with the same login for any address. None stands for the original address."""
+"""Like `Reopen`, but connects to a given address. None stands for the original address."""
 
 
 @dataclass(eq=False, slots=True, weakref_slot=True)
@@ -85,20 +90,25 @@ class PeerState:
     """What is known about the server session of a connection. It lasts as long as the socket."""
 
     seen: SeenMarkers = field(default_factory=lambda: SeenMarkers(is_direct=False, lasts=True))
+    """The markers that this connection has seen, so that later reads need not check for them."""
     found_in: object = None
-    """Behind a pooler: the `TransactionState.snapshot` of the only transaction for which the
-    markers in `seen` count."""
+    """The `TransactionState.snapshot` of the transaction that has found the markers in `seen`. A
+    pooler may send the next transaction to another server, which may lack them."""
     variables: frozenset[str] = frozenset()
-    """The `Statement.variables` that the application has set."""
+    """The names of the custom variables that the application has set, such as `app.tenant`."""
     reopen: Reopen | None = None
     """Opens a connection for a marker that readers still need after this connection has closed."""
     settings_version: int = 0
     """Grows with each call that may have changed a setting or the role. A fallback read then has to
     copy the settings again."""
     _may_revert: bool = True
+    """Whether the end of the transaction may undo a setting, as it does after SET LOCAL."""
 
     def note_call(self, statement: Statement | None) -> None:
-        """Updates `settings_version` after a call. Any query of a table may run a function."""
+        """Increments `settings_version` if a call may have changed a setting.
+
+        That includes any query of a table, because a view or a policy may run a function.
+        """
         kind = statement.only_kind if statement else None
         if statement is None or kind in {Kind.COMMIT, Kind.ROLLBACK}:
             self.settings_version += self._may_revert  # as after SET LOCAL
@@ -119,14 +129,14 @@ class Link(ABC):
     is_preparing = False
     """Whether the application's statement is about to follow the internal statements."""
     returns_rows = True
-    """False: the call only prepares a query, and a later call is the read that counts."""
+    """False if the call only prepares a query, and so is not reported as an unprotected read."""
     has_own_errors = True
     """Whether `run` raises errors of the classes that the application expects."""
     runs_prepared = False
     """Whether `run` returns the rows of an EXECUTE, also after other statements."""
     may_prepare = False
-    """Whether a primary connection may keep prepared statements. That requires that it has no
-    pooler, and still has its first settings."""
+    """Whether a primary connection may keep prepared statements. The connection must not go through
+    a pooler, and must still have its first settings."""
     prepared: tuple[object, Any] | None = None
     """On a primary connection of asyncpg: SQLAlchemy's dialect, and its cache of statements."""
 
@@ -162,7 +172,7 @@ class Link(ABC):
     def reopener(self) -> Reopen:
         """Returns a function that connects to the same server with the same arguments.
 
-        Most callers need `reopener`, which also renews a password that has expired.
+        Most callers need `login_factories.reopener`, which also renews an expired password.
         """
         return partial(self.cloner(), None)
 
@@ -182,7 +192,7 @@ class Link(ABC):
         return self.options()
 
     def options(self) -> Hashable:
-        """Returns what readers at one `Address` need in common to share a primary connection."""
+        """Returns the options that must be equal for two readers to share a primary connection."""
         return type(self), self.is_async
 
     async def copy_conversions(self, primary: Link) -> None:  # noqa: B027 - it is optional
@@ -200,11 +210,11 @@ class Link(ABC):
         return PeerState()
 
     def isolation(self) -> str:
-        """Returns the level with which the driver begins transactions. Empty: the default."""
+        """Returns the isolation level that the driver asks for, or "" for the server's default."""
         return ""
 
     def backend(self) -> int | None:
-        """Returns the id that the connection got in its handshake. A pooler invents one."""
+        """Returns the connection id from the handshake. A pooler sends an id that it made up."""
         return None
 
     def shows_all_calls(self) -> bool:
@@ -243,7 +253,7 @@ class Link(ABC):
 
 
 def redirected(parameters: Mapping[str, Any], address: Address | None) -> dict[str, Any]:
-    """Returns the parameters of a connection of libpq, for another address if there is one."""
+    """Returns libpq's connection parameters, changed to lead to `address` if that is given."""
     if address is None:
         return dict(parameters)
     place = {"host": address.host, "port": address.port, "dbname": address.database}

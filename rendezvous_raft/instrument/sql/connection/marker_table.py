@@ -6,10 +6,15 @@ writes count as visible without their markers.
 
 The invariant: the horizon is committed before the markers that it covers are deleted. For example,
 a writer at 12:00 stores the horizon 11:00, and then deletes a marker of 10:30. Each replica that
-has the write shows either the marker or the horizon, so a delayed message still finds its evidence.
+has the write shows either the marker or the horizon, so the reader of a delayed message does not
+wait in vain.
 
 A writer deletes one small batch on its own connection, right after a commit. So the cleanup keeps
 pace with the writes, and needs no thread, job or monitor.
+
+`call.py` calls `origin_of_write` before a write, and `tidy` after its commit. `marker_check.py`
+calls `explain` and `detached` when a marker is missing. All statements run through
+`InternalStatements`, whose `catalog` caches the database's answers for a minute.
 """
 
 from __future__ import annotations
@@ -39,10 +44,13 @@ async def origin_of_write(internal: InternalStatements, rule: Rule) -> str:
     catalog, facts = internal.catalog, await internal.facts()
     if (schema := facts.schema(rule)) not in catalog.origins:
         if internal.dialect.is_mysql and await internal.would_fix_snapshot():
+            # Reading the notes now would take the transaction's snapshot too early.
             return (await _origin(internal, schema, ())).text
         notes = [row[0] for row in await internal.ask(internal.dialect.notes(schema)) or ()]
-        if internal.fatal is not None:  # The next connection asks again.
+        # The connection or its transaction is lost, so nothing is cached.
+        if internal.fatal is not None:
             return (await _origin(internal, schema, ())).text
+        # A branch id contains a time, and the horizon must not cover new ids.
         facts.clock.stay_after(horizon.latest(notes))
         await _remember(internal, schema, notes)
     return catalog.origins[schema]
@@ -73,7 +81,7 @@ async def detached(internal: InternalStatements, missing: Mapping[str, str]) -> 
 
 
 async def subscribes_to_nothing(internal: InternalStatements) -> bool:
-    """Returns whether PostgreSQL says that it is no logical replica, not even with an extension."""
+    """Returns whether PostgreSQL has no logical replication source, built in or by extension."""
     rows = await internal.ask("SELECT roname FROM pg_catalog.pg_replication_origin LIMIT 1")
     return rows is not None and not rows
 
@@ -86,6 +94,7 @@ async def tidy(internal: InternalStatements, rule: Rule) -> None:
     catalog, facts = internal.catalog, internal.catalog.known_facts
     if facts is None or (schema := facts.schema(rule)) in catalog.tidy:
         return
+    # Later writes skip the cleanup while the schema is in this set.
     catalog.tidy.add(schema)
     try:
         notes = await _read_notes(internal, schema)
@@ -108,7 +117,7 @@ async def _delete_some(internal: InternalStatements, schema: str, notes: Sequenc
     dialect, now_ms = internal.dialect, (await internal.facts()).clock.now_ms()
     latest = horizon.latest(notes)
     if horizon.is_due(latest, now_ms):
-        # First, so that a user who may not delete adds no notes.
+        # The DELETE comes first, so that a user without that privilege adds no horizon notes.
         await internal.change(dialect.delete(schema, [horizon.NOTE, *horizon.superseded(notes)]))
         limit_ms = now_ms - horizon.AGE_MS
         for (began_s,) in await internal.ask_if_allowed(dialect.oldest_transaction) or ():
@@ -140,6 +149,7 @@ async def _remember(internal: InternalStatements, schema: str, notes: Sequence[s
 async def _origin(
     internal: InternalStatements, schema: str, notes: Sequence[str]
 ) -> DatabaseIdentity:
+    """Returns the identity of this server's data, from its facts and its origin notes."""
     facts, is_mysql = await internal.facts(), internal.dialect.is_mysql
     server, _, database = facts.origin.partition("/")
     return DatabaseIdentity(
@@ -147,7 +157,8 @@ async def _origin(
         servers=[server],
         database=(schema if is_mysql else database) or internal.catalog.database,
         ids=horizon.origin_ids(notes),
-        # Without facts, a different name of the database may be the alias of a pooler.
+        # A copy may hold the same data under another name. If PostgreSQL has not identified itself,
+        # the database counts as a copy, because its name may be a pooler's alias.
         is_copy=facts.is_subscriber or not (is_mysql or server),
     )
 

@@ -8,6 +8,9 @@ The invariant: a write is dropped only if the server shows that nothing was writ
 reporting user runs `SELECT monthly_total()` in a transaction. If PostgreSQL has assigned no
 transaction id afterwards, the function has only read. Without such evidence, the write stays in the
 context, because a routine can write with the privileges of its definer.
+
+`call.py` calls `prepare` before the statement, and `is_refuted` after it. Both send their queries
+on the application's connection, through `InternalStatements`.
 """
 
 from __future__ import annotations
@@ -38,8 +41,9 @@ SELECT (txid_current_if_assigned() IS NOT NULL)::int::text,
     SELECT FROM pg_catalog.pg_roles
     WHERE pg_has_role(session_user, oid, 'MEMBER') AND NOT pg_has_role(oid, 'USAGE')
   ))::int::text"""
-"""Whether the transaction has written, whether it may, whether the role may change a table, and
-whether code of its choice could write in another way."""
+"""Returns four flags: the transaction has written; the transaction may write; the role may change a
+table; the role could write in another way. The other ways are to create an object, to call a
+SECURITY DEFINER function, and to switch to another role."""
 _WITHOUT_TABLES = ("lo_", "lowrite", "setval")
 """Functions of PostgreSQL that write without a privilege for a table."""
 
@@ -47,7 +51,7 @@ _MYSQL_COUNTERS = (
     "SHOW SESSION STATUS WHERE Variable_name REGEXP"
     " '^Com_(insert|update|delete|replace|load|truncate|create|alter|drop|rename|grant|revoke)'"
 )
-"""Counts the session's writing statements, including those within routines."""
+"""Returns how many writing statements the connection has run, including those in routines."""
 _GRANT = re.compile(r"GRANT (.*?) ON ")
 _MYSQL_WRITES = re.compile(
     r"\b(?:ALL|INSERT|UPDATE|DELETE|CREATE(?! TEMPORARY)|ALTER|DROP|INDEX|TRIGGER|EVENT|SUPER)\b"
@@ -60,13 +64,15 @@ class PossibleWrite:
     Args:
         statement: The statement.
         state: The state of its connection, before the statement.
-        is_lazy: Whether the statement continues to run after its call.
+        is_lazy: Whether the statement keeps running while the application fetches its rows.
     """
 
     def __init__(self, statement: Statement, state: TransactionState, *, is_lazy: bool) -> None:
+        # Each transaction has its own snapshot object, which therefore identifies it.
         self._statement, self._state, self._transaction = statement, state, state.snapshot
         self._is_lazy = is_lazy or "declare" in statement.words
         self._runs_code = True
+        """Whether the statement may run a routine that writes with other privileges."""
         self._counters: Rows | None = None
 
     async def prepare(self, internal: InternalStatements, *, is_pooled: bool) -> None:
@@ -75,7 +81,8 @@ class PossibleWrite:
         is_plain = statement.only_kind in {Kind.QUERY, Kind.CHANGE}
         is_plain |= statement.is_temporary
         self._runs_code = not is_plain or await internal.catalog.runs_code(statement, internal.ask)
-        # Behind a pooler, the counters are those of one session only within a transaction.
+        # A pooler may switch server connections between transactions, and each has its own
+        # counters.
         if is_mysql and self._runs_code and (self._state.is_open or not is_pooled):
             self._counters = await internal.ask(_MYSQL_COUNTERS)
 

@@ -3,6 +3,10 @@
 A write is in `writes` while its transaction is open. It ends with the COMMIT if its marker was part
 of the transaction. Otherwise it waits in `due` until `call.py` can insert the marker. For example,
 an INSERT under MySQL's LOCK TABLES commits at once, but its marker is due until UNLOCK TABLES.
+
+The instrumentor, which owns the rules and the hooks, keeps one `TrackedConnection` for each
+connection. A `Session` is the state of one request in this process, and a `Write` holds the
+request's branches in one transaction.
 """
 
 from __future__ import annotations
@@ -63,6 +67,7 @@ class TrackedConnection:
         self.state = TransactionState(is_mysql=link.dialect.is_mysql, was_used=link.was_used())
         self.address: Address = link.address()
         self.peer = link.peer()
+        """What is known about the server's side of the connection, such as the markers seen."""
         self.writes: dict[Session, Write] = {}
         """The writes of the open transaction: one for each request that has written in it."""
         self.due: list[Write] = []
@@ -72,11 +77,11 @@ class TrackedConnection:
         self.possible_write: PossibleWrite | None = None
         """Set if the role cannot write markers, and only one statement may have written."""
         self.has_changed = False
-        """Whether one of the writes is more than the call of a routine, which may only read."""
+        """Whether a statement was certainly a write, unlike a routine, which may only read."""
         self.rules: Sequence[Rule] | None = None
         """The rules of the server. None if they are not known yet, or if one has table patterns."""
         self.may_be_alias = True
-        """Whether `database_aliases.resolve` has yet to check the name of the database."""
+        """Whether the database's name may be a pooler's alias, which has not been resolved yet."""
         self.is_in_call = False
         """Whether a hook is running, so that the driver's nested calls pass unchanged."""
         self.lock: Any = asyncio.Lock() if link.is_async else threading.Lock()
@@ -85,7 +90,9 @@ class TrackedConnection:
     def is_settled(self, owner: OwningInstrumentor) -> bool:
         """Returns whether the current request can read here without a check, a wait or a report.
 
-        This is the fast path of a healthy read. The answer is cached until the request changes.
+        This is the fast path of a healthy read. A positive answer is cached until `session.changes`
+        grows, as it does when the request writes. A read without a request, or in a session that is
+        `unprotected`, has to be reported as possibly stale.
         """
         session = current_session()
         if session is None or session.unprotected:
@@ -95,12 +102,14 @@ class TrackedConnection:
         if last and last[1] == changes and last[0]() is session and not two_phase.pending:
             return True
         if owner.reader.is_idle(session):
-            if not session.is_lasting:  # A script's required writes also change with time.
+            # Code outside of a request (`is_lasting`) gets no cached answer, because the writes
+            # that it must see also change with time.
+            if not session.is_lasting:
                 seen.settled_for = ref(session), changes
             return True
         rules = self.rules
         if two_phase.pending and any(one in two_phase.pending for one in session.markers):
-            return False  # anybody may have committed it since the last read
+            return False  # Any process may have committed the prepared transaction by now.
         if not rules:
             return rules is not None
         for rule in rules:
@@ -111,7 +120,10 @@ class TrackedConnection:
         return True
 
     def can_skip(self, owner: OwningInstrumentor, text: str, *, is_mysql: bool) -> bool:
-        """Returns whether a statement with autocommit needs no `Call`. Most queries need none."""
+        """Returns whether a statement with autocommit can go straight to the driver.
+
+        Most queries can, because they need neither the wait nor the marker that a `Call` adds.
+        """
         state = self.state
         if self.rules is None or state.is_open or state.isolation or self.writes or self.due:
             return False
@@ -121,7 +133,10 @@ class TrackedConnection:
         return statement.is_plain_query and self.is_settled(owner)
 
     def conclude(self, outcome: WriteOutcome, *, is_marked: bool = False) -> None:
-        """Ends the writes of a transaction that has ended, or notes that their markers are due."""
+        """Ends the writes of a transaction that has ended, or notes that their markers are due.
+
+        `is_marked` says that the markers were inserted into that transaction.
+        """
         if outcome is WriteOutcome.PENDING or not self.writes:
             return
         writes, self.writes = list(self.writes.values()), {}
@@ -140,7 +155,11 @@ class TrackedConnection:
         self.due += (write for write in writes if write.is_awaited)
 
     def abandon(self) -> None:
-        """Notes that the connection is gone, so that the server rolls its transaction back."""
+        """Ends the writes of a connection that is gone, whose transaction the server rolls back.
+
+        If a reader may wait for the marker of a rolled-back write (`is_awaited`), a new connection
+        inserts that marker in the background.
+        """
         if self.state.observe(Status.LOST) is WriteOutcome.ROLLED_BACK:
             self.conclude(WriteOutcome.ROLLED_BACK)
         for write in (*self.writes.values(), *self.due):
@@ -149,5 +168,5 @@ class TrackedConnection:
                 retry = partial(insert_elsewhere, reopen, None, UnwrittenMarkers(write.markers))
                 write.marker_failed(None, retry)
         self.writes, self.due, self.state.is_locked, self.peer = {}, [], False, PeerState()
-        if self.state.session_isolation:  # it may connect again
+        if self.state.session_isolation:  # The same object may connect again, without that level.
             self.state.session_isolation = None

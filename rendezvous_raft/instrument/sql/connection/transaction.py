@@ -2,7 +2,8 @@
 
 `call.py` needs to know whether a transaction is open, whether it has taken its snapshot, and how it
 has ended. Most PostgreSQL drivers report whether a transaction is open. For MySQL, and within a
-pipeline, `TransactionState` infers that from the statements and their errors.
+psycopg pipeline, the status is only `READY` or `BUSY`. `TransactionState` then infers the state
+from the statements and their errors.
 
 The invariant: the outcome is `ROLLED_BACK` only if no part of the writes can have committed,
 because readers stop waiting for such writes. Any doubt gives `UNCLEAR`, which only costs a marker.
@@ -34,6 +35,7 @@ _CHARACTERISTICS = {
     "only": ("access", "READ ONLY"),
     "write": ("access", "READ WRITE"),
 }
+"""For each keyword of SET TRANSACTION: the key in `for_next`, and the clause that repeats it."""
 _WITHIN_TRANSACTION = {Kind.QUERY, Kind.CHANGE, Kind.SETTING}
 _ENDS = {Kind.COMMIT, Kind.ROLLBACK, Kind.PREPARE, Kind.COMMIT_PREPARED, Kind.ROLLBACK_PREPARED}
 
@@ -63,22 +65,25 @@ class TransactionState:
         self.is_locked = False
         """Whether MySQL's LOCK TABLES keeps the connection from using the marker table."""
         self.session_isolation: str | None = ""
-        """The level that a statement has set for the session. Empty: the default. None: unknown."""
+        """The isolation level that a statement has set for the connection. It is empty for the
+        server's default, and None if it is unknown."""
         self.for_next: dict[str, str] = {}
-        """What MySQL's SET TRANSACTION has chosen for the next transaction. An internal statement
-        uses these characteristics up, and so has to set them again."""
+        """What MySQL's SET TRANSACTION has chosen for the next transaction. If Rendezvous runs a
+        transaction first, such as a marker check, it has to set these characteristics again."""
         self._is_mysql = is_mysql
         self._reset()
         if was_used:
+            # The snapshot's age is unknown, so it counts as older than every write.
             self.snapshot.taken_s = float("-inf")
 
     def _reset(self) -> None:
         self.snapshot = Snapshot()
-        """A new object for each transaction, so it also identifies the transaction."""
+        """Records when the transaction took its snapshot. Each transaction gets a new object, so
+        the object also identifies the transaction."""
         self.is_pristine = False
         """Whether BEGIN is all that the transaction has seen."""
         self.isolation = ""
-        """The level that a statement has set for this transaction."""
+        """The isolation level that a statement has set for this transaction."""
         self.may_have_committed = False
         """Whether a part of the writes may be committed, so that a rollback proves nothing."""
         self.has_commit_probe = False
@@ -98,7 +103,7 @@ class TransactionState:
         return self._end(WriteOutcome.ROLLED_BACK if is_undone else WriteOutcome.UNCLEAR)
 
     def commits(self, statement: Statement) -> bool:
-        """Returns whether a statement does nothing to the data but commit it."""
+        """Returns whether a call commits or prepares the transaction, and uses no data itself."""
         first = statement.kinds[0]
         if not self.is_open or self._has_failed or not DATA_KINDS.isdisjoint(statement.kinds):
             return False
@@ -110,7 +115,7 @@ class TransactionState:
         return ends[-1:] == [Kind.PREPARE]
 
     def takes_snapshot(self, statement: Statement) -> bool:
-        """Returns whether a statement would fix the snapshot at REPEATABLE READ."""
+        """Returns whether a statement would take the transaction's snapshot at REPEATABLE READ."""
         if self._is_mysql and statement.only_kind in {Kind.CHANGE, Kind.DEFINITION}:
             return "select" in statement.words
         return not (DATA_KINDS.isdisjoint(statement.kinds) or self._has_no_table(statement))
@@ -136,6 +141,7 @@ class TransactionState:
         before it.
         """
         was_open, kinds = self.is_open, statement.kinds
+        # COMMIT AND CHAIN has the kinds (COMMIT, BEGIN). Other scripts get the kind None.
         is_chain = kinds[1:] == (Kind.BEGIN,) and kinds[0] in _ENDS
         kind = kinds[0] if is_chain else statement.only_kind
         in_transaction = was_open or not had_autocommit
@@ -146,6 +152,7 @@ class TransactionState:
             return self._end(WriteOutcome.ROLLED_BACK if is_undone else WriteOutcome.UNCLEAR)
         if status in {Status.READY, Status.BUSY}:
             ends = self._infer(statement, kind, error, has_autocommit=has_autocommit)
+            # Turning autocommit on commits the open transaction.
             ends |= has_autocommit and not had_autocommit
             # In a pipeline, a statement may fail later, and any synchronization commits.
             if status is Status.BUSY and not self._is_mysql:
@@ -165,7 +172,7 @@ class TransactionState:
                 outcome = WriteOutcome.ROLLED_BACK
             else:
                 outcome = WriteOutcome.COMMITTED
-            # SET TRANSACTION of MySQL precedes its BEGIN.
+            # In MySQL, SET TRANSACTION comes before BEGIN, so its level must survive the reset.
             isolation = self.isolation if kinds[-1] is Kind.BEGIN else ""
             outcome, self.isolation = self._end(outcome), isolation
         self._note_details(statement, error, is_new=ends or not was_open)
@@ -174,7 +181,7 @@ class TransactionState:
         return outcome
 
     def _has_no_table(self, statement: Statement) -> bool:
-        """Returns whether a query has no table. In MySQL, it then begins no transaction."""
+        """Returns whether this is a MySQL query without a table, which begins no transaction."""
         return self._is_mysql and statement.is_plain_query and not statement.reads
 
     def _infer(
@@ -204,7 +211,8 @@ class TransactionState:
         if not kinds <= continuing or code in MYSQL_UNCLEAR_ERRORS:
             self.is_open = self.is_unsure = self.may_have_committed = True
         elif not (has_autocommit or self._has_no_table(statement)):
-            # An internal ROLLBACK would undo a savepoint, or the settings for the next transaction.
+            # Rendezvous rolls back after its own queries if no transaction is open. That would undo
+            # a savepoint or SET TRANSACTION, so both count as opening a transaction.
             stays_open = "savepoint" in statement.words or _is_for_transaction(statement)
             self.is_open |= kinds != {Kind.SETTING} or stays_open or not self._is_mysql
         return not self.is_open
@@ -212,7 +220,11 @@ class TransactionState:
     def _note_details(
         self, statement: Statement, error: BaseException | None, *, is_new: bool
     ) -> None:
-        """Tracks the snapshot and the isolation level. `is_new`: no old transaction continues."""
+        """Tracks the snapshot and the isolation level after a call.
+
+        `is_new` says that no transaction from before the call is still open. An unclear level
+        counts as one that keeps its first snapshot, which is the safe assumption.
+        """
         kinds = statement.kinds
         # In PostgreSQL, the statements before a BEGIN in one call join its transaction.
         is_first = self._is_mysql or len(kinds) == 1 or kinds[-2] in _ENDS
@@ -222,7 +234,8 @@ class TransactionState:
             self.note_snapshot()
         elif self.is_open and "snapshot" in statement.words:
             self.note_snapshot()
-            if Kind.BEGIN not in statement.kinds:  # that of another transaction
+            # SET TRANSACTION SNAPSHOT imports a snapshot of unknown age.
+            if Kind.BEGIN not in statement.kinds:
                 self.snapshot.taken_s = float("-inf")
         if statement.sets_isolation:
             is_weak = error is None and bool({"committed", "uncommitted"} & statement.words)

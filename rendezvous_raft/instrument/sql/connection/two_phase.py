@@ -1,10 +1,11 @@
 """Tracks a prepared transaction until the second phase of its commit.
 
-The markers are normally inside the transaction. Any connection of any process may commit it or roll
-it back, so only the server knows the outcome. `PreparedTransaction` asks the server on a new
-connection: in the background, and before each read of the request that has written.
+`call.py` creates a `PreparedTransaction` after the first phase. The markers are normally inside the
+transaction. Any connection of any process may commit it or roll it back, so only the server knows
+the outcome. `PreparedTransaction` asks the server on a new connection: in the background, and
+before each read of the request that has written.
 
-| the server says | its own request | other readers |
+| the server says | the request that has written | other readers |
 |---|---|---|
 | it is still prepared | does not wait, as for its open transactions | wait |
 | it is committed | waits for the marker | wait for the marker |
@@ -14,6 +15,10 @@ connection: in the background, and before each read of the request that has writ
 For example, a service prepares an order and sends a message. A coordinator then rolls the order
 back, and the marker with it. The service notices that and commits the marker alone, so that the
 receiver of the message stops waiting.
+
+A `Session` is the state of one request in this process, and a `Write` holds the request's branches
+in one transaction. A marker is *due* if the request must wait for it, although it may not have been
+inserted yet.
 """
 
 from __future__ import annotations
@@ -40,12 +45,15 @@ WATCH_AFTER_S = 0.2
 after its commit could cancel that task, and report a lost marker although none is lost."""
 
 _OWN_ID = "SELECT txid_current()::text"
-# The view has only the lower half of an id. The upper half is that of the nearest current one.
+"""Returns the id of the open transaction."""
+# `pg_prepared_xacts` has only the lower 32 bits of an id. The query chooses the upper bits that put
+# the id nearest to the server's latest one.
 _ID_BY_NAME = """
 SELECT (latest + (transaction::text::bigint - latest % 4294967296 + 6442450944) % 4294967296
   - 2147483648)::text
 FROM pg_catalog.pg_prepared_xacts, txid_snapshot_xmax(txid_current_snapshot()) latest
 WHERE gid = {}"""
+"""Returns the 64-bit id of the prepared transaction with a given name."""
 _OUTCOMES = {
     "in progress": WriteOutcome.PENDING,
     "committed": WriteOutcome.COMMITTED,
@@ -57,7 +65,10 @@ pending: WeakValueDictionary[str, PreparedTransaction] = WeakValueDictionary()
 
 
 async def transaction_id(internal: InternalStatements, name: str | None = None) -> str:
-    """Returns the id of the open transaction in PostgreSQL, or of a prepared one. Empty: none."""
+    """Returns PostgreSQL's id of the open transaction, or of the prepared transaction `name`.
+
+    The result is empty for MySQL, and if the id is unknown.
+    """
     if internal.dialect.is_mysql or not is_plain(name or ""):
         return ""
     rows = await internal.ask(_OWN_ID if name is None else _ID_BY_NAME.format(literals([name])))
@@ -65,7 +76,7 @@ async def transaction_id(internal: InternalStatements, name: str | None = None) 
 
 
 async def catch_up(session: Session | None, *, is_async: bool) -> None:
-    """Asks about the prepared transactions of a request. None: about those of all requests."""
+    """Updates the prepared transactions of a request, or of all requests if `session` is None."""
     for prepared in {reference() for reference in pending.valuerefs()}:
         if prepared is not None and (session is None or prepared.belongs_to(session)):
             await prepared.catch_up(is_async=is_async)
@@ -97,7 +108,7 @@ class PreparedTransaction:
     ) -> None:
         self.name, self.writes, self._is_marked = name, writes, is_marked
         self._needs_marker = is_partial or not is_marked
-        """Whether a marker has to follow its end, whichever that is."""
+        """Whether markers must be inserted after the second phase, even after a rollback."""
         for write in writes if is_partial else ():
             write.marker_is_due(is_committed=False)
         self._identity, self._number = identity, number
@@ -116,7 +127,11 @@ class PreparedTransaction:
         return any(write.session.identity is session.identity for write in self.writes)
 
     def end(self, *, is_committed: bool) -> list[Write]:
-        """Notes the second phase. Returns the writes whose markers the first caller must write."""
+        """Records the second phase, and returns the writes whose markers the caller must insert.
+
+        They include a rolled-back write for which a reader may be waiting (`is_awaited`). Later
+        calls return an empty list.
+        """
         with self._lock:
             if self._is_over:
                 return []
@@ -128,12 +143,18 @@ class PreparedTransaction:
                 else:
                     write.rolled_back()
             self._is_over = True
-            for branch_id in self._ids:  # last, so that no read takes them for open
+            # This comes last. Otherwise a read could find no entry here, and treat the writes as
+            # still uncommitted.
+            for branch_id in self._ids:
                 pending.pop(branch_id, None)
         return [write for write in self.writes if self._needs_marker or write.is_awaited]
 
     async def catch_up(self, *, is_async: bool) -> None:
-        """Ends the writes if the transaction has ended. Without an answer, its requests wait."""
+        """Asks the server, and ends the writes if the transaction has ended.
+
+        Without an answer, the markers become due. A synchronous caller gets no answer from an async
+        driver. `suppress` turns the instrumentation off for the query.
+        """
         if is_async or not self._is_async:
             with ignore(Exception), suppress():  # tidy: allow swallowing: the request waits
                 await self._ask()
@@ -142,7 +163,8 @@ class PreparedTransaction:
             write.marker_is_due(is_committed=False)
 
     def _watch(self, loop: asyncio.AbstractEventLoop | None) -> None:
-        if not self._is_over:  # in a queue of its own, so that it delays no failed marker
+        """Starts to poll the server in the background, through the retries for failed markers."""
+        if not self._is_over:  # A separate queue keeps the polling from delaying those markers.
             place = f"{self.writes[0].server} (prepared)", loop
             retries.add(place, self._ids[0], None, self._require_end)
 
@@ -169,7 +191,8 @@ class PreparedTransaction:
             return _OUTCOMES[rows[0][0]]
         if not (self._is_marked and link.dialect.is_mysql):
             raise RuntimeError("the server cannot say whether its transaction has ended")
-        # XA RECOVER needs a privilege. The marker itself tells: a dirty read sees it until the end.
+        # XA RECOVER needs a privilege, so this checks for the marker instead. If only a dirty read
+        # sees the marker, the transaction is still prepared.
         rule, branch_id = self.writes[0].markers[0]
         schema = (await internal.facts()).schema(rule)
         query = link.dialect.marker_query(schema, [branch_id], is_ordered=True)

@@ -6,6 +6,11 @@ each name whether it can reach other tables: through a view, a trigger, a foreig
 
 The invariant: in doubt, a rule covers the statement. That includes every name for which the server
 has given no answer. A wrong guess then costs a marker or a wait, but never a stale read.
+
+The instrumentor keeps a `Catalog` for each database and user, and `call.py` consults it before a
+statement. Other modules cache their results in it too. A *checkpoint* is a marker without data,
+which proves that a replica has every earlier commit. The *horizon* is the time before which markers
+may be deleted.
 """
 
 from __future__ import annotations
@@ -29,8 +34,9 @@ from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.writes import ServerClock
 
 FRESH_S = 60.0
-"""When a catalog expires. Until then, writes through a trigger or a function that another process
-has just created can go untracked. It also paces the deletion of old markers."""
+"""How long a catalog is used. For that long, writes through a trigger or a function that another
+process has just created can go untracked. Each new catalog also restarts the deletion of old
+markers."""
 NAMES_MAX = 20_000
 """Bounds the memory for the names of one database."""
 ASKED_MAX = 1_000
@@ -49,7 +55,8 @@ class SqlRule(Rule):
     """A `Rule` for SQL. Its patterns are tables: `posts` or `blog.posts`."""
 
     schema: str = ""
-    """The marker table's schema, or its database in MySQL. Needed if there are several tables."""
+    """The marker table's schema, or its database in MySQL. Needed if there are several marker
+    tables."""
     pairs: Sequence[Sequence[str]] = ()
     """Which replica follows which primary, each as `["primary:port", "replica:port"]`. It allows
     primary fallback where the servers hide their replication."""
@@ -89,7 +96,8 @@ class DatabaseFacts:
     """Whether it is one of several primaries in Group Replication, and its reads do not wait for
     the others. It can commit a checkpoint before it has applied their earlier writes."""
     is_ordered: bool = True
-    """False: a marker proves earlier writes only under `Dialect.is_complete`."""
+    """Whether a visible marker always proves that the server has all earlier commits. Otherwise, a
+    marker check must also test the condition `Dialect.is_complete`."""
     may_mark: bool = True
     """Whether the role that has asked may write markers."""
     has_triggers: bool = True
@@ -102,16 +110,17 @@ class DatabaseFacts:
         return self.is_read_only or self.is_subscriber or self.is_galera or self.is_unordered_group
 
     def allows_horizon(self, schema: str) -> bool:
-        """Returns whether writers may delete old markers. Empty: in any schema."""
+        """Returns whether writers may delete old markers in a schema, or in all for ""."""
         return schema in self.with_horizon or (not schema and self.with_horizon == self.schemas)
 
     def schema(self, rule: Rule) -> str:
-        """Returns where the markers of a rule are. Empty: in the connection's current schema."""
+        """Returns the schema of a rule's marker table, or "" for the connection's current one."""
         if isinstance(rule, SqlRule) and rule.schema:
             return rule.schema
         if len(self.schemas) == 1:
             return self.schemas[0]
-        # The migrations of tenants may copy the table. Monitors find the one in `public`.
+        # Migrations may copy the marker table into each tenant's schema. A rule for all tables
+        # (`is_whole`) then uses the one in `public`, which monitors find.
         return "public" if rule.is_whole and "public" in self.schemas else ""
 
 
@@ -134,11 +143,14 @@ class Catalog:
         self._dialect = dialect
         self.database = database
         self.origins: dict[str, str] = {}
-        """The origin that contexts store with a write, by the schema of the marker table."""
+        """By the marker table's schema, the text that identifies the data that a primary shares
+        with its replicas. Contexts store this origin with each write."""
         self.permanent_notes: dict[str, str] = {}
-        """By schema, a row of the marker table that is never deleted. A trial INSERT repeats it."""
+        """By schema, a row of the marker table that is never deleted. Inserting that row again
+        tests whether a marker would be accepted, and writes nothing."""
         self.checkpoints: dict[tuple[str, str], tuple[str, int]] = {}
-        """By schema and service, the last checkpoint, and how many in a row have been new."""
+        """By schema and service: the last checkpoint, and how many checkpoints in a row had to be
+        written because the previous one could not be used again."""
         self.refused: set[str] = set()
         """The statements that the server has refused to this user. The next catalog inherits
         them."""
@@ -183,7 +195,7 @@ class Catalog:
         self.known_facts, self.origins, self.permanent_notes = None, {}, {}
 
     def forget_names(self) -> None:
-        """Notes that this process has changed the schema."""
+        """Drops what is known about tables and functions, as after a change of the schema."""
         self._names, self._has_tables = {}, {}
 
     async def access_of(self, statement: Statement, rules: Sequence[Rule], ask: Ask) -> DataAccess:
@@ -195,6 +207,8 @@ class Catalog:
             words = statement.words
         elif not (words or is_opaque):  # Most statements need no name to find their rules.
             return DataAccess(rules if statement.reads else (), rules if changes else (), ())
+        # `hidden` collects the effects that the text does not show: `r` reads other tables, `c`
+        # changes other tables along with this one, and `w` writes when it is called.
         tables, hidden = list(words), "rc" if is_opaque else ""
         for word, (names, letters) in (await self._look_up(words, ask)).items():
             tables += names
@@ -221,7 +235,7 @@ class Catalog:
         return any("w" in letters and "x" in letters for _, letters in known.values())
 
     async def _look_up(self, words: frozenset[str], ask: Ask) -> _Names:
-        """Returns the entry of `_names` for each word. An unanswered word gets all letters."""
+        """Returns each word's tables and effects. Without an answer, all effects are assumed."""
         if len(self._names) > NAMES_MAX:
             self.forget_names()
         known = self._names
@@ -232,7 +246,8 @@ class Catalog:
                 tables: dict[str, set[str]] = {word: set() for word in new}
                 hidden: dict[str, set[str]] = {word: set() for word in new}
                 for word, schema, table, letters in rows:
-                    # The server cuts long names, and may ignore accents.
+                    # The server cuts long names, and may ignore accents. So a row that matches no
+                    # word exactly applies to all words of the batch.
                     for asked in [word] if word in tables else new:
                         tables[asked].update((table, f"{schema}.{table}") if table else ())
                         hidden[asked].update(letters)
@@ -264,7 +279,7 @@ def _is_pair(pair: object) -> bool:
 
 
 def _is_galera(variables: Mapping[str, str]) -> bool:
-    """Asks for the provider too, because a server need not list `wsrep_on` as a global variable."""
+    """Returns whether Galera is on. The provider decides if the server lists no `wsrep_on`."""
     has_provider = variables.get("wsrep_provider", "").lower() not in {"", "none"}
     return has_provider and variables.get("wsrep_on") != "OFF"
 

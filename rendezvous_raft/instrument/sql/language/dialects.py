@@ -1,10 +1,14 @@
-"""The texts of the internal statements that run on the application's connections.
+"""The SQL that Rendezvous sends on the application's connections, for markers and metadata.
 
 There is one `Dialect` for PostgreSQL, and one for MySQL and MariaDB. All result columns are text
 and never NULL, so that every driver returns the same rows.
 
 No statement may pin a connection in RDS Proxy. So the statements set no variable, prepare nothing,
 have no executable comment, and stay below 16 KB.
+
+Besides markers, the marker table has *notes*. The *origin* note identifies the data that a primary
+shares with its replicas. The *horizon* note holds a time: older writes count as visible without
+their markers, which can therefore be deleted.
 """
 # ruff: noqa: S608 - only constants, and values that `literals` has checked
 
@@ -62,19 +66,24 @@ class Dialect:
     on_duplicate: str
     """The clause with which inserting a marker again has no effect (V10)."""
     facts: tuple[str, ...]
-    """Queries for `DatabaseFacts`, with a row for each marker table. The first that works is
-    used."""
+    """Alternative queries for `DatabaseFacts`, of which the first that works is used. They return a
+    row for each marker table, or one row if there is none. The columns are the origin, the server's
+    identity, the default isolation level, whether the server is read-only, its time, whether it is
+    a logical replica, whether the table has triggers, whether the user may insert markers, whether
+    the table allows a horizon, and the table's schema."""
     variables: str
-    """Returns the settings whose names differ between servers, each with its name. Empty: none."""
+    """Returns the names and values of settings that only some servers have. PostgreSQL needs no
+    such query."""
     isolation: str
     """Returns the isolation level in its last column, without taking a snapshot."""
     is_read_only: str
+    """Returns '1' on a read-only server, and '0' otherwise."""
     backend: str
     """An expression for the id of the connection, as the server knows it."""
     identify: str
-    """Returns `backend`, and the `SeenMarkers.identity` of a primary. The query reads no catalog
-    and calls no volatile function, so that a proxy sends it where it sends the application's
-    reads."""
+    """Returns `backend`, and a text that identifies a primary until it restarts. That text is empty
+    on a replica. The query reads no catalog and calls no volatile function, so that a proxy routes
+    it like the application's reads."""
     is_complete: str
     """A condition under which a marker proves that the server has everything before it."""
     oldest_transaction: str
@@ -83,9 +92,10 @@ class Dialect:
     matches: str
     """The operator for regular expressions."""
     names: str
-    """For each table or function among `{names}`: the word, its schema, its name if it is a table,
-    and letters for what it hides. `r`: using it reads other tables. `c`: changing it changes other
-    tables. `w`: calling it writes. `x`: calling it may run code with other privileges."""
+    """Returns a row for each table or function among `{names}`: the word that matched, the schema
+    and name if it is a table, and letters for effects that a statement's text does not show. `r`:
+    using it reads other tables. `c`: changing it changes other tables. `w`: calling it writes. `x`:
+    calling it may run code with other privileges."""
     tables: str
     """Returns the schema and the name of every table and view."""
 
@@ -102,9 +112,10 @@ class Dialect:
     def empty_insert(self, schema: str) -> str:
         """Returns an INSERT that changes nothing, and tells whether its server takes writes.
 
-        MySQL lets an administrator write to a replica, and may replicate a statement as text, so
-        that a condition would have another result there. So this one always fails, and is never
-        replicated: with `NOT_NULL` on a primary, and with `SEVERAL_ROWS` on a replica.
+        In MySQL, success would prove nothing, because an administrator may write to a replica. A
+        successful statement may also be replicated as text, and have another effect there. So
+        MySQL's INSERT always fails: with `NOT_NULL` on a primary, and with `SEVERAL_ROWS` on a
+        replica.
         """
         row = "SELECT '' WHERE false"
         if self.is_mysql:
@@ -112,9 +123,14 @@ class Dialect:
         return f"INSERT INTO {self.table(schema)} (branch_id) {row}"
 
     def marker_query(self, schema: str, branch_ids: Iterable[str], *, is_ordered: bool) -> str:
-        """Returns the query for markers, each with the `backend` that has found it."""
+        """Returns the query for markers, each with the `backend` that has found it.
+
+        `is_ordered` says that the server always applies commits in the primary's order.
+        """
         wanted = f"branch_id IN ({literals(branch_ids)})"
-        if not is_ordered:  # only then, because Pgpool sends queries of catalogs to the primary
+        # The condition is left out where possible, because it reads a catalog, and Pgpool sends
+        # such queries to the primary.
+        if not is_ordered:
             wanted += f" AND {self.is_complete}"
         return f"SELECT branch_id, {self.backend} FROM {self.table(schema)} WHERE {wanted}"
 
@@ -124,7 +140,7 @@ class Dialect:
         return f"SELECT branch_id FROM {self.table(schema)} WHERE {wanted}"
 
     def add_note(self, schema: str, note: str) -> str:
-        """Returns the statement that writes a note. Its date spares it from `monitor clean`."""
+        """Returns the INSERT of a note. Its future date keeps `monitor clean` from deleting it."""
         row = f"(branch_id, written_at) VALUES ({literals([note])}, '2037-12-31')"
         return f"INSERT INTO {self.table(schema)} {row} {self.on_duplicate}"
 
@@ -256,7 +272,8 @@ FROM (SELECT 1) one LEFT JOIN (
     from_unix_time="FROM_UNIXTIME",
     matches="REGEXP",
     is_complete=f"(@@replica_parallel_workers < 2 OR @@{COMMIT_ORDER})",
-    # MySQL hides triggers from most users, and does not enforce what a function declares.
+    # MySQL hides triggers from users without the TRIGGER privilege, so every table gets `c` for
+    # them. Every function gets `rwx`, because MySQL does not enforce what a function declares.
     names=f"""
 SELECT LOWER(t.table_name), t.table_schema, t.table_name, CASE
   WHEN t.table_type <> 'BASE TABLE' THEN 'rc'

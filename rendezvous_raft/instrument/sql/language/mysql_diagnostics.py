@@ -1,10 +1,13 @@
 """Preserves what MySQL remembers about the previous statement, across internal statements.
 
+*Internal statements* are those that Rendezvous adds on the application's connection, such as the
+INSERT of a marker. A *question* is SQL with which the application asks for one of these values:
+
 | the server remembers | until | questions |
 |---|---|---|
 | a row count | the next statement | `ROW_COUNT()`, `GET DIAGNOSTICS` |
 | found rows | the next SELECT | `FOUND_ROWS()` |
-| warnings and errors | the next statement; MariaDB: that uses a table | `SHOW WARNINGS` and more |
+| warnings and errors | the next statement (in MariaDB, with a table) | `SHOW WARNINGS` and more |
 
 No statement can set these values. So `Diagnostics` saves them before an internal statement runs. If
 the application then asks for a value, its question is replaced with the saved answer. Most values
@@ -38,30 +41,32 @@ class LastResult:
 class Diagnostics:
     """What the server of one connection would remember without the internal statements.
 
-    The adapter calls `answer` before each statement of the application, `note` with the result of
-    that statement, and `save` before each internal statement.
+    `adapters/mysql.py` calls `answer` before each statement of the application, `note` with the
+    result of that statement, and `save` before each internal statement.
     """
 
     def __init__(self, *, is_mariadb: bool) -> None:
         self.is_displaced = False
         """Whether the last statement on the connection was an internal one."""
         self.conditions: Rows | None = None
-        """The rows of SHOW WARNINGS. None: the server has the right ones."""
+        """The saved rows of SHOW WARNINGS, or None while the server still has the right ones."""
         self.unseen: str | None = None
-        """The statement of the application whose result `note` has yet to get."""
+        """The application's statement whose result `note` has not recorded yet, or None. It is
+        empty for a method such as `commit()`."""
         self.latest = ""
         """The application's last statement, also after `note`, since it may have more results."""
         self.may_write = False
-        """Whether that statement uses tables, although its text may only show a function."""
+        """Whether that statement may write, and so uses tables even if its text shows none."""
         self._is_mariadb = is_mariadb
         self._row_count = 0
         self._has_conditions = False
         self._query: tuple[str, int] | None = None
         """The last SELECT and the number of its rows, while the server remembers it."""
         self._found_rows: int | None = None
+        """The saved value of `FOUND_ROWS()`, or None if nothing is saved."""
 
     def note(self, result: LastResult) -> None:
-        """Takes the result of the statement that `answer` has seen last."""
+        """Records the result of the statement that was last passed to `answer`."""
         text, self.unseen = self.unseen or "", None
         self._row_count = result.row_count
         may_write, self.may_write = self.may_write, False
@@ -91,6 +96,7 @@ class Diagnostics:
             if "sql_calc_found_rows" in text.lower():
                 rows = int((await send("SELECT FOUND_ROWS()"))[0][0])
             elif rows and (skipped := _OFFSET.search(text[-200:])):
+                # `FOUND_ROWS()` includes the rows that an OFFSET has skipped.
                 rows += int(skipped[1] or skipped[2])
             self._found_rows = rows
 
@@ -109,7 +115,8 @@ class Diagnostics:
             if self.conditions is None:
                 return text
             if shown := _SHOW.fullmatch(text):
-                if self._found_rows is None and self._query:  # the replacement is a SELECT
+                # The replacement is a SELECT, which overwrites `FOUND_ROWS()`.
+                if self._found_rows is None and self._query:
                     self._found_rows = self._query[1]
                 return _show(shown, self.conditions)
             return _get(text, self.conditions, self._row_count)
@@ -154,6 +161,7 @@ def _show(shown: re.Match[str], conditions: Rows) -> str:
 
 
 def _text(value: str) -> str:
+    """Returns a string literal in hexadecimal, which needs no escaping in any SQL mode."""
     return f"_utf8mb4 X'{value.encode(errors='replace').hex()}'"
 
 
@@ -182,7 +190,7 @@ _SQLSTATES = {
     "42S22": (1054,),
     "45000": (1644,),
 }
-"""SHOW WARNINGS has no SQLSTATE. Most other codes have the general one, HY000."""
+"""The error codes for each SQLSTATE, which SHOW WARNINGS omits. Most other codes have HY000."""
 
 
 def _get(text: str, conditions: Rows, row_count: int) -> str:
@@ -202,7 +210,8 @@ def _get(text: str, conditions: Rows, row_count: int) -> str:
                 for at, (_, code, message) in enumerate(conditions, 1)
             )
             chosen = f"CASE {number}{cases} ELSE {variable} END" if cases else variable
-            if number.isdecimal() and 0 < int(number) <= len(conditions):  # CASE mixes the types
+            # A constant number needs no CASE, which could change the type of the value.
+            if number.isdecimal() and 0 < int(number) <= len(conditions):
                 _, code, message = conditions[int(number) - 1]
                 chosen = _item(item.lower(), int(code), message)
             assignments.append(f"{variable} = {chosen}")
@@ -224,7 +233,8 @@ _TOKEN = re.compile(
     _FLAGS,
 )
 _EVALUATED = {"(", "select", "with", "set", "do", "call", "insert", "replace", "update", "delete"}
-"""The statements that evaluate a question at once. A definition keeps it for later."""
+"""The first words of statements that evaluate a question at once. Others, such as CREATE PROCEDURE,
+store the question for later and must not be rewritten."""
 _BEFORE_COLUMN = {"select", "distinct", "all", "sql_no_cache", "sql_calc_found_rows", ","}
 _AFTER_COLUMN = {*",;)", "from", "into", "union", "where", "order", "limit", "for", "having"}
 _OPERATORS = {"and", "or", "xor", "not", "div", "mod", "like", "is", "between", "collate"}
@@ -234,11 +244,12 @@ _INNER_NAME_LENGTH_MAX = 64
 
 @dataclass(slots=True)
 class _Level:
-    """A statement, or what stands in one pair of its parentheses."""
+    """The state of `_fill` at one depth of parentheses."""
 
     is_in_columns: bool = False
+    """Whether the scan is within the column list of a SELECT."""
     first: int = 0
-    """Where the current column begins."""
+    """The index of the current column's first token."""
     has_changed: bool = False
     """Whether that column has a question."""
 

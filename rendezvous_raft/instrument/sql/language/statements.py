@@ -5,6 +5,9 @@ words. A statement that the scanner does not know is `UNKNOWN`, and may read and
 
 For example, `SELECT total(id) FROM orders` is a `QUERY` that reads, with `total` among its `calls`.
 Only the server knows whether that function writes, so `catalog.py` asks there.
+
+The drivers' hooks call `describe` or `skim` before a statement of the application. The result
+decides whether the statement waits, gets a marker, or may fall back to the primary.
 """
 
 from __future__ import annotations
@@ -21,7 +24,8 @@ add nearly half to the CPU time of a short query."""
 CACHED_CHARACTERS_MAX = 4_096
 """A longer statement is not cached, which bounds the memory of each entry."""
 HIDDEN = "?"
-"""Stands for session state whose name the text does not show, so that no fallback can copy it."""
+"""Stands for state of a connection whose name the text does not show. Such state cannot be copied
+to the primary, so the connection's reads cannot fall back."""
 
 
 class Kind(Enum):
@@ -30,6 +34,7 @@ class Kind(Enum):
     QUERY = auto()
     """Writes only through the functions that it calls."""
     CHANGE = auto()
+    """Changes rows, as INSERT, UPDATE and DELETE do."""
     DEFINITION = auto()
     """Changes the schema. MySQL commits before and after it."""
     UNKNOWN = auto()
@@ -48,7 +53,7 @@ class Kind(Enum):
     SETTING = auto()
     """Concerns neither the data nor the end of the transaction."""
 
-    __hash__ = object.__hash__  # That of `Enum` runs Python code for each test in a set.
+    __hash__ = object.__hash__  # `Enum.__hash__` is Python code, which slows set lookups.
 
 
 DATA_KINDS = frozenset({Kind.QUERY, Kind.CHANGE, Kind.DEFINITION, Kind.UNKNOWN})
@@ -95,7 +100,7 @@ UNKNOWN = Statement((Kind.UNKNOWN,), reads=True)
 
 
 def second_phase(end: Statement, xid: object) -> Statement:
-    """Returns COMMIT or ROLLBACK for the prepared transaction `xid`. None: the connection's own."""
+    """Returns the second phase for the transaction `xid`, or for the connection's own if None."""
     kind = Kind.COMMIT_PREPARED if end is COMMIT else Kind.ROLLBACK_PREPARED
     return Statement((kind,), subject="" if xid is None else f"'{xid}'")
 
@@ -163,6 +168,7 @@ _VERBS = {
     }.items()
     for verb in verbs.split()
 }
+"""The kind of a statement by its first word. `_PHRASES` overrides it by the first two words."""
 _PHRASES = {
     ("start", "transaction"): Kind.BEGIN,
     ("begin", "not"): Kind.UNKNOWN,  # BEGIN NOT ATOMIC is a block of MariaDB
@@ -202,6 +208,7 @@ _ESCAPED = r"{0}(?:[^{0}\\]++|\\.|{0}{0})*+{0}"
 
 @lru_cache(maxsize=4)
 def _pattern(*, is_mysql: bool, has_backslashes: bool) -> re.Pattern[str]:
+    """Returns the tokenizer. `has_backslashes` says whether backslashes escape within literals."""
     text = _ESCAPED if has_backslashes else _TEXT
     if is_mysql:
         # The server executes what is in /*! */. Double quotes enclose names in the mode ANSI.
@@ -239,7 +246,7 @@ def _split(text: str, *, is_mysql: bool, has_backslashes: bool) -> list[list[str
             parts[-1].append('"' + (token.lower() if is_mysql else token)[1:-1])
         elif found.lastgroup == "unclosed":
             return None
-        elif found.lastgroup == "comment":  # those of PostgreSQL nest
+        elif found.lastgroup == "comment":  # PostgreSQL's comments can be nested.
             depth = 1
             while depth and (edge := _COMMENT_EDGE.search(text, position)):
                 position = edge.end()
@@ -250,7 +257,8 @@ def _split(text: str, *, is_mysql: bool, has_backslashes: bool) -> list[list[str
 @lru_cache(maxsize=CACHED_MAX)
 def _scan(text: str, *, is_mysql: bool) -> Statement:
     parts = _split(text, is_mysql=is_mysql, has_backslashes=is_mysql)
-    if parts is None:  # a setting changes what backslashes mean
+    # A server setting may have changed what backslashes mean, so try the other way.
+    if parts is None:
         parts = _split(text, is_mysql=is_mysql, has_backslashes=not is_mysql)
     if not parts:
         return UNKNOWN if parts is None else SETTING
@@ -292,8 +300,9 @@ def _scan(text: str, *, is_mysql: bool) -> Statement:
 _SOURCES = _set(
     "from table copy handler describe desc show regclass regnamespace to_regclass to_regnamespace"
 )
+"""The words which show that a query reads a table or the schema."""
 _SCHEMA = _set("columns create databases fields index indexes keys schemas table tables triggers")
-"""What SHOW of MySQL reads from the schema, which a request may have changed."""
+"""The words with which MySQL's SHOW reads the schema, which a request may have changed."""
 _VARIABLE = re.compile(
     r"""\bset\s++(?:local\s++|session\s++)?("?\w++"?\.[\w."]++)"""
     r"|\b(?:set_config|current_setting)\s*+\(\s*+(?:'([\w.]++)'(?:::text)?\s*+[,)])?",
@@ -362,6 +371,7 @@ def _kind_of(part: list[str], *, is_mysql: bool) -> Kind:
 
 
 def _reads(kind: Kind, part: list[str]) -> bool:
+    """Returns whether one statement reads tables, and so may have to wait for a write."""
     if kind is Kind.CHANGE and "select" in part:
         # ORMs insert many rows with SELECT FROM (VALUES ...) or FROM unnest(...).
         rest = part[part.index("select") :]
