@@ -8,10 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rendezvous_raft.instrument.sql.connection.link import Address
 from rendezvous_raft.instrument.sql.pool import policy
-from rendezvous_raft.instrument.sql.pool.connection_budget import ConnectionBudget
+from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted, ConnectionBudget
 from rendezvous_raft.instrument.sql.pool.policy import PoolChoice, Slot
-from rendezvous_raft.instrument.sql.pool.primary_pool import SWEEP_S
+from rendezvous_raft.instrument.sql.pool.primary_pool import SWEEP_S, PrimaryPool, Wanted
 
 NOW_S = 100.0
 percents = st.integers(0, 100)
@@ -145,3 +146,14 @@ def test_a_refused_login_waits_briefly_and_only_for_primary_connections(
         waited_s += pause_s + attempt_s
     assert bool(pauses) == (own or (others and not blocks))
     assert not (blocks and any(pauses))
+
+
+def test_a_lost_connection_elsewhere_does_not_take_the_slot_of_a_refused_login(monkeypatch):
+    monkeypatch.setattr(policy, "LOGIN_WAIT_S", 600.0)
+    pool, (full, other) = PrimaryPool(), (Address(host, 5432, "shop", "") for host in "ab")
+    connection = pool.take(Wanted(full))
+    assert pool.vacate({full.place}, interrupts=False)
+    pool.discard(connection)
+    pool.close_idle(other)
+    with pytest.raises(BudgetExhausted):
+        pool.take(Wanted(full))

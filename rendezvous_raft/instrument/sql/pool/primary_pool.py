@@ -237,8 +237,13 @@ class PrimaryPool:
         primary.close()
 
     def close_idle(self, address: Address | None = None) -> None:
-        """Closes the idle connections to an address, or all idle connections."""
+        """Closes the idle connections to an address.
+
+        Without an address, it closes all idle connections, and forgets which servers were full.
+        """
         self._close(lambda one: address in (None, one.address))
+        if address is not None:
+            return
         self._vacated_until_s = {}
         with self._lock:
             used = {one.budget for one in self._all}
