@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from rendezvous_raft.instrument.request.work import Work
     from rendezvous_raft.instrument.rule import Rule
     from rendezvous_raft.tracking.blocks import confirm_writes, suppress
+    from rendezvous_raft.tracking.read_source import StaleSnapshot
     from rendezvous_raft.tracking.reads import moved_reads
-    from rendezvous_raft.tracking.sources import StaleSnapshot
     from rendezvous_raft.tracking.writes import failed_markers
 
 __all__ = [
@@ -45,7 +45,7 @@ __all__ = [
 _MODULES = {
     "NotSupported": "rendezvous_raft.instrument.instrumentor",
     "Rule": "rendezvous_raft.instrument.rule",
-    "StaleSnapshot": "rendezvous_raft.tracking.sources",
+    "StaleSnapshot": "rendezvous_raft.tracking.read_source",
     "Work": "rendezvous_raft.instrument.request.work",
     "checkpoint": "rendezvous_raft.instrument.ordered",
     "checkpoint_async": "rendezvous_raft.instrument.ordered",

@@ -18,7 +18,7 @@ from rendezvous_raft.client.arguments import OnTimeout
 from rendezvous_raft.client.checks import check_seconds
 from rendezvous_raft.context import Session
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.tracking.sources import WhenLate
+from rendezvous_raft.tracking.read_source import WhenLate
 from rendezvous_raft.tracking.waits import WaitBeforeRead
 
 EVERYTHING = ("*",)

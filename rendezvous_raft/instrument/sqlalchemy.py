@@ -25,7 +25,7 @@ from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.sql.adapters.mysql import MysqlLink
 from rendezvous_raft.instrument.sql.adapters.sqlalchemy_fallback import run_sync
 from rendezvous_raft.instrument.sql.call import Call
-from rendezvous_raft.instrument.sql.connection.link import (
+from rendezvous_raft.instrument.sql.connection.driver_interface import (
     Address,
     Clone,
     Link,

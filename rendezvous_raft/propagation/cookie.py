@@ -15,7 +15,7 @@ wait for writes that do not exist. Browsers store these values, so every release
 A response carries the value in up to three places:
 
 - The cookie `rendezvous`. Its *stamps*, which are random tags in further cookies, reveal if a
-  parallel response has overwritten it. See `cookie_stamps.py`.
+  parallel response has overwritten it. See `cookie_overwrites.py`.
 - The *backup cookie*, whose name depends on the secret. A *neighbour*, which is an application with
   another secret on the same host name, overwrites `rendezvous` but not the backup.
 - The *token*, a header for API clients that keep no cookies.
@@ -45,11 +45,11 @@ from operator import attrgetter
 
 from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.context.lineage import Lineage
-from rendezvous_raft.propagation import cookie_stamps
-from rendezvous_raft.propagation.caching import Sharing, sharing_of
+from rendezvous_raft.propagation import cookie_overwrites
 from rendezvous_raft.propagation.cookie_delivery import CookieDelivery
 from rendezvous_raft.propagation.dropped_contexts import count_drop, report_drop
 from rendezvous_raft.propagation.header_limits import RequestSize, size_of, space_beside
+from rendezvous_raft.propagation.shared_caches import Sharing, sharing_of
 from rendezvous_raft.system.clock import time
 
 NAME = "rendezvous"
@@ -280,9 +280,9 @@ class BrowserCookie:
             space: The bytes that the headers may take in the response.
             jar_space: The bytes that the cookies may take in the browser's next request.
         """
-        budget = min(jar_space - GROWTH_BYTES, COOKIES_BYTES_MAX) - cookie_stamps.BYTES_MAX
-        framing = (cookie_stamps.COPIES + 3) * len(f"set-cookie: {attributes}\r\n")
-        for_response = space - framing - cookie_stamps.NEW_BYTES_MAX - _NAMES_BYTES
+        budget = min(jar_space - GROWTH_BYTES, COOKIES_BYTES_MAX) - cookie_overwrites.BYTES_MAX
+        framing = (cookie_overwrites.COPIES + 3) * len(f"set-cookie: {attributes}\r\n")
+        for_response = space - framing - cookie_overwrites.NEW_BYTES_MAX - _NAMES_BYTES
         for_values = min(budget - _NAMES_BYTES, for_response)
         value, dropped_until_s = self._shortened(token, for_values - BACKUP_BYTES_MIN)
         if not value:
@@ -301,7 +301,7 @@ class BrowserCookie:
             return self._smallest(attributes, received, space=space, jar_space=jar_space)
         until_s = max(self._read(received)[2], dropped_until_s)
         expires_s, until_s = ceil(time() + self.max_age_s), until_s if until_s > time() else 0
-        pairs = cookie_stamps.new_stamps(received, self.secret, expires_s, loss_until_s=until_s)
+        pairs = cookie_overwrites.new_stamps(received, self.secret, expires_s, loss_until_s=until_s)
         # A wrapper that keeps only the first or the last cookie leaves one with the value.
         backup = f"{_backup_name(self.secret)}={self._backup(token, for_values - len(value))}"
         return [("set-cookie", one + attributes) for one in (f"{NAME}={value}", *pairs, backup)]
@@ -394,7 +394,9 @@ class BrowserCookie:
             lines = lines[:-1]
         if lines and (len(texts) > VALUES_MAX or len(lines) > VALUES_MAX):
             lines, cut_until_s = lines[:VALUES_MAX], ceil(now_s) + CUT_S
-        lost_until_s = cookie_stamps.lost_until_s(header, self.secret, has_neighbour=has_neighbour)
+        lost_until_s = cookie_overwrites.lost_until_s(
+            header, self.secret, has_neighbour=has_neighbour
+        )
         return lines, cut_until_s, lost_until_s
 
 
@@ -514,7 +516,7 @@ def _backup_name(secret: str) -> str:
 @lru_cache(maxsize=16)
 def _names(secret: str) -> tuple[str, ...]:
     """Returns the names of all cookies of an application, the most important one first."""
-    return _backup_name(secret), NAME, *cookie_stamps.NAMES
+    return _backup_name(secret), NAME, *cookie_overwrites.NAMES
 
 
 @lru_cache(maxsize=16)

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field, replace
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.sources import CheckpointWriter, NoCheckpoint, RuleSettings
+from rendezvous_raft.tracking.read_source import CheckpointWriter, NoCheckpoint, RuleSettings
 
 ANSWER_S = 1.0
 """How long a read that fails open waits for each answer of the primary during a checkpoint. The

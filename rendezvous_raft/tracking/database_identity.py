@@ -17,7 +17,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from rendezvous_raft.protocol import horizon
-from rendezvous_raft.tracking.sources import AbsenceReason
+from rendezvous_raft.tracking.read_source import AbsenceReason
 
 ID_LENGTH = 10
 """Characters at the end of the stored id that a context carries."""

@@ -27,7 +27,7 @@ from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking import missing_evidence
 from rendezvous_raft.tracking.blocks import suppress, suppressed
 from rendezvous_raft.tracking.decision import EvidenceGap
-from rendezvous_raft.tracking.sources import (
+from rendezvous_raft.tracking.read_source import (
     MARKERS_PER_CHECK_MAX,
     AbsenceReason,
     MissingTable,

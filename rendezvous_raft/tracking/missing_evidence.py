@@ -17,7 +17,7 @@ from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, Visibility
 from rendezvous_raft.protocol.markers import MARKER_TABLE
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.decision import EvidenceGap
-from rendezvous_raft.tracking.sources import StaleSnapshot
+from rendezvous_raft.tracking.read_source import StaleSnapshot
 
 REMEMBERED_MAX = 1_000
 """The most keys in an `ExpiringSet`, which bounds its memory. A full set forgets all keys."""

@@ -54,6 +54,14 @@ from rendezvous_raft.tracking.checkpoints import GRACE_S, CheckpointQueue
 from rendezvous_raft.tracking.decision import Action, Evidence, EvidenceGap, Policy, Timing, decide
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.observations import Finding
+from rendezvous_raft.tracking.read_source import (
+    AbsenceReason,
+    MissingTable,
+    RuleSettings,
+    SeenMarkers,
+    Source,
+    policy_of,
+)
 from rendezvous_raft.tracking.required_checkpoints import (
     CheckpointCause,
     CheckpointChoice,
@@ -69,14 +77,6 @@ from rendezvous_raft.tracking.required_writes import (
     RequiredWrites,
 )
 from rendezvous_raft.tracking.script_session import ScriptSession
-from rendezvous_raft.tracking.sources import (
-    AbsenceReason,
-    MissingTable,
-    RuleSettings,
-    SeenMarkers,
-    Source,
-    policy_of,
-)
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.wait_budget import SharedReadState, WaitBudget, read_state_of
 from rendezvous_raft.tracking.writes import recent_writes

@@ -51,8 +51,13 @@ from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
 from rendezvous_raft.tracking.cluster_outages import ANSWER_S, NO_ANSWER, ClusterOutages
 from rendezvous_raft.tracking.decision import EvidenceGap
+from rendezvous_raft.tracking.read_source import (
+    AbsenceReason,
+    NoCheckpoint,
+    RuleSettings,
+    policy_of,
+)
 from rendezvous_raft.tracking.required_checkpoints import CheckpointCause
-from rendezvous_raft.tracking.sources import AbsenceReason, NoCheckpoint, RuleSettings, policy_of
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.writes import recent_writes
 from rendezvous_raft.types import Verdict

@@ -31,8 +31,8 @@ from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import FIRST_REVISION, UNCONFIRMED, RendezvousContext, Session
 from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, UNREPORTED, Lineage
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX
 from rendezvous_raft.tracking.script_budget import ScriptBudget
-from rendezvous_raft.tracking.sources import MARKERS_PER_CHECK_MAX
 
 LIFETIME_S = 600.0
 """How long a session keeps a marker at least. Markers must expire, because a write that a failover

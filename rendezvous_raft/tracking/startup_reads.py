@@ -27,10 +27,10 @@ from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking import missing_evidence, unprotected
+from rendezvous_raft.tracking.read_source import RuleSettings, Source
 from rendezvous_raft.tracking.required_checkpoints import CheckpointCause, RequiredCheckpoint
 from rendezvous_raft.tracking.script_budget import ScriptBudget
 from rendezvous_raft.tracking.script_session import ScriptSession
-from rendezvous_raft.tracking.sources import RuleSettings, Source
 from rendezvous_raft.tracking.wait_budget import read_state_of
 
 PATIENCE_S = 2.0

@@ -19,8 +19,8 @@ from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session, claim_missing_context, current_session
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations
+from rendezvous_raft.tracking.read_source import RuleSettings
 from rendezvous_raft.tracking.script_session import ScriptSession
-from rendezvous_raft.tracking.sources import RuleSettings
 
 PLACES_MAX = 20
 """The most places in the code that get a warning, which bounds the memory and the log.

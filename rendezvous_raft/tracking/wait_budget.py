@@ -13,8 +13,8 @@ from typing import cast
 
 from rendezvous_raft.context import Session
 from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
+from rendezvous_raft.tracking.read_source import SeenMarkers
 from rendezvous_raft.tracking.required_writes import NodeAnswers
-from rendezvous_raft.tracking.sources import SeenMarkers
 
 ATTEMPT_S_MIN = 1.0
 """The least time for a fallback, so that a request with a spent budget can still read fresh data.

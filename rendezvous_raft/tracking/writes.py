@@ -49,7 +49,7 @@ from rendezvous_raft.tracking import missing_evidence
 from rendezvous_raft.tracking.blocks import is_confirming, suppress
 from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.marker_retries import retries
-from rendezvous_raft.tracking.sources import (
+from rendezvous_raft.tracking.read_source import (
     MARKERS_PER_CHECK_MAX,
     FindMarkers,
     MissingTable,

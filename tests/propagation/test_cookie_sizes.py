@@ -8,7 +8,7 @@ import pytest
 
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
-from rendezvous_raft.propagation import asgi, cookie, cookie_stamps, wsgi
+from rendezvous_raft.propagation import asgi, cookie, cookie_overwrites, wsgi
 from rendezvous_raft.protocol.ids import IdFactory
 
 SITE = cookie.BrowserCookie(secret="s" * 16, timeout_s=1, max_age_s=600)
@@ -119,7 +119,7 @@ def test_a_write_that_a_full_response_cannot_report_is_counted(has_old_cookie):
 def test_all_added_cookies_stay_within_1200_bytes_after_any_burst(count, own_bytes):
     browser = Browser()
     for turn in range(10):
-        browser.jar |= {name: f"{n:06}" for n, name in enumerate(cookie_stamps.NAMES[1:])}
+        browser.jar |= {name: f"{n:06}" for n, name in enumerate(cookie_overwrites.NAMES[1:])}
         browser.post(count, [("Link", "x" * own_bytes * (turn % 2))])
         assert len(browser.header("rendezvous")) <= 1_200
 

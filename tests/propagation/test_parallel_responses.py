@@ -10,7 +10,7 @@ from support.cookies import backup_name
 
 from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
-from rendezvous_raft.propagation import cookie, cookie_delivery, cookie_stamps
+from rendezvous_raft.propagation import cookie, cookie_delivery, cookie_overwrites
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.edge import http_headers
 from rendezvous_raft.protocol.ids import IdFactory
@@ -228,4 +228,4 @@ def test_a_server_without_stamps_takes_turns_with_one_that_has_them():
 
 @pytest.mark.parametrize("value", ["", "ü", "9" * 5_000, f"{'9' * 12}.{'9' * 12}..{'0' * 16}"])
 def test_a_damaged_or_unsigned_list_causes_no_checkpoint(value):
-    assert not visit(write({})[1] | {cookie_stamps.SEEN: value}).session.earlier.is_cut
+    assert not visit(write({})[1] | {cookie_overwrites.SEEN: value}).session.earlier.is_cut

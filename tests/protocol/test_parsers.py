@@ -20,9 +20,9 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.context import RendezvousContext, Session, baggage
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.sql.language.statements import describe
-from rendezvous_raft.propagation.caching import sharing_of
 from rendezvous_raft.propagation.cookie import BrowserCookie
 from rendezvous_raft.propagation.messages import find_context
+from rendezvous_raft.propagation.shared_caches import sharing_of
 from rendezvous_raft.protocol import counters, horizon, markers, shard_map
 from rendezvous_raft.protocol.hooks import HookQuery
 from rendezvous_raft.replication.raft.links.messages import split_address

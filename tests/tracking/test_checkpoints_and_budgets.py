@@ -14,7 +14,7 @@ from tracking_bench import FALLBACK, LENIENT, STRICT, Server, answering, request
 from rendezvous_raft.tracking import checkpoints, missing_evidence
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
-from rendezvous_raft.tracking.sources import MARKERS_PER_CHECK_MAX, NoCheckpoint, SeenMarkers
+from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX, NoCheckpoint, SeenMarkers
 from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.tracking.wait_budget import WaitBudget
 

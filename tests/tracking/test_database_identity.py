@@ -9,7 +9,7 @@ from tracking_bench import new_id
 
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
-from rendezvous_raft.tracking.sources import AbsenceReason
+from rendezvous_raft.tracking.read_source import AbsenceReason
 
 PRIMARY = DatabaseIdentity(kind="p", servers=["a"], database="shop", ids=["xx0123456789"])
 NAMELESS = {"servers": [""], "ids": ["other"]}

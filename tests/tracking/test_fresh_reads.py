@@ -19,8 +19,8 @@ from rendezvous_raft.instrument.request.incoming import IncomingPolicy, new_requ
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import checkpoints, reads, script_budget, startup_reads, unprotected
+from rendezvous_raft.tracking.read_source import AbsenceReason, NoCheckpoint, Source
 from rendezvous_raft.tracking.script_session import ScriptSession
-from rendezvous_raft.tracking.sources import AbsenceReason, NoCheckpoint, Source
 from rendezvous_raft.tracking.sync_async import run_now
 
 

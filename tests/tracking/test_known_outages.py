@@ -24,8 +24,8 @@ from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.shard_map import request_id_in
 from rendezvous_raft.tracking import backoff, cluster_outages
 from rendezvous_raft.tracking.close_waits import CloseWaiter
+from rendezvous_raft.tracking.read_source import Source
 from rendezvous_raft.tracking.reads import Reader
-from rendezvous_raft.tracking.sources import Source
 from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.tracking.writes import Write
 

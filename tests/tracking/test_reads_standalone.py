@@ -27,7 +27,7 @@ from rendezvous_raft.protocol.markers import MARKER_TTL_S_MIN
 from rendezvous_raft.tracking import missing_evidence, reads
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.decision import EvidenceGap
-from rendezvous_raft.tracking.sources import (
+from rendezvous_raft.tracking.read_source import (
     MARKERS_PER_CHECK_MAX,
     AbsenceReason,
     MissingTable,

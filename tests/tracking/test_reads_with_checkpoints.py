@@ -23,8 +23,8 @@ from tracking_bench import (
 from rendezvous_raft.context import LOST, Session
 from rendezvous_raft.tracking import script_budget
 from rendezvous_raft.tracking.blocks import is_suppressed
+from rendezvous_raft.tracking.read_source import AbsenceReason, NoCheckpoint, Snapshot
 from rendezvous_raft.tracking.script_session import ScriptSession
-from rendezvous_raft.tracking.sources import AbsenceReason, NoCheckpoint, Snapshot
 
 YES, NO = answering(True), answering(False)
 UNREADABLE = {"unnamed": ("*",), "unacknowledged": (LOST,)}

@@ -29,7 +29,7 @@ from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
 from rendezvous_raft.tracking import backoff, cluster_outages, missing_evidence
 from rendezvous_raft.tracking.close_waits import CloseWaiter
 from rendezvous_raft.tracking.decision import EvidenceGap
-from rendezvous_raft.tracking.sources import MissingTable, SeenMarkers, Snapshot
+from rendezvous_raft.tracking.read_source import MissingTable, SeenMarkers, Snapshot
 from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.types import Status
 

@@ -7,6 +7,7 @@ from itertools import permutations
 import pytest
 
 from rendezvous_raft.tracking.checkpoints import USABLE_S, Checkpoint
+from rendezvous_raft.tracking.read_source import NoCheckpoint
 from rendezvous_raft.tracking.required_checkpoints import (
     CheckpointCause,
     CheckpointChoice,
@@ -15,7 +16,6 @@ from rendezvous_raft.tracking.required_checkpoints import (
     choose,
     strictest_of,
 )
-from rendezvous_raft.tracking.sources import NoCheckpoint
 
 SINCE_S = 10
 AFTER, OVERLAPPING = Checkpoint(11, 12, "shop-1"), Checkpoint(9, 12, "shop-1")

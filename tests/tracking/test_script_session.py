@@ -14,8 +14,8 @@ from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation import calls
 from rendezvous_raft.tracking import blocks, script_budget, startup_reads, unprotected
+from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX, SeenMarkers, Snapshot
 from rendezvous_raft.tracking.script_session import ScriptSession, committed_markers
-from rendezvous_raft.tracking.sources import MARKERS_PER_CHECK_MAX, SeenMarkers, Snapshot
 
 
 def script_with(*markers):

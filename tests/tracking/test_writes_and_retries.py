@@ -19,8 +19,8 @@ from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import marker_retries, missing_evidence, registrar, writes
 from rendezvous_raft.tracking.blocks import confirm_writes, is_suppressed
 from rendezvous_raft.tracking.decision import EvidenceGap
+from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX, MissingTable, SeenMarkers
 from rendezvous_raft.tracking.script_session import ScriptSession
-from rendezvous_raft.tracking.sources import MARKERS_PER_CHECK_MAX, MissingTable, SeenMarkers
 from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.tracking.writes import ServerClock, Write, recent_writes
 

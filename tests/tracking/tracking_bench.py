@@ -21,7 +21,7 @@ from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import missing_evidence, reads, unprotected, writes
 from rendezvous_raft.tracking.checkpoints import note_primary
-from rendezvous_raft.tracking.sources import SeenMarkers, Source
+from rendezvous_raft.tracking.read_source import SeenMarkers, Source
 from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.types import Status, Verdict
 

@@ -39,7 +39,7 @@ from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.checkpoints import note_answer, note_primary
 from rendezvous_raft.tracking.primary_liveness import EXTENSION_S_MAX, wait_for_login
-from rendezvous_raft.tracking.sources import NoCheckpoint
+from rendezvous_raft.tracking.read_source import NoCheckpoint
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 ROUND_TRIPS_MAX = 16

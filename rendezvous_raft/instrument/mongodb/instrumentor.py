@@ -69,7 +69,7 @@ from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.backoff import Backoff
-from rendezvous_raft.tracking.sources import SeenMarkers
+from rendezvous_raft.tracking.read_source import SeenMarkers
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
 from rendezvous_raft.tracking.writes import find_earlier_markers

@@ -35,7 +35,7 @@ from rendezvous_raft.protocol.markers import (
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
-from rendezvous_raft.tracking.sources import AbsenceReason
+from rendezvous_raft.tracking.read_source import AbsenceReason
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.writes import ServerClock
 

@@ -36,7 +36,7 @@ from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import NO_CLUSTER
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.checkpoints import note_answer, note_primary
-from rendezvous_raft.tracking.sources import NoCheckpoint
+from rendezvous_raft.tracking.read_source import NoCheckpoint
 from rendezvous_raft.tracking.sync_async import run_now
 
 CHOICE_S = 5.0

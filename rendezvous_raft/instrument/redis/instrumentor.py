@@ -87,7 +87,7 @@ from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 from rendezvous_raft.tracking.missing_evidence import reported
-from rendezvous_raft.tracking.sources import AbsenceReason, SeenMarkers, policy_of
+from rendezvous_raft.tracking.read_source import AbsenceReason, SeenMarkers, policy_of
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.writes import UNREPLACED_MAX, ServerClock, find_earlier_markers
 

@@ -34,13 +34,13 @@ from functools import partial
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection import database_aliases, marker_table, two_phase
+from rendezvous_raft.instrument.sql.connection.driver_interface import Link, PeerState, Status
 from rendezvous_raft.instrument.sql.connection.internal_statements import (
     ALREADY_FAILED,
     InternalStatements,
 )
-from rendezvous_raft.instrument.sql.connection.link import Link, PeerState, Status
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
-from rendezvous_raft.instrument.sql.connection.privileges import PossibleWrite
+from rendezvous_raft.instrument.sql.connection.no_write_proof import PossibleWrite
 from rendezvous_raft.instrument.sql.connection.tracked_connection import OwningInstrumentor
 from rendezvous_raft.instrument.sql.connection.transaction import WriteOutcome
 from rendezvous_raft.instrument.sql.connection.two_phase import PreparedTransaction
@@ -52,7 +52,7 @@ from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.blocks import is_suppressed
-from rendezvous_raft.tracking.sources import Snapshot
+from rendezvous_raft.tracking.read_source import Snapshot
 from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.tracking.writes import Write, find_earlier_markers
 

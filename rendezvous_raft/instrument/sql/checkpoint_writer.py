@@ -43,9 +43,9 @@ from typing import NamedTuple, TypeVar
 
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection import login_factories, replication_proof
+from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link, Status
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.known_primaries import NamedPrimary
-from rendezvous_raft.instrument.sql.connection.link import Address, Link, Status
 from rendezvous_raft.instrument.sql.connection.login_factories import RepeatedCall, Target
 from rendezvous_raft.instrument.sql.connection.marker_table import explain, origin_of_write, tidy
 from rendezvous_raft.instrument.sql.connection.replication_proof import ProofResult, Replica
@@ -62,7 +62,7 @@ from rendezvous_raft.protocol.markers import MARKER_TABLE
 from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking import checkpoints
-from rendezvous_raft.tracking.sources import AbsenceReason, NoCheckpoint, SeenMarkers
+from rendezvous_raft.tracking.read_source import AbsenceReason, NoCheckpoint, SeenMarkers
 from rendezvous_raft.tracking.sync_async import run_now
 
 CHOICE_S = 5.0

@@ -30,8 +30,8 @@ from rendezvous_raft.instrument.patching.imports import after_import, forget
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, check_hooks
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.call import Call
+from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link
 from rendezvous_raft.instrument.sql.connection.known_primaries import KnownPrimaries, Route
-from rendezvous_raft.instrument.sql.connection.link import Address, Link
 from rendezvous_raft.instrument.sql.connection.login_factories import Factory
 from rendezvous_raft.instrument.sql.connection.tracked_connection import TrackedConnection
 from rendezvous_raft.instrument.sql.language.catalog import Catalog, SqlRule

@@ -29,8 +29,8 @@ from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.checkpoint_writer import SqlCheckpointWriter
 from rendezvous_raft.instrument.sql.connection import marker_table, two_phase
+from rendezvous_raft.instrument.sql.connection.driver_interface import Link, Status
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
-from rendezvous_raft.instrument.sql.connection.link import Link, Status
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
 from rendezvous_raft.instrument.sql.connection.tracked_connection import OwningInstrumentor
 from rendezvous_raft.instrument.sql.language.dialects import batches
@@ -38,7 +38,7 @@ from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
 from rendezvous_raft.system import Logger, clock
-from rendezvous_raft.tracking.sources import (
+from rendezvous_raft.tracking.read_source import (
     AbsenceReason,
     MissingTable,
     SeenMarkers,

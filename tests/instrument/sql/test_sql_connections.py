@@ -34,8 +34,8 @@ from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.instrument import fresh
 from rendezvous_raft.instrument.sql.connection import login_factories
 from rendezvous_raft.instrument.sql.fallback import read as fallback_read
-from rendezvous_raft.instrument.sql.pool import application_logins
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
+from rendezvous_raft.instrument.sql.pool import refused_logins
 from rendezvous_raft.lab.stores.sql import _without_root
 from rendezvous_raft.tracking import backoff, checkpoints, primary_liveness
 from rendezvous_raft.tracking.sync_async import run_now
@@ -75,7 +75,7 @@ class Account:
 @pytest.fixture
 def account(rig, monkeypatch):
     Application(rig, monkeypatch)  # forgets the engines of earlier tests
-    forget_warnings(fallback_read), forget_warnings(application_logins)
+    forget_warnings(fallback_read), forget_warnings(refused_logins)
     return Account(rig)
 
 

@@ -36,8 +36,8 @@ from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sql.adapters import django_fallback as django_adapter
 from rendezvous_raft.instrument.sql.connection import replication_proof
 from rendezvous_raft.instrument.sql.fallback import cursor as fallback_cursor
-from rendezvous_raft.instrument.sql.fallback import progress
 from rendezvous_raft.instrument.sql.fallback import read as fallback_read
+from rendezvous_raft.instrument.sql.fallback import slow_query_checks
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sql.pool import primary_connection, primary_pool, session_settings
 from rendezvous_raft.tracking import reads as tracking_reads
@@ -194,8 +194,10 @@ def as_if_pooled(monkeypatch):
 
 def note_progress_checks(monkeypatch):
     """Returns a list that grows with each progress check on a slow query."""
-    checks, real = [], progress.ProgressChecks.start
-    monkeypatch.setattr(progress.ProgressChecks, "start", lambda one: (checks.append(1), real(one)))
+    checks, real = [], slow_query_checks.ProgressChecks.start
+    monkeypatch.setattr(
+        slow_query_checks.ProgressChecks, "start", lambda one: (checks.append(1), real(one))
+    )
     return checks
 
 
@@ -478,7 +480,7 @@ def test_a_fallback_query_lasts_while_the_primary_works_on_it(
     with request() as counts:
         writer(BUMP), reader(READ)
         monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 0.3)
-        monkeypatch.setattr(progress, "ANSWER_STEPS", 100)
+        monkeypatch.setattr(slow_query_checks, "ANSWER_STEPS", 100)
         assert reader(f"SELECT n, {slow}(1.5) FROM items")[0][0][0] == 1
     assert counts == {"moved": 2}
     assert 1 <= len(checks) <= 4

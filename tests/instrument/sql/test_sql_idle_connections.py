@@ -8,7 +8,7 @@ import pytest
 from support.waiting import until_sync
 
 from rendezvous_raft.instrument.request.incoming import new_request
-from rendezvous_raft.instrument.sql.connection.link import Address, Status
+from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Status
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sql.pool import primary_pool
 from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted

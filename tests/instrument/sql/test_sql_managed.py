@@ -45,7 +45,7 @@ from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.language import catalog
 from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
 from rendezvous_raft.tracking import checkpoints, missing_evidence
-from rendezvous_raft.tracking.sources import NoCheckpoint
+from rendezvous_raft.tracking.read_source import NoCheckpoint
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 

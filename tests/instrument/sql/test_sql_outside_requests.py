@@ -34,7 +34,7 @@ from rendezvous_raft.tracking import (
     startup_reads,
     unprotected,
 )
-from rendezvous_raft.tracking.sources import MARKERS_PER_CHECK_MAX, SeenMarkers
+from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX, SeenMarkers
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rendezvous_raft.instrument.sql.connection.link import Address
+from rendezvous_raft.instrument.sql.connection.driver_interface import Address
 from rendezvous_raft.instrument.sql.pool import policy
 from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted, ConnectionBudget
 from rendezvous_raft.instrument.sql.pool.policy import PoolChoice, Slot

@@ -35,7 +35,7 @@ from rendezvous_raft.tracking import (
     writes,
 )
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
-from rendezvous_raft.tracking.sources import NoCheckpoint, SeenMarkers, Source
+from rendezvous_raft.tracking.read_source import NoCheckpoint, SeenMarkers, Source
 
 SERVICES = ("shop", "media")
 RULES = {name: Rule(service=name, regions=["us"]) for name in SERVICES}

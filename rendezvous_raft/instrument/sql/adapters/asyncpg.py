@@ -30,7 +30,7 @@ from asyncpg.prepared_stmt import PreparedStatement
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters import asyncpg_codecs
 from rendezvous_raft.instrument.sql.call import Call
-from rendezvous_raft.instrument.sql.connection.link import (
+from rendezvous_raft.instrument.sql.connection.driver_interface import (
     Address,
     Clone,
     Link,
@@ -43,7 +43,7 @@ from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.dialects import POSTGRES
 from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
-from rendezvous_raft.instrument.sql.pool.application_logins import log_in, named_in
+from rendezvous_raft.instrument.sql.pool.refused_logins import log_in, named_in
 from rendezvous_raft.shims.sql_drivers import unwrapped
 
 _WITH_TEXT = ("execute", "fetch", "fetchrow", "fetchval", "_executemany", "_copy_in", "_copy_out")

@@ -22,7 +22,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.utils import CursorWrapper
 
 from rendezvous_raft.instrument.patching.patcher import Hook
-from rendezvous_raft.instrument.sql.connection.link import Address, Link, redirected
+from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link, redirected
 from rendezvous_raft.instrument.sql.connection.login_factories import (
     DRIVERS,
     MapperFactory,

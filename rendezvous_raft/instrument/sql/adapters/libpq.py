@@ -5,7 +5,7 @@ A `Link` wraps a connection in the interface that all drivers share.
 
 from __future__ import annotations
 
-from rendezvous_raft.instrument.sql.connection.link import Address, Link, Status
+from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link, Status
 from rendezvous_raft.instrument.sql.language.dialects import POSTGRES
 
 LIBPQ_STATUS = (Status.IDLE, Status.BUSY, Status.OPEN, Status.FAILED, Status.LOST)

@@ -20,7 +20,7 @@ from weakref import WeakKeyDictionary
 
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.call import outermost
-from rendezvous_raft.instrument.sql.connection.link import Address, Link, as_text
+from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link, as_text
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows

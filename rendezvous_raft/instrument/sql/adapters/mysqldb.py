@@ -33,7 +33,7 @@ from rendezvous_raft.instrument.sql.adapters.mysql import (
     redirected_mysql,
 )
 from rendezvous_raft.instrument.sql.call import outermost
-from rendezvous_raft.instrument.sql.connection.link import (
+from rendezvous_raft.instrument.sql.connection.driver_interface import (
     CONNECT_S_MAX,
     Address,
     Clone,
@@ -47,7 +47,7 @@ from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.mysql_diagnostics import LastResult
 from rendezvous_raft.instrument.sql.language.statements import Kind
-from rendezvous_raft.instrument.sql.pool.application_logins import log_in, named_in
+from rendezvous_raft.instrument.sql.pool.refused_logins import log_in, named_in
 from rendezvous_raft.tracking.sync_async import run_now
 
 LOST = {2006, 2013}

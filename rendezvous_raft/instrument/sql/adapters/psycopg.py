@@ -29,7 +29,7 @@ from psycopg import conninfo, errors, generators, pq, sql
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters.libpq import LIBPQ_STATUS, LibpqLink
 from rendezvous_raft.instrument.sql.call import Call
-from rendezvous_raft.instrument.sql.connection.link import (
+from rendezvous_raft.instrument.sql.connection.driver_interface import (
     Address,
     Clone,
     Link,
@@ -41,7 +41,7 @@ from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.statements import Statement
-from rendezvous_raft.instrument.sql.pool.application_logins import log_in, named_in
+from rendezvous_raft.instrument.sql.pool.refused_logins import log_in, named_in
 from rendezvous_raft.shims.sql_drivers import unwrapped
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 

@@ -34,7 +34,7 @@ from rendezvous_raft.instrument.patching.function_proxy import (
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters.libpq import LIBPQ_STATUS, LibpqLink
 from rendezvous_raft.instrument.sql.call import outermost
-from rendezvous_raft.instrument.sql.connection.link import (
+from rendezvous_raft.instrument.sql.connection.driver_interface import (
     Address,
     Clone,
     Link,
@@ -47,7 +47,7 @@ from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.statements import Statement
-from rendezvous_raft.instrument.sql.pool.application_logins import log_in, named_in
+from rendezvous_raft.instrument.sql.pool.refused_logins import log_in, named_in
 from rendezvous_raft.system import Logger
 from rendezvous_raft.tracking.sync_async import run_now
 

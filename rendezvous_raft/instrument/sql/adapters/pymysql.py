@@ -32,7 +32,7 @@ from rendezvous_raft.instrument.sql.adapters.mysql import (
     place_of,
 )
 from rendezvous_raft.instrument.sql.call import outermost
-from rendezvous_raft.instrument.sql.connection.link import (
+from rendezvous_raft.instrument.sql.connection.driver_interface import (
     CONNECT_S_MAX,
     Address,
     Clone,
@@ -44,7 +44,7 @@ from rendezvous_raft.instrument.sql.connection.link import (
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.mysql_diagnostics import LastResult
-from rendezvous_raft.instrument.sql.pool.application_logins import log_in
+from rendezvous_raft.instrument.sql.pool.refused_logins import log_in
 from rendezvous_raft.tracking.sync_async import run_now
 
 

@@ -30,7 +30,7 @@ from sqlalchemy.pool.base import _ConnectionRecord
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters.mysql import MysqlLink, redirected_mysql
 from rendezvous_raft.instrument.sql.call import Call
-from rendezvous_raft.instrument.sql.connection.link import Address, Link, redirected
+from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link, redirected
 from rendezvous_raft.instrument.sql.connection.login_factories import (
     DRIVERS,
     MapperFactory,
@@ -39,7 +39,7 @@ from rendezvous_raft.instrument.sql.connection.login_factories import (
 from rendezvous_raft.instrument.sql.fallback.cursor import FallbackCursor, QueryResult, fetch
 from rendezvous_raft.instrument.sql.fallback.read import FallbackRead, may_fall_back
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
-from rendezvous_raft.instrument.sql.pool.application_logins import log_in
+from rendezvous_raft.instrument.sql.pool.refused_logins import log_in
 from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS, unwrapped
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import suppress

@@ -29,7 +29,7 @@ from functools import partial
 
 from rendezvous_raft.instrument.ordered import Write
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql.connection.link import Link, Reopen, Status
+from rendezvous_raft.instrument.sql.connection.driver_interface import Link, Reopen, Status
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
 from rendezvous_raft.instrument.sql.connection.transaction import TransactionState
 from rendezvous_raft.instrument.sql.language.catalog import Catalog, DatabaseFacts, Rows
@@ -44,7 +44,7 @@ from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.missing_evidence import REMEDIES
-from rendezvous_raft.tracking.sources import MissingTable
+from rendezvous_raft.tracking.read_source import MissingTable
 from rendezvous_raft.tracking.writes import UnwrittenMarkers
 
 ALREADY_FAILED = "25P02"

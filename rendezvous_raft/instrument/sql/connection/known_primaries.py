@@ -26,12 +26,12 @@ from weakref import WeakKeyDictionary
 
 from rendezvous_raft.context import Session
 from rendezvous_raft.instrument.sql.connection import login_factories
-from rendezvous_raft.instrument.sql.connection.link import Address, Link
+from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link
 from rendezvous_raft.instrument.sql.connection.login_factories import Factory, RepeatedCall, Target
 from rendezvous_raft.instrument.sql.connection.replication_proof import StandbyProof
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
-from rendezvous_raft.tracking.sources import SeenMarkers
+from rendezvous_raft.tracking.read_source import SeenMarkers
 
 SERVERS_MAX = 1_000
 """The servers that a process remembers. This bounds the memory."""

@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 from urllib.parse import urlencode
 from weakref import WeakKeyDictionary
 
-from rendezvous_raft.instrument.sql.connection.link import (
+from rendezvous_raft.instrument.sql.connection.driver_interface import (
     CONNECT_S_MAX,
     Address,
     Link,

@@ -28,7 +28,7 @@ from rendezvous_raft.instrument.sql.language.dialects import batches, is_plain
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import Logger
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
-from rendezvous_raft.tracking.sources import AbsenceReason
+from rendezvous_raft.tracking.read_source import AbsenceReason
 from rendezvous_raft.tracking.writes import CLOCK_ERROR_MS_MAX
 
 NOT_TIDY = (

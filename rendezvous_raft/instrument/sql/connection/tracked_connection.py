@@ -21,10 +21,15 @@ from weakref import ref
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection import two_phase
+from rendezvous_raft.instrument.sql.connection.driver_interface import (
+    Address,
+    Link,
+    PeerState,
+    Status,
+)
 from rendezvous_raft.instrument.sql.connection.internal_statements import insert_elsewhere
 from rendezvous_raft.instrument.sql.connection.known_primaries import KnownPrimaries, Route
-from rendezvous_raft.instrument.sql.connection.link import Address, Link, PeerState, Status
-from rendezvous_raft.instrument.sql.connection.privileges import PossibleWrite
+from rendezvous_raft.instrument.sql.connection.no_write_proof import PossibleWrite
 from rendezvous_raft.instrument.sql.connection.transaction import TransactionState, WriteOutcome
 from rendezvous_raft.instrument.sql.connection.two_phase import PreparedTransaction
 from rendezvous_raft.instrument.sql.language import statements

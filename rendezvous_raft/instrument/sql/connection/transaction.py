@@ -15,11 +15,11 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-from rendezvous_raft.instrument.sql.connection.link import Status
+from rendezvous_raft.instrument.sql.connection.driver_interface import Status
 from rendezvous_raft.instrument.sql.language.statements import DATA_KINDS, Kind, Statement
 from rendezvous_raft.shims.sql_drivers import ROLLED_BACK_BY_MYSQL, UNKNOWN_TO_POSTGRES, error_code
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking.sources import Snapshot
+from rendezvous_raft.tracking.read_source import Snapshot
 
 MYSQL_CLIENT_ERRORS = range(2000, 3000)
 """Errors that the driver raises itself. The server may still have run the statement."""

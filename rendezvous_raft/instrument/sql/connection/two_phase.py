@@ -31,8 +31,8 @@ from contextvars import Context
 from weakref import WeakValueDictionary
 
 from rendezvous_raft.context import Session
+from rendezvous_raft.instrument.sql.connection.driver_interface import Link
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
-from rendezvous_raft.instrument.sql.connection.link import Link
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
 from rendezvous_raft.instrument.sql.connection.transaction import WriteOutcome
 from rendezvous_raft.instrument.sql.language.dialects import is_plain, literals

@@ -14,7 +14,7 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any
 
-from rendezvous_raft.instrument.sql.connection.link import Link, Status
+from rendezvous_raft.instrument.sql.connection.driver_interface import Link, Status
 from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer
 from rendezvous_raft.shims.sql_drivers import error_code, unwrapped
 

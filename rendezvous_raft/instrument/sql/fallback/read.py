@@ -20,7 +20,8 @@ proof, and the request remembers both servers' answers. So the page's next read 
 query.
 
 If a step fails or the time runs out, the read returns to its replica, and waits there. The query
-itself may take as long as the primary works on it (`progress.py`). The application sees an error of
+itself may take as long as the primary works on it (`slow_query_checks.py`). The application sees an
+error of
 the primary only if the replica would raise that error too.
 
 A `Session` is the state of one request, and a `Link` wraps a driver's connection. A *factory* opens
@@ -45,14 +46,19 @@ from rendezvous_raft.instrument.sql.connection import (
     login_factories,
     replication_proof,
 )
+from rendezvous_raft.instrument.sql.connection.driver_interface import (
+    Address,
+    Link,
+    PeerState,
+    Status,
+)
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.known_primaries import Route
-from rendezvous_raft.instrument.sql.connection.link import Address, Link, PeerState, Status
 from rendezvous_raft.instrument.sql.connection.login_factories import Factory, RepeatedCall, Target
 from rendezvous_raft.instrument.sql.connection.replication_proof import ProofResult, Replica
 from rendezvous_raft.instrument.sql.connection.tracked_connection import OwningInstrumentor
 from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult
-from rendezvous_raft.instrument.sql.fallback.progress import ProgressChecks
+from rendezvous_raft.instrument.sql.fallback.slow_query_checks import ProgressChecks
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.statements import Kind
 from rendezvous_raft.instrument.sql.marker_check import SqlMarkerCheck
@@ -65,7 +71,7 @@ from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX
 from rendezvous_raft.tracking.blocks import is_suppressed, suppress
-from rendezvous_raft.tracking.sources import SeenMarkers
+from rendezvous_raft.tracking.read_source import SeenMarkers
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
 

@@ -17,7 +17,7 @@ The invariant is that rule 3 is faster than rule 4. For example, process A has a
 a small server, and a burst of requests in process B fills that server. A asks the server within
 `QUICK_CHECK_S`, finds it full, and closes the connection. B's last attempt then succeeds.
 
-`primary_pool.py` and `application_logins.py` carry the decisions out.
+`primary_pool.py` and `refused_logins.py` carry the decisions out.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ from functools import partial
 from typing import Any
 
 from rendezvous_raft.context import Session
-from rendezvous_raft.instrument.sql.connection.link import Address, Link, Reopen
+from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link, Reopen
 from rendezvous_raft.instrument.sql.connection.login_factories import Factory, Target
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.pool import policy
@@ -60,7 +60,7 @@ read-only transaction."""
 
 is_in_login: ContextVar[bool] = ContextVar("rendezvous_login", default=False)
 """True during Rendezvous's own logins, and during those that an outer hook already handles.
-`application_logins.py` does not repeat such a login."""
+`refused_logins.py` does not repeat such a login."""
 
 
 @dataclass(slots=True)

@@ -31,7 +31,7 @@ from contextlib import suppress as ignore
 from contextvars import Context
 from typing import Any, NamedTuple
 
-from rendezvous_raft.instrument.sql.connection.link import Address, Status
+from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Status
 from rendezvous_raft.instrument.sql.pool import connection_budget, policy
 from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted, ConnectionBudget
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection

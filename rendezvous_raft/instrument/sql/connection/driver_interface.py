@@ -23,7 +23,7 @@ from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.dialects import SAVEPOINT, Dialect
 from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
 from rendezvous_raft.shims.sql_drivers import error_code
-from rendezvous_raft.tracking.sources import SeenMarkers
+from rendezvous_raft.tracking.read_source import SeenMarkers
 from rendezvous_raft.tracking.sync_async import resolved
 
 CONNECT_S_MAX = 5

@@ -22,7 +22,7 @@ from functools import lru_cache
 from typing import Any
 
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql.connection.link import Address
+from rendezvous_raft.instrument.sql.connection.driver_interface import Address
 from rendezvous_raft.instrument.sql.connection.login_factories import addresses_in
 from rendezvous_raft.instrument.sql.connection.replication_proof import is_named_as_replica
 from rendezvous_raft.instrument.sql.connection.tracked_connection import OwningInstrumentor
