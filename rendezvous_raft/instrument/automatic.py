@@ -11,11 +11,12 @@ A file with one rule for redis-py:
     patterns = ["post:*"]
     regions = ["eu", "us"]
 
-`INSTRUMENTORS` lists the tables. Other packages can add more, with entry points in the group
-`rendezvous_instrumentor` that name a subclass of `Patcher`.
+A *table* is all TOML entries with one name, such as `[[redis]]`. Its *instrumentor* is the subclass
+of `Patcher` that replaces the functions of the table's libraries. An *adapter* is the replacements
+for one library.
 
-A *table* is all entries with one name, such as `[[redis]]`. Its *instrumentor* is the class that
-replaces the functions of the libraries, and an *adapter* is the replacements for one library.
+`INSTRUMENTORS` lists the tables. Other packages can add more, with entry points in the group
+`rendezvous_instrumentor` that name an instrumentor.
 """
 
 from __future__ import annotations
@@ -48,7 +49,8 @@ RULES_VARIABLE = "RENDEZVOUS_AUTO_RULES"
 RULES_FILE = "rendezvous-rules.toml"
 """The default rules file, in the current directory."""
 DEFAULTS: dict[str, Any] = {"receive": [{}]}
-"""The tables that apply if the rules file has no table of the same name."""
+"""The tables that apply if the rules file has no table of the same name. `[[receive]]` makes
+servers and consumers read the context of each incoming call or message."""
 # Celery is represented by "kombu". Celery's command imports "celery" before gevent or eventlet
 # patches the process, which is too early to load the instrumentors.
 _QUEUES = ("aiokafka", "confluent_kafka.cimpl", "kombu", *unsupported_queues.MODULES)
@@ -65,7 +67,7 @@ INSTRUMENTORS = {
             "boto3",
             "grpc",
             "httpx",
-            "rendezvous_raft.context",  # any process with requests may have threads
+            "rendezvous_raft.context",  # any process that uses contexts may pass them to threads
             "requests",
             "stomp",
             *_QUEUES,
@@ -78,7 +80,7 @@ INSTRUMENTORS = {
     "sqlalchemy": ("rendezvous_raft.instrument.sqlalchemy:SqlAlchemyInstrumentor", ["sqlalchemy"]),
 }
 """For each table, its instrumentor and the modules of its libraries. The instrumentor loads after
-the first import of one of these modules. Instrumentors of other packages load at once."""
+the first import of one of these modules. Instrumentors of other packages load at startup."""
 _DRIVERS = {
     "dynamodb": "botocore",
     "mongodb": "pymongo",
@@ -86,9 +88,12 @@ _DRIVERS = {
     "s3": "boto3",
     "sqlalchemy": "sqlalchemy",
 }
-"""The tables whose instrumentor imports its library at once, with the library's name on PyPI."""
+"""The tables whose instrumentor cannot be imported without its library, with the library's name on
+PyPI."""
 SWITCHES = ("outside_requests", "register_all", "standalone", "strict_names")
-"""The settings before the first table. An environment variable overrides each of them."""
+"""The boolean settings before the first table. In order, they protect scripts, register every write
+with the cluster, work without a cluster, and refuse services or regions that no monitor has
+announced. An environment variable overrides each of them."""
 _NO_SERVICE = (
     "%s: rule %d of [[%s]] has an empty `service`, whose writes no cluster accepts. Give it the"
     " same name in the rules of all its writers and readers"
@@ -127,6 +132,7 @@ def check_adapters(rules_file: Path) -> list[versions.AdapterCheck]:
         if table is None:
             checks += versions.check_adapter(library, partial(resolve_name, INSTRUMENTORS[name][0]))
         elif name in INSTRUMENTORS:
+            # `table` is the instrumentor's class and its rules.
             checks += table[0]._check_adapters(table[1], library)  # noqa: SLF001 - not for users
     # A library can have several adapters, but gets one result. A problem sorts last, and so wins.
     checks.sort(key=lambda check: (check.library, check.problem))
@@ -139,8 +145,9 @@ def instrument_process(environ: Mapping[str, str] = os.environ) -> None:
     If an adapter cannot load, a warning says so, and its library stays as it is.
 
     Raises:
-        InvalidArgument: The rules file cannot be read. Other mistakes in it, and in the settings
-            of `Client.from_env`, make the import of the library fail.
+        InvalidArgument: The rules file cannot be read, or has an invalid switch, an unknown table
+            or a mistake in another package's table. A mistake in a table of `INSTRUMENTORS` is
+            raised later, by the import of the table's library.
     """
     file = Path(environ.get(RULES_VARIABLE) or RULES_FILE)
     switches, tables = _read(file)
@@ -168,6 +175,7 @@ def _track_outside() -> None:
 
 def _instrument_once(file: Path, name: str, entries: Any) -> Callable[[], None]:
     """Returns a function that instruments the libraries of a table when it is first called."""
+    # The first call takes this lock and never releases it, so all other calls return.
     is_called = Lock()
 
     def instrument() -> None:
@@ -252,8 +260,8 @@ def _load_table(
             problem = str(error).partition("__init__() ")[2] or str(error)
             place = f"{file}: rule {number} of [[{name}]]"
             raise InvalidArgument.for_field(place, problem) from error
-        # This is only a warning, because markers need no service name, so such a rule may be in
-        # use.
+        # An empty `service` is only a warning. Markers work without that name, so an error could
+        # stop an application that works.
         if getattr(rules[-1], "service", None) == "":
             _log.warning(_NO_SERVICE, file, number, name)
     return kind, rules

@@ -329,7 +329,7 @@ class DynamoDbInstrumentor(Instrumentor):
                 local = self._describe(store, table).get("LocalSecondaryIndexes", ())
                 if all(one["IndexName"] != index for one in local):
                     self._warn_once(NOT_CONSISTENT, f"{table}.{index}")
-                    # If the request may have writes, the read increments
+                    # If the request may have writes (it is not `is_blank`), the read increments
                     # `rendezvous_reads_without_evidence_total`.
                     if (session := entered_session()) is not None and not session.is_blank:
                         evidence.count(evidence.Reason.UNWATCHED_SERVER)

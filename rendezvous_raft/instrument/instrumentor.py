@@ -6,9 +6,9 @@ a `suppress()` block, the hooks are off.
 
 `rule.py` selects the data, and `patching/patcher.py` replaces the functions of the driver.
 
-To support another datastore, write a subclass of `Instrumentor` that returns its hooks. If it
-applies changes in order, start from `ordered.py`, as `redis/instrumentor.py` does.
-`docs/instrumentation.md` shows how `rendezvous run` finds it.
+To support another datastore, subclass `Instrumentor` and implement `hooks`. If the datastore's
+replicas apply changes in order, start from `ordered.py`, as `redis/instrumentor.py` does.
+`docs/instrumentation.md` shows how `rendezvous run` finds the subclass.
 """
 
 from __future__ import annotations
@@ -77,8 +77,8 @@ class Instrumentor(Patcher):
         client: The client for synchronous drivers. None: one with the settings of
             `Client.from_env`.
         async_client: The same, for asyncio.
-        standalone: Whether to work without a cluster. None: without a client, as the variable
-            `RENDEZVOUS_STANDALONE` says.
+        standalone: Whether to work without a cluster. The default is False if a client is given.
+            Otherwise the variable `RENDEZVOUS_STANDALONE` decides.
 
     Raises:
         InvalidArgument: A setting of `Client.from_env` is missing or malformed, or a rule needs a
@@ -87,6 +87,8 @@ class Instrumentor(Patcher):
 
     works_standalone: ClassVar[bool] = False
     """Whether readers can check for markers on their own connection, and so need no cluster."""
+    # Using the driver in a call that arrived without a context increments
+    # `rendezvous_reads_without_evidence_total`. Outside of requests, the hooks stay off.
     _counts_missing_contexts = _needs_request = True
 
     def __init__(
@@ -107,6 +109,7 @@ class Instrumentor(Patcher):
 
             client = client or Client.from_env()
             async_client = async_client or AsyncClient.from_env()
+            # New requests are spread over the cluster's shards, which these clients discover.
             use_shards_of(client, async_client)
             use_clients(client, async_client)
         self._client: Any = None if standalone else client
@@ -122,6 +125,7 @@ class Instrumentor(Patcher):
         call in that mode.
         """
         if self.reader.observes:
+            # An `Always` hook also runs outside of requests, so its wrapper must keep that type.
             hook = (Always if isinstance(hook, Always) else partial)(_without_refusals, hook)
         return super()._patch(original, hook, patches)
 
@@ -130,6 +134,7 @@ class Instrumentor(Patcher):
         """Raises `InvalidArgument` if a rule cannot work in this mode, standalone or not."""
         if not standalone and rule.regions is NO_REGIONS:
             raise InvalidArgument("missing the field regions, which a cluster needs")
+        # `fresh` makes a request see all earlier commits, which needs a check for a marker.
         if rule.fresh and not cls.works_standalone:
             raise InvalidArgument.for_field("fresh", "works only with SQL, Redis and MongoDB")
         if standalone and not cls.works_standalone:
@@ -149,7 +154,8 @@ class Instrumentor(Patcher):
         names = tuple(names)
         self._unmatched.note(names)
         if self.reader.observes and names and not self.works_standalone:
-            observations.name_data(names[0].partition("/")[0])  # a table, or a bucket
+            # The report of `--observe` shows this table or bucket beside the next findings.
+            observations.name_data(names[0].partition("/")[0])
         return [rule for rule in self.active_rules if any(map(rule.matches, names))]
 
     @property
@@ -158,7 +164,7 @@ class Instrumentor(Patcher):
         return [rule for rule in self.rules if not is_tracked(rule.service)]
 
     def refuse(self, names: Iterable[str], call: str, instead: str) -> None:
-        """Refuses a write that cannot be tracked, if a rule matches one of the names (V11).
+        """Refuses a write that cannot be tracked, if a rule matches one of the names.
 
         Args:
             names: The names of the data.
@@ -169,7 +175,8 @@ class Instrumentor(Patcher):
             NotSupported: There is such a rule. Nothing was written.
         """
         if (session := current_session()) is not None and session.is_lasting:
-            # The caller is outside of a request. A script or a migration is never refused.
+            # Code outside of a request (`is_lasting`), such as a migration, is never refused.
+            # `note_loss` only tells its session that a write goes untracked.
             session.note_loss()
             return
         for name in names:
@@ -184,8 +191,11 @@ class Instrumentor(Patcher):
         """Waits until the data of these rules can be read.
 
         Raises:
-            RendezvousError: See `WaitBeforeRead.wait`.
+            RendezvousError: The writes are not known to be visible, and the read does not fail
+                open. See `Reader.wait`.
         """
+        # `note_read` reports a read that no context protects. This read cannot check for markers
+        # (`has_source`), so the monitors decide when it may go ahead.
         unprotected.note_read(rules := list(rules), is_replica=True, has_source=False)
         # The synchronous wait never suspends, so `run_now` needs no event loop to run it.
         run_now(self.reader.wait(rules, None, is_async=False))
@@ -227,7 +237,7 @@ class Instrumentor(Patcher):
     async def track_async(
         self, rules: Sequence[Rule], is_rejected: IsRejected
     ) -> AsyncGenerator[list[str]]:
-        """Does the same as `track`, for asyncio."""
+        """Does the same as `track` for asyncio, but takes no `locator`."""
         from rendezvous_raft.shims.tracking import AsyncWriteTracker  # noqa: PLC0415 - loads gRPC
 
         async with AsyncExitStack() as branches:

@@ -202,6 +202,7 @@ def _decoded(text: str, *, is_in_pool: bool = False) -> ScriptSession:
     if CUT_OFF in lineage.unnamed:
         session.note_overflow()
     if CUT_OFF in lineage.earlier_requests:
+        # `note_loss` makes later reads cover the writes whose markers are missing.
         session.note_loss(in_response=True)
     return session
 

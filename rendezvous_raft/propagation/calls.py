@@ -213,6 +213,7 @@ def learn(session: Session, headers: Headers, on_dropped: DropHook | None) -> No
         ):
             session.forget_revision()  # The callee knows of writes that no context names.
     elif is_damaged:
+        # `note_loss` records that the request may have writes that its context does not name.
         session.note_loss(in_response=True)
 
 
@@ -300,6 +301,7 @@ class IncomingCall:
         # An unreadable context has started a new request, which knows none of the caller's writes.
         # Its reads therefore wait for a checkpoint, a new marker that follows all earlier commits.
         # That costs a write on the primary, so only a trusted caller can cause it.
+        # `is_blank` says that the session knows of no writes and has told nobody its id.
         if is_unreadable and self.session.is_blank and admission.accepts(_ANY_CONTEXT, addresses):
             self.session.follow_unknown()
 
@@ -343,6 +345,7 @@ class IncomingCall:
         session = self.session
         if self._cookie is None or session is None or not session.has_writes:
             return []
+        # If nobody else knows the request's id (`is_private`), nobody else can still write for it.
         is_finished, context = session.is_private, session.context_for_cookie()
         if not context.fits:
             context = _fitting(session, session.context)

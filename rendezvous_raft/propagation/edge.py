@@ -3,8 +3,9 @@
 The *edge* is a service that users call directly. A context has no signature, because the services
 of an application share no secret. A context grants no privileges, but a forged one occupies a
 worker until its timeout. So `contexts_from` in the rules file can refuse the contexts of outside
-callers. Those callers can still pass on their own writes in Rendezvous's signed cookie, or in the
-*token*, a header with the same value.
+callers. Those callers can still pass on their own writes in Rendezvous's cookie, or in the *token*,
+a header with the same value. The edge signs and verifies that value itself, so the other services
+need no secret.
 
 The instrumentation checks the caller when a context arrives. `wsgi.py` and `asgi.py` call
 `http_headers` when a response begins.
@@ -36,7 +37,7 @@ _ends_with_ulid = re.compile(r"-[0-9A-Z]{26}$").search
 
 
 def is_among(callers: Callers, addresses: Iterable[str]) -> bool:
-    """Returns whether a call comes from the trusted callers.
+    """Returns whether a call's addresses show that it comes from one of the trusted `callers`.
 
     One public address makes the call public. So a caller gains nothing from false headers, as long
     as the outermost proxy adds the true address.
@@ -55,6 +56,7 @@ def is_among(callers: Callers, addresses: Iterable[str]) -> bool:
 
 def has_impossible_marker(context: RendezvousContext) -> bool:
     """Returns whether a context names a marker that no writer can have made (proto/FORMAT.md)."""
+    # The lineage lists the markers of this request, and those of `earlier` requests.
     lineage = context.lineage
     markers = (*lineage.markers, *lineage.earlier) if lineage else ()
     return not all(_ends_with_ulid(branch_id) for branch_id, _ in markers)
@@ -77,9 +79,11 @@ def http_headers(
     """
     if not (headers := call.response_headers()):
         return call.cookie_headers(is_secure=is_secure, method=method, own=own)
+    # Proxies limit the total size of the headers, and the application's headers come first.
     if size_of(headers.items()) > space_beside(own):
         report_drop("http", "the headers of the response leave too little space")
-        return [(name, "cut") for name in headers]  # An unreadable context reports the loss.
+        # "cut" is no valid context, so the caller learns that it has missed this call's writes.
+        return [(name, "cut") for name in headers]
     return list(headers.items())
 
 

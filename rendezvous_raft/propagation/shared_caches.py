@@ -39,6 +39,7 @@ def sharing_of(method: str, headers: Iterable[tuple[str, str]]) -> Sharing:
         elif lower == "expires":
             expires = value
         elif lower.endswith(_OVERRIDING):
+            # Only a header that allows caching counts, since other caches may ignore the header.
             is_overridden |= not _forbids(_directives(value)) and value.strip() not in {"0", "off"}
     if _forbids(directives) and not is_overridden:
         return Sharing.FORBIDDEN

@@ -21,7 +21,7 @@ _confirmed: ContextVar[bool] = ContextVar("rendezvous_confirmed", default=False)
 
 
 class _Switch(DecoratingBlock):
-    """Sets a variable to True within a block."""
+    """Sets a variable to True within a `with` block, or within a function that it decorates."""
 
     def __init__(self, variable: ContextVar[bool]) -> None:
         self._variable = variable
@@ -83,6 +83,6 @@ def tracks_any() -> bool:
 
 
 def is_tracked(service: str) -> bool:
-    """Returns whether a `track` block around the caller tracks the writes of a service."""
+    """Returns whether a shim tracks a service here, so that the instrumentation must not."""
     blocks = _tracked.get()
     return bool(blocks) and any(service in own for own in blocks)

@@ -4,10 +4,14 @@ A context carries each marker with its *origin*, the `DatabaseIdentity.text` of 
 When a reader misses a marker, the datastore's instrumentation calls `explain`, which compares that
 origin with the identity of the reader's server.
 
+Two signs show that servers belong together, and an address is never one. The first is a name that
+replication shares, such as PostgreSQL's system identifier. The second is the *stored id*, a random
+id that the first writer to a database saves beside the markers.
+
 Mistaking a lagging replica for another shard causes a stale read. The reverse only costs a wait. So
-any sign that two servers belong together counts, and an address is never such a sign. For example,
-a logical replica in PostgreSQL has its own system identifier. But it has replicated the random id
-that the first writer stored, so it counts as lagging.
+either sign is enough. For example, a logical replica has its own system identifier, but has
+replicated the stored id, so it counts as lagging. The exception is another database under the same
+server name, which holds other data whatever its ids are, unless `is_copy` is set.
 """
 
 from __future__ import annotations
@@ -30,7 +34,8 @@ class DatabaseIdentity:
     kind: str
     """A letter for the kind of datastore."""
     servers: Collection[str]
-    """Names that a primary shares with its replicas, the current one first. It may have none."""
+    """The names that a primary and its replicas share, such as Redis's replication ids. The current
+    name is first. The collection is empty if the server shows no name."""
     database: str
     ids: Collection[str]
     """Random ids that writers have stored, the oldest first. They replicate as markers do, so they
@@ -43,7 +48,7 @@ class DatabaseIdentity:
 
     @property
     def text(self) -> str:
-        """The origin that a context carries for a write to this server."""
+        """The origin of a write to this server: `<kind>.<server>.<database>.<stored id>`."""
         server, stored = next(iter(self.servers), ""), next(iter(self.ids), "")
         return f"{self.kind}.{_short(server)}.{_short(self.database)}.{stored[-ID_LENGTH:]}"
 
@@ -51,8 +56,9 @@ class DatabaseIdentity:
         """Returns why each marker is missing on this server.
 
         `missing` maps branch ids to origins. `latest_horizon` is the time up to which writers may
-        have deleted this server's markers. The result leaves out a younger marker whose origin does
-        not have the format of `text`.
+        have deleted this server's markers, and `horizon.covered` selects the markers up to that
+        time. The result leaves out a later marker whose origin does not have the format of `text`,
+        such as an origin of the form `servers/database`.
         """
         absent = {
             branch_id: self._compare(*parts)
@@ -67,7 +73,7 @@ class DatabaseIdentity:
         return absent
 
     def is_detached_from(self, origin: str) -> bool:
-        """Returns whether a write has gone to a server of which this one cannot be a replica."""
+        """Returns whether this server cannot be a replica of the server that `origin` names."""
         server, names = origin.partition(".")[2].partition(".")[0], set(map(_short, self.servers))
         return bool(server and any(names)) and server not in names and not self.is_copy
 
@@ -81,9 +87,11 @@ class DatabaseIdentity:
             return AbsenceReason.LAGGING if is_same_database else AbsenceReason.FOREIGN
         if stored and any(one.endswith(stored) for one in self.ids):
             return AbsenceReason.LAGGING
+        # Nothing has matched. That shows a difference only where both sides have a value.
         differs = (server and names) or (stored and self.ids) or not is_same_database
         if self.is_copy or not differs:
             return AbsenceReason.UNCLEAR
+        # If only the stored ids differ, a flush of the primary may have replaced the id.
         is_sure = (server and names) or not (is_same_database and self.may_lose_ids)
         return AbsenceReason.FOREIGN if is_sure else AbsenceReason.PROBABLY_FOREIGN
 

@@ -164,7 +164,7 @@ class SeenMarkers:
         self.is_pooled = False
         """Whether each transaction may reach another server. See `Source.hold`."""
         self.found: set[str] = set()
-        """The markers that the server has. Visible data stays visible (V4)."""
+        """The markers that the server has. Visible data stays visible."""
         self.foreign: set[str] = set()
         """The markers that the server will never have, or that only its horizon covers."""
         self.detached: frozenset[str] = frozenset()
@@ -200,7 +200,7 @@ class SeenMarkers:
                 self.found = set()
             self.foreign, self.settled, self.settled_for = set(), {}, None
         elif session.is_lasting and len(self.found) + len(self.foreign) > 2 * MARKERS_PER_CHECK_MAX:
-            # A script keeps one session for its whole run, so these sets would grow forever.
+            # A script keeps one session (`is_lasting`), so these sets would grow forever.
             self.found, self.foreign = set(), set()
 
 

@@ -154,6 +154,7 @@ class Reader:
         for rule in self._fresh_rules:
             if rule.is_fresh_for(session):
                 return False
+        # `is_blank`: the request cannot have writes. `unnamed`: its markers omit some writes.
         return session.is_blank or (self.is_standalone and not (session.markers or session.unnamed))
 
     async def wait(
@@ -233,6 +234,7 @@ class Reader:
             return None
         markers: list[str] = []
         for one in (session, *earlier.sessions) if earlier else (session,):
+            # Unless nobody else knows its id (`is_private`), others may have written for a request.
             if one.unnamed or not (self.is_standalone or one.is_private):
                 return None
             markers += one.markers
@@ -340,6 +342,7 @@ class _Read:
         self._session, self._rule, self._is_async = session, rule, is_async
         self._decides, self._startup = decides, startup
         self._shared: SharedReadState = session.reads
+        # `session.proceeds` says that every read of the request fails open.
         self._proceeds = session.proceeds or rule.on_timeout == "proceed"
         self._began_s = clock.monotonic()
         self._has_paused = self._has_tried_fallback = self._is_last_chance = False

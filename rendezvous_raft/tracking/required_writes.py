@@ -238,6 +238,7 @@ class RequiredWrites:
         if self._has_unnamed:
             return True
         is_own = is_on_primary and self.session.begun_here() is not None
+        # `is_private` says that nobody else knows the request's id.
         return not (self.session.is_private or is_own)
 
     def uncertainty(self) -> RendezvousError | None:
@@ -326,7 +327,7 @@ class RequiredWrites:
             return None
         known, required = self._node_answers.answers.get(key), frozenset(session.unacknowledged)
         if known and 0 < session.min_revision <= known.revision and required <= known.required:
-            return None  # An earlier wait has covered these writes, and they stay visible (V4).
+            return None  # An earlier wait has covered these writes, and they stay visible.
         self.is_complete = False
         timeout_s = max(left_s, min(self._rule.timeout, POLL_TIMEOUT_S))
         if (revision := await self._call(self._granted, timeout_s, continues=False)) is not None:

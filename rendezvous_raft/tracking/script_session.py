@@ -71,6 +71,7 @@ class ScriptSession(Session):
         has_served: Callable[[], bool] = lambda: True,
     ) -> None:
         super().__init__(RendezvousContext(new_id()), is_new=True)
+        # Nobody else knows this session's id (`is_private`), and its reads fail open (`proceeds`).
         self._progress.is_private = self.proceeds = True
         self._new_id, self._serves_others, self._has_served = new_id, serves_others, has_served
         self.budgets: dict[str, ScriptBudget] = {}

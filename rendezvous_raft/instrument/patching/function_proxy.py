@@ -4,8 +4,8 @@
 function of Rendezvous that receives the original function and the call's arguments.
 
 `functools.wraps` satisfies only `inspect.signature`. `getfullargspec`, `isgeneratorfunction` and
-libraries such as SQLAlchemy read the code object, and a real function cannot show another code
-object than the one that it runs. So a patch is a `FunctionProxy`.
+libraries such as SQLAlchemy read `__code__`. A real function's `__code__` is always the code that
+it runs, so it would reveal the patch. A patch is therefore a `FunctionProxy`.
 """
 
 from __future__ import annotations

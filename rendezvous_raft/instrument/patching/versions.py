@@ -1,7 +1,7 @@
 """States the versions that each adapter supports, and reports an adapter that cannot load.
 
-An *adapter* is the set of hooks that replace functions of one library. Its version is checked
-before the library is patched, and by `rendezvous doctor`. Versions have no upper limit. Instead,
+An *adapter* is the set of hooks that replace functions of one library. The library's version is
+checked before patching, and by `rendezvous doctor`. Versions have no upper limit. Instead,
 `patcher.py` checks that the library has each function, with parameters that the hook accepts.
 """
 
@@ -47,7 +47,7 @@ OLDEST = {
 }
 """The oldest version of each library, by its name on PyPI. docs/instrumentation.md shows them."""
 
-_log = Logger("rendezvous_raft.instrument.patcher")  # as applications have configured it
+_log = Logger("rendezvous_raft.instrument.patcher")  # users configure this name
 _reported: set[str] = set()
 
 

@@ -1,7 +1,8 @@
 """Says which Redis commands read or write, and which keys.
 
 The instrumentor needs that to decide whether a call waits for markers, gets a marker, or neither.
-The tables only save work: a command that they lack counts as a read and a write of any key.
+A command that the tables lack counts as a read and a write of any key. That is safe, but may cost a
+needless wait or marker.
 """
 
 from __future__ import annotations
@@ -66,9 +67,11 @@ _WITH_COUNTED_KEYS = {
 }
 
 WRITES = frozenset(_CHANGING.split()) | {"MIGRATE", "MSETEX", "XGROUP"}
-"""The commands that change keys. A test compares all of these tables with a server."""
+"""The commands that change keys and never block. `BLOCKING` has the other writes. A test compares
+all of these tables with a server."""
 KEYS = {name: keys for names, keys in _WITH_SEVERAL_KEYS.items() for name in names.split()}
-"""The positions of the keys in commands with several keys. The default is the first argument."""
+"""For each command with several keys, which of its words are keys. The default is the first
+argument. This table has nothing to do with the command KEYS."""
 COUNTED = {name: place for names, place in _WITH_COUNTED_KEYS.items() for name in names.split()}
 """The position of the argument `numkeys` in commands that have one. The keys follow it."""
 BLOCKING = frozenset(
@@ -84,10 +87,13 @@ _STORING = frozenset({"GEORADIUS", "GEORADIUSBYMEMBER", "SORT"})
 _MARKER_KEY = re.compile(
     r"stream:.+|.+-[0-9A-Z]{26}|counter:[0-9A-Z]{14}|note:(horizon|origin|counters)"
 )
-"""Matches the keys that Rendezvous stores, after their prefix."""
+"""Matches the keys that Rendezvous stores, after their prefix: the forms of markers, and three
+bookkeeping keys (`note:`). `markers.py` explains the counters and the notes."""
 _ANY_KEY = frozenset(_READING_ANY_KEY.split())
+"""The commands that may read keys which are not among their arguments."""
 _REPEATABLE = READS - _ANY_KEY - {"MEMORY", "OBJECT", "TOUCH", "WATCH", "XREAD"}
-"""The reads whose result may be discarded, because sending them again changes nothing."""
+"""The reads that are safe to send twice. Such a read can be sent along with its marker check, and
+sent again if the check shows that the result may be stale."""
 _ANYWHERE = frozenset(_WITH_KEYS_ANYWHERE.split())
 """The commands whose keys are not located exactly. Every argument counts as a possible key."""
 
@@ -106,7 +112,8 @@ class CommandEffects(NamedTuple):
     flushes: bool = False
     """A command may remove the markers of earlier writes."""
     may_block: bool = False
-    """A command blocks, or is unknown."""
+    """A command is a write in `BLOCKING`, a flush, or unknown. Commands that block without writing,
+    such as XREAD and WAIT, do not count."""
     is_unrepeatable: bool = False
     """A command does more than read the keys that it names, so it must not be sent twice."""
 
@@ -186,7 +193,7 @@ def name_of(command: Command) -> str:
 def text(word: object) -> str:
     """Returns a word of a command or of an answer as text."""
     if isinstance(word, str):
-        return str.__str__(word)  # of an enum: its value
+        return str.__str__(word)  # For a member of an enum, `str()` may return its name.
     if isinstance(word, bytes | bytearray | memoryview):
         return bytes(word).decode("utf-8", "replace")
     return str(word)

@@ -637,6 +637,7 @@ async def _prepare_write(call: _Call, session: Session, peer: _PeerState) -> str
     origin = await history_of(seen.identity).origin(call.borrowed, place, peer.role)
     # A flush deletes the earlier markers, so the flush's marker has to replace all of them.
     at_least = 1 if call.effects.flushes else UNREPLACED_MAX
+    # A request that cannot have writes (`is_blank`) has no markers of its own to replace.
     for rule in call.written if session.earlier or not session.is_blank else ():
         find_markers = partial(redis_markers.find_markers, call.borrowed)
         await find_earlier_markers(session, rule, origin, seen, find_markers, at_least=at_least)

@@ -1,16 +1,20 @@
-"""Lets a page wait for work that leaves no marker, such as the update of a search index.
+"""Lets a request wait for background jobs that leave no marker, such as updates of a search index.
 
 Each job is a branch without a monitor. `Work.expected` registers the branch, `Work.performed`
-closes it in the worker, and `Work.awaited` waits for the close. The worker closes the branch only
-after the cluster knows the job's own writes, so the reader can wait for those too.
+closes it in the worker, and `Work.awaited` waits for the close. The worker first waits until the
+cluster knows the job's own writes (see `_report`), so the reader can wait for those too.
 
 A request may send several jobs, so a worker must know which branch is its own. The branch's id
-travels in the context's `zone` field, which every SDK and every queue passes on.
+travels in the context's `zone` field, a label for one part of a request, because every SDK and
+every queue passes that field on.
 
 A `Session` is the state of a request, and its `earlier` requests are those whose jobs it waits for
 too, such as the requests in a cookie. A *read without evidence* may be stale, and increments
 `rendezvous_reads_without_evidence_total`. A branch id contains its service's name and its creation
-time, which the module `horizon` extracts and compares.
+time. The module `horizon` serves here only to parse and compare such ids.
+
+`cluster_client.close_waiter` returns the process's `CloseWaiter`, the object that waits for
+branches to close. It also has the cluster's `client`, and remembers a recent `outage`.
 """
 
 from __future__ import annotations
@@ -53,8 +57,8 @@ NAME_LENGTH_MAX = 36
 """The longest name of a `Work`. A context's `zone` fits two branch ids with such names, or three
 with names of 15 characters."""
 REPORT_S = 2.0
-"""How long a worker waits for the close of its job, because its process may exit afterwards. The
-close then continues in the background."""
+"""How long a worker blocks while it reports a job as done, which closes the job's branch. The
+worker's process may exit afterwards. If it does not, the report continues in the background."""
 PATIENCE_S = 60.0
 """How long the background close waits for missing registrations before it logs an error."""
 PAUSE_S = 0.02
@@ -119,8 +123,8 @@ class Work:
             `service` of every rule.
         timeout: How many seconds a request waits for this work.
         on_timeout: What happens then. `"raise"`: `awaited` raises the error. `"proceed"`: it yields
-            False, and records a read without evidence. The jobs in a cookie or a token never cause
-            an error.
+            False, and records a read without evidence. Two cases always proceed: the jobs in a
+            cookie or a token, and a request whose `[[receive]]` rule has `on_timeout = "proceed"`.
 
     Raises:
         InvalidArgument: An argument is invalid, or the process is standalone.
@@ -181,10 +185,12 @@ class Work:
         branch_id = _ids.branch_id(self.name)
         spec = BranchSpec(self.name, branch_id=branch_id, monitored=False)
         client = cluster_client.close_waiter(is_async=False).client
+        # The branch is registered in the background. It is not urgent, as the sender does not wait.
         job = Registration(client, session, spec, is_urgent=False)
-        # Others may now write for this request, even if no context leaves: the worker may be a
-        # thread, which can outlive the request.
+        # `note_shared` records that others may now write for this request. That is so even if the
+        # context is never sent anywhere: the worker may be a thread that outlives the request.
         session.note_shared()
+        # The new job replaces any job of this `Work` in the zone. Jobs of other kinds stay.
         jobs = [*(one for one in _jobs_in(session) if not self._is_own(one)), branch_id]
         while len(",".join(jobs)) > NAME_BYTES_MAX:
             _log.error("Readers wait for %s in vain: one message has too many jobs", jobs.pop(0))
@@ -204,15 +210,17 @@ class Work:
         if session is None or not (jobs := list(filter(self._is_own, _jobs_in(session)))):
             return
         waiter = cluster_client.close_waiter(is_async=False)
+        # The close needs the job's writes registered, so `hurry` sends the pending batches now.
         background.hurry()
         call = partial(_report, waiter.client, session, jobs[0])
         branches = len(session.unacknowledged)
         report: Future[None] = reports.report(waiter.client, branches, call)
         if waiter.outage.is_known(session) or session.is_cluster_down:
+            # The cluster has recently failed to answer, so waiting would only delay the worker.
             return
         # Some workers end their process after each job, without waiting for threads.
         if is_async:
-            # A thread measures the timeout, which would never expire on a loop with a frozen clock.
+            # A thread measures the timeout, because a test may have stopped the event loop's clock.
             await asyncio.to_thread(wait, [report], REPORT_S)
         else:
             wait([report], REPORT_S)
@@ -226,6 +234,8 @@ class Work:
     async def _await(self, *, is_async: bool) -> AsyncGenerator[bool]:
         session = entered_session()
         if session is not None and observations.is_on():
+            # `rendezvous run --observe` only records what would happen. The record names no table
+            # (`name_data`), but has the caller's place in the code, which only this thread knows.
             observations.name_data("")
             self._observe(session, observations.place_for_later())
             session = None
@@ -243,12 +253,14 @@ class Work:
                 finding = Finding.STALE if _is_late(problem[0]) else Finding.UNKNOWN
                 observations.note(finding, self.name, place, str(problem[0]))
 
+        # A request that cannot have writes (`is_blank`) has no jobs of its own either.
         if session.earlier is not None or not session.is_blank:
             background.run_in_thread(cluster_client.close_waiter(is_async=False).client, check)
 
     async def _wait(self, session: Session, *, is_async: bool) -> bool:
         """Waits within the request's time budget. Returns whether all jobs have ended."""
         shared = read_state_of(session)
+        # All waits of a request for this `Work` share one timeout. The budget sums their time.
         budget = shared.other_budgets.setdefault(self.name, WaitBudget())
         began_s = clock.monotonic()
         deadline_s = began_s + self._timeout_s - budget.spent_s(began_s)
@@ -262,6 +274,7 @@ class Work:
             return True
         error, is_cookie = problem
         advice = LATE_JOB_ADVICE if _is_late(error) else f"The work is {self.name!r}"
+        # `session.proceeds` says that every read of this request fails open.
         if not (is_cookie or session.proceeds or self._on_timeout == "proceed"):
             error.add_note(advice)
             raise error
@@ -279,15 +292,17 @@ class Work:
         """Waits for the jobs of this request and of its earlier requests.
 
         Returns None if all have ended. Otherwise returns the first error, and whether that error
-        concerns a request from a cookie. Only such requests have a `patience_s`.
+        concerns a request from a cookie.
         """
         earlier = session.earlier
         for one in (session, *(earlier.sessions if earlier else ())):
+            # Only a cookie sets `earlier.patience_s`, so that field tells where a request is from.
             is_cookie = one is not session and bool(earlier and earlier.patience_s is not None)
             error = await self._wait_for(one, deadline_s, is_cookie=is_cookie, is_async=is_async)
             if error is not None:
                 return error, is_cookie
         if earlier is not None and earlier.is_cut_recently:
+            # The cookie was full or overwritten, and has lost requests whose jobs may still run.
             return VisibilityUnknown("the cookie does not name all recent requests"), True
         return None
 
@@ -300,14 +315,18 @@ class Work:
         is_async: bool,
     ) -> RendezvousError | None:
         """Waits for the jobs of one request. Returns None if all have ended, or else the error."""
+        # A request has no jobs if nobody else knows its id (`is_private`), and it has no writes
+        # other than its markers (`unnamed`).
         if request.is_private and not request.unnamed:
             return None
         own = _jobs_in(request)  # a worker must not wait for its own job
-        # A job that has failed must not delay each page for as long as the cookie lasts.
+        # A failed job must not delay each request for as long as the cookie lasts. So a cookie's
+        # open job that is older than `RECENT_S` is abandoned: it times out without a wait.
         old_ms = int((clock.time() - RECENT_S) * 1_000) if is_cookie else 0
         abandoned: list[str] = []
 
         def is_needed(job: str) -> bool:
+            # `covered` returns those of the ids that were created up to the given time.
             is_old = horizon.covered([job], horizon.as_digits(old_ms))
             abandoned.extend(is_old)
             return not is_old and job not in own
@@ -315,6 +334,8 @@ class Work:
         def selects(branch: BranchDescription) -> bool:
             return branch.service == self.name and is_needed(branch.branch_id)
 
+        # The cluster may not know the `unacknowledged` jobs yet, so the wait must require their
+        # registration. A placeholder stands for ids that did not fit into the context.
         named = [one for one in request.unacknowledged if self._is_own(one) or is_placeholder(one)]
         young = set(named).difference(own, horizon.covered(named, horizon.as_digits(old_ms)))
         try:
@@ -342,7 +363,10 @@ def _jobs_in(session: Session) -> list[str]:
 
 
 def _report(client: Client, session: Session, job: str, pause: Callable[[float], None]) -> None:
-    """Closes a job's branch once the cluster has registered that branch and the job's writes."""
+    """Closes a job's branch once the cluster has registered that branch and the job's writes.
+
+    It checks only the first `REQUIRED_BRANCHES_MAX` branches, the most that one call may name.
+    """
     deadline_s, problem = clock.monotonic() + PATIENCE_S, "some of its writes are not registered"
     pause_s = PAUSE_S
     while clock.monotonic() < deadline_s:
@@ -354,7 +378,7 @@ def _report(client: Client, session: Session, job: str, pause: Callable[[float],
                     return
         except RendezvousError as error:
             if evidence.is_temporary(error):
-                raise  # see `reports.report`
+                raise  # `reports.report` calls this function again when the cluster is back.
             problem = str(error)
         pause(pause_s)
         pause_s = min(1.5 * pause_s, REPORT_S)

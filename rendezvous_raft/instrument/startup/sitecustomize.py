@@ -28,7 +28,8 @@ listed, because many unrelated tools use them."""
 class Reminder:
     """Prints a warning at the first import of one of `LIBRARIES`. It finds no modules itself.
 
-    Other processes stay silent, because an application may capture all output of its tools.
+    A process that imports none of them prints nothing. It may be a tool that the application runs,
+    and a warning would end up in the output that the application captures.
     """
 
     def __init__(self, warning: str) -> None:
@@ -92,7 +93,7 @@ def stay_first() -> None:
 def instrument() -> None:
     """Instruments the process if it can import Rendezvous, and otherwise arranges a warning."""
     try:
-        import rendezvous_raft  # noqa: F401, PLC0415 - the import does it
+        import rendezvous_raft  # noqa: F401, PLC0415 - importing it instruments the process
     except ModuleNotFoundError as error:
         reminder = Reminder(
             f"rendezvous run: nothing is instrumented in {sys.executable}, so its writes are not"

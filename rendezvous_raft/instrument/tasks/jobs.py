@@ -266,6 +266,7 @@ def _learn(session: Session, end: RendezvousContext | None) -> None:
     """Merges a task's end context into a session. None: the task's writes are unknown."""
     if end is None:
         if session.is_lasting:
+            # `note_loss` makes the script's later reads cover the writes that it cannot name.
             session.note_loss(in_response=True)
         # If the request's id has never left (`is_private`), the task belongs to another request.
         elif not session.is_private:

@@ -58,9 +58,12 @@ class AsyncpgLink(Link):
 
     def address(self) -> Address:
         """Returns the address that the driver has chosen among those of its arguments."""
+        # `_addr` is the path of a Unix socket, or a host and a port.
         place, settings = self.connection._addr, self.connection._params
         host, port = place.rpartition("/.s.PGSQL.")[::2] if isinstance(place, str) else place[:2]
         standby = getattr(self.connection.get_settings(), "in_hot_standby", None)
+        # An address's `role` is no PostgreSQL role. It is all else that a query's result depends
+        # on.
         role = f"{settings.user} {settings.server_settings} {standby}"
         return Address(host, int(port), settings.database, role)
 
@@ -83,7 +86,8 @@ class AsyncpgLink(Link):
     async def run(self, text: str) -> Rows:
         """Runs an internal statement, bypassing the driver's statement cache and loggers."""
         protocol = self.connection._protocol
-        # COPY cannot run SHOW. An unnamed prepared statement leaves nothing behind on the server.
+        # Queries run within COPY (see below), but COPY cannot run SHOW. So SHOW uses an unnamed
+        # prepared statement, which leaves nothing behind on the server.
         if text.startswith("SHOW"):
             shown = await self.connection._get_statement(text, None, use_cache=False)
             return as_rows(await protocol.bind_execute(shown, (), "", 0, False, None))
@@ -107,6 +111,8 @@ class AsyncpgLink(Link):
 
         @asynccontextmanager
         async def clone(address: Address | None) -> AsyncGenerator[Link]:
+            # A connection to a given address may return rows to the application in a fallback, so
+            # it needs the application's record class.
             options = given | {"record_class": asyncpg.Record if address is None else records}
             if address is not None:
                 host, port = address.host or "localhost", address.port
@@ -127,17 +133,20 @@ class AsyncpgLink(Link):
         self.connection.terminate()
 
     def startup(self) -> Hashable:
-        """Returns the driver's configuration and its record class."""
+        """Returns what only a login can set: the driver's configuration and its record class."""
         return self.connection._config, self.connection._protocol.get_record_class()
 
     def options(self) -> Hashable:
-        """Returns the login's options, and the types that have custom codecs."""
+        """Returns what readers must have in common to share a primary connection.
+
+        That is `startup`, and the types that have custom codecs.
+        """
         return self.startup(), asyncpg_codecs.types_of(self.connection)
 
     async def copy_conversions(self, primary: Link) -> None:
         """Copies the custom codecs to a primary connection."""
         if await asyncpg_codecs.copy(self.connection, primary.connection):
-            primary.prepared = None  # The cached statements would keep the old codecs.
+            primary.prepared = None  # Its cached prepared statements would keep the old codecs.
 
     def fileno(self) -> int:
         """Returns the descriptor of the transport's socket."""
@@ -190,6 +199,8 @@ async def _prepare(
     statement = statements.describe(query, is_mysql=False)
     if statement.only_kind is not Kind.QUERY:
         if statement.only_kind is Kind.CHANGE and connection.is_in_transaction():
+            # Preparing a change takes the transaction's snapshot too. `tracked` returns
+            # Rendezvous's record of the connection, which keeps the time of that snapshot.
             owner.tracked(AsyncpgLink(connection)).state.note_snapshot()
         return await send()
     # Preparing runs none of the query's functions, so it needs no marker.
@@ -225,7 +236,8 @@ async def _call(
     link.returns_rows = returns_rows
     tracked = owner.tracked(link)
     if tracked.lock.locked():
-        # This is either a nested call of the driver, or a second task that the driver will refuse.
+        # While the driver runs (`is_in_call`), it accepts its own nested calls and refuses a second
+        # task. At other times within a `Call`, this hook must refuse that task.
         if tracked.is_in_call:
             return await send()
         raise asyncpg.InterfaceError("cannot perform operation: another operation is in progress")
@@ -238,13 +250,14 @@ async def _call(
 
 
 async def _connect(owner: SqlInstrumentor, original: Hook, /, **options: Any) -> Any:
-    """Connects. `log_in` retries if Rendezvous's own connections may have filled the server."""
+    """Connects. `log_in` retries if Rendezvous may have used up the server's connection limit."""
 
     def parse() -> dict[str, Any]:
         url = urlsplit(options.get("dsn") or "")
         given = {name: options[name] for name in ("host", "port") if options.get(name)}
         return {"host": url.hostname, "port": url.port, **dict(parse_qsl(url.query)), **given}
 
+    # `servers` is a function that returns the addresses in the arguments.
     servers = named_in(parse, is_mysql=False)
     return await log_in(owner, partial(original, **options), servers, is_async=True)
 

@@ -7,6 +7,9 @@ primary's rows replaces the driver's cursor inside it.
 
 The module also turns each entry of `DATABASES` into a factory, with which Rendezvous opens its
 connections to primaries. A `Link` wraps a connection in the interface that all drivers share.
+
+`MapperFactory` is the base class of such factories for ORMs. `owner` is the SQL instrumentor that
+has installed the hook.
 """
 
 from __future__ import annotations
@@ -59,9 +62,11 @@ class _Database(MapperFactory):
 
     def __init__(self, database: Any) -> None:
         super().__init__(is_mysql=database.vendor == "mysql", is_async=False)
+        # The class is the `DatabaseWrapper` of the database's backend.
         self._kind, self._alias = database.__class__, database.alias
         self.settings = database.settings_dict
-        # A backend that overrides `close` may pool its connections, and still need them.
+        # A backend that overrides `close` or `_close` may take its connections from a pool.
+        # Rendezvous would never return them to that pool, so it does not use such a backend.
         ends = (getattr(self._kind, name) for name in ("close", "_close"))
         self.is_usable = all(one.__module__.startswith("django.") for one in ends)
 
@@ -78,6 +83,7 @@ class _Database(MapperFactory):
             settings |= {"HOST": address.host, "PORT": address.port, "NAME": address.database}
             for name in ("host", "port", "unix_socket", "database", "db"):
                 options.pop(name, None)
+            # `redirected` also overrides libpq's other options that choose a server.
             options = options if self.is_mysql else redirected(options, address)
         database = self._kind(settings | {"OPTIONS": options}, self._alias)
         connection = database.get_new_connection(database.get_connection_params())
@@ -103,6 +109,8 @@ def _note_factory(owner: SqlInstrumentor, database: Any) -> None:
         if link := link_to(database.connection, owner.libraries):
             known = _factory_of(database.alias) if database.alias in connections else None
             is_known = known is not None and known.settings is database.settings_dict
+            # The factory enters the connection in `made_by`, which maps connections to factories.
+            # The server is then remembered as a possible primary.
             (known if known and is_known else _Database(database)).note(link)
             owner.primaries.note(link)
 
@@ -110,12 +118,14 @@ def _note_factory(owner: SqlInstrumentor, database: Any) -> None:
 def _execute(
     owner: SqlInstrumentor, original: Hook, cursor: Any, sql: Any, params: Any, *rest: Any
 ) -> Any:
-    # If the previous query fell back, the driver's cursor has to be restored.
+    # If the previous query fell back, the driver's cursor (`own`) has to be restored.
     if type(cursor.cursor) is FallbackCursor:
         cursor.cursor = cursor.cursor.own
     database = cursor.db
     if database.vendor in _VENDORS and database.connection not in made_by:
         _note_factory(owner, database)
+    # If one `CursorWrapper` wraps another, this hook runs again for the inner one, which has the
+    # driver's cursor. Only that call may fall back.
     if (
         may_fall_back(owner, database.connection)
         and isinstance(sql, str)

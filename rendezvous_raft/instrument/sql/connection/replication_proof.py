@@ -7,26 +7,30 @@ A read must never get another database's rows. For example, a shard is split by 
 its primary. Both shards then have the same tables, ids and old markers, but the new shard's replica
 must not fall back to the old primary.
 
-A dump, a disk image and a promoted standby inherit every id of their original, and so do their own
-replicas. An address proves nothing either. So the proof has two layers.
+A *copy* is a server that began with another server's data but does not follow that server: a
+restored dump, a disk image or a promoted standby. A copy inherits the ids of its original, and so
+do the copy's replicas. An address proves nothing either. So the proof has two layers.
 
 The first layer is the state of the replication, as far as the servers show it. A fallback is
 forbidden if the replica has *another history*: changes that the primary never had. A fallback is
 allowed in these cases:
 
-- PostgreSQL: the standby has received the log up to the very byte at which the primary has just
-  stood, or which the primary lists for one of its standbys. A standby whose replay is paused or
-  delayed still receives. A logical subscriber has its own tables and rights, and never qualifies.
-- MySQL: the replica names the primary as its source. In MariaDB, a user who may not ask for that
-  can still see that the replica is running, and has only the primary's transactions.
+- PostgreSQL: the two servers have a *common position* in the write-ahead log. Either the standby's
+  received position equals one that the primary has recently reported. Or, between two queries, the
+  standby passes the primary's current position or one that the primary lists for its standbys. A
+  standby whose replay is paused or delayed still receives the log. A logical subscriber has its own
+  tables and rights, and never qualifies.
+- MySQL: SHOW REPLICA STATUS names the primary as the source. If a MariaDB user lacks the privilege
+  for that statement, it is enough that replication is running and has applied only the primary's
+  transactions.
 
 Managed servers hide that state. If the first layer gives no answer, the second layer compares
 markers, which needs no privilege. It allows a fallback if the reader's server is read-only, the
 primary has the replica's newest marker, and one of these conditions holds:
 
 - The rules name the two servers as a pair.
-- A marker that this process has written on the primary has arrived. A recent copy has that marker
-  too, so the caller also makes sure that no other server could be the source.
+- The replica has a marker that this process has written on the primary. A recent copy has that
+  marker too, so the caller also makes sure that no other server could be the source.
 
 Neither condition overrules a sign of a copy. In PostgreSQL, the signs are another system
 identifier, a later timeline and another OID of the marker table. In MySQL, the sign is that the
@@ -59,17 +63,17 @@ PROOF_S = 5.0
 """How long a common position counts as proof while the standby receives more. Busy servers rarely
 show the same position, but a standby can get another primary, so the time is short."""
 SHARED_S = 1.0
-"""How long the requests of a process share a proof. A proof for each request would cost the primary
-more than most queries do."""
+"""How long the requests of a process reuse a successful proof. A proof for each request would cost
+the primary more than most queries do."""
 RENEWAL_SHARE = 0.5
-"""For this last part of `PROOF_S`, a process asks the primary often, to find a common position. If
-the proof ran out, reads of a busy, distant standby could time out before the next one."""
+"""The fraction of `PROOF_S`, at its end, in which a process asks the primary more often for a
+common position. If the proof expired, reads of a busy, distant standby could time out."""
 POSITIONS_MAX = 256
 """The recent positions of a primary that a process remembers. A distant standby reaches a position
 only later, and the limit bounds the memory."""
 KEPT_S = (horizon.AGE_MS - horizon.STEP_MS) // 1_000
-"""The age up to which no marker is deleted. If a server lacks a younger marker of the replica, it
-is not that replica's primary."""
+"""The age up to which no marker is deleted: the age at which writers delete markers (`AGE_MS`),
+less a margin. A server that lacks a younger marker of the replica is not that replica's primary."""
 NAME_THE_PAIR = "If it is the replica's primary, name both servers in the rule's `pairs`"
 _OTHER_HISTORY = "the replica has another history. Give a copy its own rule"
 _NO_PRIMARY = "it is no primary"
@@ -94,9 +98,9 @@ class Position(NamedTuple):
     """Where a server of PostgreSQL stands in its history."""
 
     data: str
-    """The system identifier and the database."""
+    """Identifies the server's data, as `<system identifier>/<database name>`."""
     process: str
-    """Changes when the server restarts."""
+    """The start time of the server's main process, which changes with each restart."""
     receiver: str
     """The process with which a standby receives the log. Empty: it is not connected."""
     timeline: int
@@ -133,12 +137,14 @@ class StandbyProof:
     proof nears its end, so that the process gets more chances to renew the proof."""
 
     def has_seen(self, lsn: int) -> bool:
-        """Returns whether the primary has recently stood at a position."""
+        """Returns whether the primary has recently reported this log position."""
         return any(one.lsn == lsn for one in list(self._recent))
 
     def renew(self, standby: Position, now_s: float) -> None:
-        """Extends a proof if the standby stands where its primary has stood. It asks no server."""
+        """Extends a proof if the primary has reported the standby's position. Asks no server."""
         last = self._accepted
+        # The first four fields show that the standby has the same data and timeline as before, and
+        # has neither restarted nor reconnected.
         if last is not None and last[:4] == standby[:4] and self.has_seen(standby.lsn):
             self._accepted, self._until_s = standby, now_s + PROOF_S
 
@@ -154,7 +160,7 @@ class StandbyProof:
         )
 
     def holds(self, before: Position, primary: Position, after: Position, now_s: float) -> bool:
-        """Returns whether the positions prove that the standby follows the primary.
+        """Records the positions, and returns whether they prove that the standby follows.
 
         The standby has reported `before` and `after`, and the primary has reported in between.
 
@@ -183,16 +189,22 @@ class StandbyProof:
             self._accepted, self._until_s = after, now_s + PROOF_S
         elif (last := self._accepted) is not None:
             is_recent = now_s < self._until_s and after.receiver == last.receiver
-            # A standby that has received nothing since has no other primary either.
+            # An expired proof stays valid while the standby receives nothing, because the standby
+            # then cannot have another primary's changes.
             self._accepted = after if is_recent or after.lsn == last.lsn else None
             if after.lsn != last.lsn:
+                # Requests reuse this result until the renewal is due, and only briefly after that.
                 calm_s = self._until_s - RENEWAL_SHARE * PROOF_S - now_s
                 self.shared_s = min(max(calm_s, SHARED_S / 20), SHARED_S)
         return self._accepted is not None
 
 
 class Replica(ABC):
-    """A replica, as one connection shows it."""
+    """A replica, as one connection shows it.
+
+    `InternalStatements` runs Rendezvous's own queries on that connection. Each subclass has a
+    constructor `on`, which queries the server and returns None if the server is no replica.
+    """
 
     identity: Hashable
     """Changes when the server may follow another primary."""
@@ -229,6 +241,7 @@ class Replica(ABC):
         """Returns which of the replica's markers a primary must have. None: they are unreadable."""
         dialect, table = self._internal.dialect, self._table
         database = "''" if dialect.is_mysql else _DATABASE.format(table.replace("'", "''"))
+        # `is_plain` accepts only ids that are safe within an SQL literal.
         own = literals(next(batches(filter(is_plain, reversed(written))), [""]))
         rows = await self._internal.ask(_MARKERS.format(table=table, database=database, own=own))
         if not (rows and all(map(is_plain, rows[0][1:]))):
@@ -243,6 +256,7 @@ class Replica(ABC):
 
     async def _ask_as_primary(self, ask_primary: Ask, columns: str) -> Sequence[str]:
         """Returns the values of these columns. Raises `NotItsPrimary` unless a primary answers."""
+        # `is_read_only` is the text of a SELECT, whose one column is "0" on a primary.
         rows = await ask_primary(f"{self._internal.dialect.is_read_only}, {columns}")
         if not rows:
             raise NotItsPrimary("it does not show its markers")
@@ -271,6 +285,7 @@ class _Markers(NamedTuple):
 async def as_replica(internal: InternalStatements, rule: Rule) -> Replica | None:
     """Returns what a server says about its replication. None: it is no replica."""
     kind = _MysqlReplica if internal.dialect.is_mysql else _Standby
+    # `facts` describes the database, and tells which schema has the rule's marker table.
     return await kind.on(internal, (await internal.facts()).schema(rule))
 
 
@@ -282,6 +297,7 @@ def is_named(rule: Rule, *, primary: Address, replica: Address) -> bool:
 def is_named_as_replica(rule: Rule, server: Address) -> bool:
     """Returns whether a rule names a server as a replica, and never as a primary."""
     (place,) = _plain(f"{server.host}:{server.port}")
+    # A pair is (primary, replica), so the server must appear only at index 1.
     return {pair.index(place) for pair in _pairs_of(rule) if place in pair} == {1}
 
 
@@ -307,6 +323,8 @@ def allowed_by_pairs(
     if not (own := lineage(replica)):
         return list(servers)
     is_strict = is_mysql and any(is_named(rule, primary=one, replica=replica) for one in servers)
+    # A server passes if its lineage meets the replica's, or if no pair names the server and MySQL's
+    # exception does not apply.
     return [one for one in servers if own & (theirs := lineage(one)) or not (theirs or is_strict)]
 
 
@@ -315,6 +333,7 @@ def _pairs_of(rule: Rule) -> list[list[str]]:
 
 
 def _plain(*places: str) -> list[str]:
+    """Returns each `host:port` in a comparable form: lower case, without IPv6 brackets."""
     return [one.replace("[", "").replace("]", "").lower() for one in places]
 
 
@@ -327,6 +346,7 @@ class _Standby(Replica):
         try:
             one = self.position = await _position(internal.ask_if_allowed, _OF_STANDBY)
         except NotItsPrimary:
+            # The server is not in recovery, so it is no standby.
             return None
         if one is not None:
             self.identity = one.data, one.process, one.receiver, one.timeline
@@ -355,6 +375,7 @@ class _Standby(Replica):
             (system, timeline), (their_system, their_timeline) = own[0], theirs[0]
             if system != their_system or int(timeline) > int(their_timeline):
                 raise NotItsPrimary(_OTHER_HISTORY)
+        # The state of the replication has given no answer, so the markers decide.
         proof.shared_s = SHARED_S
         if (markers := await self._read_markers(written)) is None:
             return ProofResult.UNKNOWN
@@ -408,16 +429,18 @@ class _MysqlReplica(Replica):
         await self._check_filters()
         if not (is_source or _is_on(self._variables, "read_only", "innodb_read_only")):
             raise NotItsPrimary("the replica takes writes. Set its `read_only`")
-        # A copy may have kept the original's `server_id`, but the original lacks its new markers.
         proof.shared_s = SHARED_S
+        # The markers are compared even if `is_source`, and a difference raises. A copy may have
+        # kept the original's `server_id`, but the original lacks the copy's new markers.
         result = markers.result(values, is_named=is_named) if markers else ProofResult.UNKNOWN
         return ProofResult.FOLLOWS if is_source else result
 
     def _has_source(self, server_id: str, uuid: str, written: dict[str, int]) -> bool:
         """Returns whether the state of the replication shows that a server is the source.
 
-        The arguments describe that server, and `written` has its `_gtids`. False leaves the
-        question to the markers. Raises `NotItsPrimary` if the server cannot be the source.
+        The arguments describe that server, with its transactions as `_gtids` returns them. `uuid`
+        is empty in MariaDB. False leaves the question to the markers. Raises `NotItsPrimary` if the
+        server cannot be the source.
         """
         for row in self._sources:
             if row[_SOURCE_ID] != server_id or (uuid and uuid != row[_SOURCE_UUID]):
@@ -429,9 +452,13 @@ class _MysqlReplica(Replica):
         if written and not (applied or self._sources or self._is_running or has_other_feed):
             raise NotItsPrimary(_OTHER_HISTORY)  # It has never replicated, as a restored dump.
         from_there = [one for one in applied if not uuid and one.endswith(f"-{server_id}")]
+        # The replica must have no transaction that the server lacks. If SHOW REPLICA STATUS has
+        # named the server, only the transactions with its MariaDB `server_id` are compared.
         for one in from_there if self._sources else applied:
             if one != uuid and applied[one] > written.get(one, 0):
                 raise NotItsPrimary(_OTHER_HISTORY)
+        # Without that status, a running MariaDB replica qualifies if every transaction that it has
+        # applied came from the server.
         return bool(self._sources) or (self._is_running and 0 < len(from_there) == len(applied))
 
     async def _check_filters(self) -> None:
@@ -478,7 +505,8 @@ _MARKERS = f"""SELECT {{database}},
   COALESCE((SELECT MIN(branch_id) FROM {{table}}
     WHERE branch_id IN ({{own}}) AND {_IS_KEPT}), '')"""
 """Returns four values of a replica: `_DATABASE` (empty in MySQL), the *origin* row that identifies
-its data, its newest marker, and one of this process's markers if any has arrived."""
+its data, its newest marker, and one of this process's markers if it has any. Rows whose id begins
+with `horizon.NOTE`, such as the origin row, are bookkeeping and not markers."""
 _DATABASE = "CONCAT(current_database(), '/', '{}'::regclass::oid)"
 """Returns the database's name and the marker table's OID. A standby has the same OIDs as its
 primary, but a restored dump assigns new ones."""
@@ -494,7 +522,7 @@ SELECT {system} || '/' || current_database(), extract(epoch FROM pg_postmaster_s
   {{receiver}}, {history}, ({{lsn}} - '0/0')::text, {{standbys}}, {signs}
 WHERE {{condition}}"""
 """Returns the fields of a `Position`, once `_OF_STANDBY` or `_OF_PRIMARY` is filled in. A server
-with the other role returns no row."""
+with the other role returns no row. `signs` stands for the fields `time_s` and `has_standbys`."""
 _POSITIONS = (
     _POSITION.format(
         system="(pg_control_system()).system_identifier",
@@ -550,7 +578,11 @@ _SYSTEM_DATABASES = {"information_schema", "innodb_memcache", "mysql", "performa
 
 
 async def _position(ask: Ask, parts: dict[str, str]) -> Position | None:
-    """Returns None if the server does not say. Raises `NotItsPrimary` if it has the other role."""
+    """Returns a server's position, or None if the server refuses the queries.
+
+    Raises `NotItsPrimary` if the server lacks the role that `parts` expects. The message fits only
+    `_OF_PRIMARY`: with `_OF_STANDBY`, the error means that the server is no standby.
+    """
     for query in _POSITIONS:
         if rows := await ask(query.format_map(parts)):
             data, process, receiver, timeline, checkpoint_s, lsn, listed, time_s, sends = rows[0]
@@ -580,7 +612,11 @@ def _applied(variables: dict[str, str]) -> dict[str, int]:
 
 
 def _gtids(text: str | None) -> dict[str, int]:
-    """Returns the number for each `domain-server` of MariaDB, or 1 for each UUID of MySQL."""
+    """Parses a set of global transaction ids (GTIDs) into an entry for each server that wrote.
+
+    In MariaDB, `<domain>-<server id>` maps to its last sequence number. In MySQL, each server's
+    UUID maps to 1, because only the presence of a UUID is compared.
+    """
     if writers := re.findall(r"([\w-]{36}):", text or ""):
         return dict.fromkeys(writers, 1)
     return {writer: int(number) for writer, number in re.findall(r"(\d+-\d+)-(\d+)", text or "")}

@@ -64,7 +64,7 @@ class Dialect:
     is_mysql: bool
     quote: str
     on_duplicate: str
-    """The clause with which inserting a marker again has no effect (V10)."""
+    """The clause with which inserting a marker again has no effect."""
     facts: tuple[str, ...]
     """Alternative queries for `DatabaseFacts`, of which the first that works is used. They return a
     row for each marker table, or one row if there is none. The columns are the origin, the server's

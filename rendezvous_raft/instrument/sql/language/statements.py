@@ -24,8 +24,9 @@ add nearly half to the CPU time of a short query."""
 CACHED_CHARACTERS_MAX = 4_096
 """A longer statement is not cached, which bounds the memory of each entry."""
 HIDDEN = "?"
-"""Stands for state of a connection whose name the text does not show. Such state cannot be copied
-to the primary, so the connection's reads cannot fall back."""
+"""Stands in `Statement.variables` for connection state that the scanner cannot name, as after
+`set_config($1, ...)`. Such state cannot be copied to the primary, so the connection's reads cannot
+fall back."""
 
 
 class Kind(Enum):
@@ -51,7 +52,8 @@ class Kind(Enum):
     MAINTENANCE = auto()
     """Changes no data, but MySQL may commit before it."""
     SETTING = auto()
-    """Concerns neither the data nor the end of the transaction."""
+    """Any other known statement, such as SET, FETCH or KILL. It needs no wait and no marker, and
+    does not end the transaction."""
 
     __hash__ = object.__hash__  # `Enum.__hash__` is Python code, which slows set lookups.
 
@@ -65,7 +67,8 @@ class Statement:
 
     kinds: tuple[Kind, ...]
     reads: bool = False
-    """Whether it returns rows of tables, other than those that it changes."""
+    """Whether it may read tables, and so may have to wait. A change counts only if it selects from
+    a table, as INSERT ... SELECT does."""
     words: frozenset[str] = frozenset()
     """Its keywords and names, in lower case unless PostgreSQL has them in quotes."""
     calls: frozenset[str] = frozenset()
@@ -73,15 +76,17 @@ class Statement:
     sets_isolation: bool = False
     """Whether it may change an isolation level."""
     subject: str = ""
-    """The database of USE, or the id of a prepared transaction."""
+    """What the statement acts on: the database of USE, or the id of a prepared transaction."""
     variables: frozenset[str] = frozenset()
-    """The custom variables that it may set or read, or `HIDDEN`. The server does not list them."""
+    """The custom variables that it may set or read, such as `app.tenant`, or `HIDDEN`. A fallback
+    must copy them to the primary, and no query can list their names."""
     is_plain_query: bool = False
-    """Whether it is one query that can do nothing but read."""
+    """Whether it is one query that has no `calls` and changes no setting, and so writes no data. It
+    may still lock rows, as SELECT ... FOR UPDATE does."""
     is_temporary: bool = False
     """Whether it is one statement that creates or drops a temporary object."""
     keeps_state: bool = False
-    """Whether it is a query that uses a lock, a cursor or a variable of its connection."""
+    """Whether it is a query that is tied to its connection by a lock, a cursor or a variable."""
 
     @property
     def only_kind(self) -> Kind | None:
@@ -100,7 +105,10 @@ UNKNOWN = Statement((Kind.UNKNOWN,), reads=True)
 
 
 def second_phase(end: Statement, xid: object) -> Statement:
-    """Returns the second phase for the transaction `xid`, or for the connection's own if None."""
+    """Returns the statement that ends a prepared transaction as `end`, COMMIT or ROLLBACK, says.
+
+    `xid` is the transaction's id, or None for the connection's own transaction.
+    """
     kind = Kind.COMMIT_PREPARED if end is COMMIT else Kind.ROLLBACK_PREPARED
     return Statement((kind,), subject="" if xid is None else f"'{xid}'")
 
@@ -119,7 +127,8 @@ def describe(text: str, *, is_mysql: bool) -> Statement:
 def skim(text: str, *, is_mysql: bool) -> Statement:
     """Returns only what the text does to a transaction, which is enough outside of a request.
 
-    Unlike `describe`, it does not scan a plain statement, such as a long INSERT of a bulk load.
+    Unlike `describe`, it usually judges a single SELECT, INSERT, UPDATE or DELETE by its first
+    word. That saves scanning the long statements of a bulk load.
     """
     is_simple = ";" not in text and "_isolation" not in text and "set_config" not in text
     is_simple &= not (is_mysql and (":=" in text or " @" in text))
@@ -180,6 +189,7 @@ _PHRASES = {
     ("drop", "prepare"): Kind.SETTING,
     ("xa", "start"): Kind.BEGIN,
     ("xa", "begin"): Kind.BEGIN,
+    # MySQL accepts no write after XA END. So XA END ends the work, and XA PREPARE adds nothing.
     ("xa", "end"): Kind.PREPARE,
     ("xa", "prepare"): Kind.SETTING,
     ("xa", "recover"): Kind.SETTING,
@@ -196,12 +206,13 @@ _HARMLESS = _set(
     " pg_advisory_unlock_all round row_count row_number set_config substring sum trim upper version"
 )
 """Keywords and built-in functions that precede a parenthesis, and cannot write. A query that calls
-nothing else needs no catalog, and can take the fast path."""
+nothing else is known not to write, without a lookup in the server's catalog."""
 _HARMLESS_IN_MYSQL = _HARMLESS | _set(
     "concat_ws connection_id convert date_add date_format date_sub floor group_concat if ifnull"
     " isnull json_extract json_unquote left match against replace right unix_timestamp uuid"
 )
 
+# These match text within the quote character {0}, without and with backslash escapes.
 _TEXT = r"{0}(?:[^{0}]++|{0}{0})*+{0}"
 _ESCAPED = r"{0}(?:[^{0}\\]++|\\.|{0}{0})*+{0}"
 
@@ -357,6 +368,7 @@ def _kind_of(part: list[str], *, is_mysql: bool) -> Kind:
     elif kind is Kind.ROLLBACK and "to" in part:
         kind = Kind.SETTING
     elif kind is Kind.DEFINITION and {"temporary", "temp"} & set(part[1:4]):
+        # MySQL does not commit around CREATE or DROP TEMPORARY, as it does for a `DEFINITION`.
         kind = Kind.UNKNOWN if verb in {"create", "drop"} and second != "table" else kind
     elif is_mysql and verb in {"lock", "unlock"} and second.startswith("table"):
         kind = Kind.LOCK_TABLES if verb == "lock" else Kind.UNLOCK_TABLES
