@@ -176,17 +176,17 @@ def _track_outside() -> None:
 def _instrument_once(file: Path, name: str, entries: Any) -> Callable[[], None]:
     """Returns a function that instruments the libraries of a table when it is first called."""
     # The first call takes this lock and never releases it, so all other calls return.
-    is_called = Lock()
+    first_call = Lock()
 
     def instrument() -> None:
-        if not is_called.acquire(blocking=False):
+        if not first_call.acquire(blocking=False):
             return
         try:
-            kind, rules = _load_table(file, name, entries, os.environ)
+            patcher_type, rules = _load_table(file, name, entries, os.environ)
         except _Unloadable as error:
             versions.warn_once(_DRIVERS[name], error.args[0])
             return
-        patcher = kind(rules)
+        patcher = patcher_type(rules)
         try:
             patcher.instrument()
         except Exception as error:  # noqa: BLE001 - it would fail an import of the application
@@ -228,18 +228,18 @@ def _load_table(
 ) -> tuple[type[Patcher], list[Any]]:
     """Imports the instrumentor of a table, and returns it with the table's checked rules."""
     others = {entry.name: entry.value for entry in entry_points(group=GROUP)}
-    places = others | {known: place for known, (place, _) in INSTRUMENTORS.items()}
+    import_paths = others | {known: place for known, (place, _) in INSTRUMENTORS.items()}
     place = f"{file}: {name}"
-    if name not in places:
-        known = ", ".join(f"[[{known}]]" for known in sorted(places))
-        advice = inputs.suggestion(name, [*places, *SWITCHES])
+    if name not in import_paths:
+        known = ", ".join(f"[[{known}]]" for known in sorted(import_paths))
+        advice = inputs.suggestion(name, [*import_paths, *SWITCHES])
         raise InvalidArgument.for_field(place, f"is unknown; there is {known}{advice}")
     if not isinstance(entries, list) or not all(isinstance(one, dict) for one in entries):
         raise InvalidArgument.for_field(place, f"must be written as [[{name}]]")
     try:
         if name in _DRIVERS:
             versions.check_version(_DRIVERS[name])
-        kind: type[Patcher] = resolve_name(places[name])
+        patcher_type: type[Patcher] = resolve_name(import_paths[name])
     except Exception as error:
         if name in _DRIVERS and versions.installed_version(_DRIVERS[name]):
             raise _Unloadable(error) from error
@@ -252,8 +252,8 @@ def _load_table(
     standalone = inputs.is_switched_on(inputs.PREFIX + "STANDALONE", environ)
     for number, entry in enumerate(entries, 1):
         try:
-            rules.append(kind.rule_type(**_arguments(kind.rule_type, entry)))
-            if check := getattr(kind, "check_rule", None):
+            rules.append(patcher_type.rule_type(**_arguments(patcher_type.rule_type, entry)))
+            if check := getattr(patcher_type, "check_rule", None):
                 check(rules[-1], standalone=standalone)
         except (InvalidArgument, TypeError, ValueError) as error:
             # A TypeError names a field that is missing or unknown.
@@ -264,7 +264,7 @@ def _load_table(
         # stop an application that works.
         if getattr(rules[-1], "service", None) == "":
             _log.warning(_NO_SERVICE, file, number, name)
-    return kind, rules
+    return patcher_type, rules
 
 
 def _arguments(rule_type: type, entry: Mapping[str, Any]) -> dict[str, Any]:

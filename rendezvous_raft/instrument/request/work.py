@@ -319,7 +319,7 @@ class Work:
         # other than its markers (`unnamed`).
         if request.is_private and not request.unnamed:
             return None
-        own = _jobs_in(request)  # a worker must not wait for its own job
+        current_jobs = _jobs_in(request)  # a worker must not wait for its own job
         # A failed job must not delay each request for as long as the cookie lasts. So a cookie's
         # open job that is older than `RECENT_S` is abandoned: it times out without a wait.
         old_ms = int((clock.time() - RECENT_S) * 1_000) if is_cookie else 0
@@ -327,20 +327,24 @@ class Work:
 
         def is_needed(job: str) -> bool:
             # `covered` returns those of the ids that were created up to the given time.
-            is_old = horizon.covered([job], horizon.as_digits(old_ms))
-            abandoned.extend(is_old)
-            return not is_old and job not in own
+            old_jobs = horizon.covered([job], horizon.as_digits(old_ms))
+            abandoned.extend(old_jobs)
+            return not old_jobs and job not in current_jobs
 
         def selects(branch: BranchDescription) -> bool:
             return branch.service == self.name and is_needed(branch.branch_id)
 
         # The cluster may not know the `unacknowledged` jobs yet, so the wait must require their
         # registration. A placeholder stands for ids that did not fit into the context.
-        named = [one for one in request.unacknowledged if self._is_own(one) or is_placeholder(one)]
-        young = set(named).difference(own, horizon.covered(named, horizon.as_digits(old_ms)))
+        pending = [
+            one for one in request.unacknowledged if self._is_own(one) or is_placeholder(one)
+        ]
+        required = set(pending).difference(
+            current_jobs, horizon.covered(pending, horizon.as_digits(old_ms))
+        )
         try:
             waiter = cluster_client.close_waiter(is_async=is_async)
-            await waiter.wait(request, young, selects, deadline_s - clock.monotonic())
+            await waiter.wait(request, required, selects, deadline_s - clock.monotonic())
         except RendezvousError as error:
             return error
         if not abandoned:

@@ -67,8 +67,8 @@ class _Database(MapperFactory):
         self.settings = database.settings_dict
         # A backend that overrides `close` or `_close` may take its connections from a pool.
         # Rendezvous would never return them to that pool, so it does not use such a backend.
-        ends = (getattr(self._kind, name) for name in ("close", "_close"))
-        self.is_usable = all(one.__module__.startswith("django.") for one in ends)
+        close_methods = (getattr(self._kind, name) for name in ("close", "_close"))
+        self.is_usable = all(one.__module__.startswith("django.") for one in close_methods)
 
     def options(self) -> dict[str, Any]:
         names = {"host": "HOST", "port": "PORT", "db": "NAME", "user": "USER"}

@@ -194,8 +194,8 @@ class StandbyProof:
             self._accepted = after if is_recent or after.lsn == last.lsn else None
             if after.lsn != last.lsn:
                 # Requests reuse this result until the renewal is due, and only briefly after that.
-                calm_s = self._until_s - RENEWAL_SHARE * PROOF_S - now_s
-                self.shared_s = min(max(calm_s, SHARED_S / 20), SHARED_S)
+                until_renewal_s = self._until_s - RENEWAL_SHARE * PROOF_S - now_s
+                self.shared_s = min(max(until_renewal_s, SHARED_S / 20), SHARED_S)
         return self._accepted is not None
 
 
@@ -242,8 +242,10 @@ class Replica(ABC):
         dialect, table = self._internal.dialect, self._table
         database = "''" if dialect.is_mysql else _DATABASE.format(table.replace("'", "''"))
         # `is_plain` accepts only ids that are safe within an SQL literal.
-        own = literals(next(batches(filter(is_plain, reversed(written))), [""]))
-        rows = await self._internal.ask(_MARKERS.format(table=table, database=database, own=own))
+        written_ids = literals(next(batches(filter(is_plain, reversed(written))), [""]))
+        rows = await self._internal.ask(
+            _MARKERS.format(table=table, database=database, own=written_ids)
+        )
         if not (rows and all(map(is_plain, rows[0][1:]))):
             return None
         name, origin, self._newest, arrived = rows[0]
@@ -320,12 +322,16 @@ def allowed_by_pairs(
             found |= more
         return found
 
-    if not (own := lineage(replica)):
+    if not (of_replica := lineage(replica)):
         return list(servers)
     is_strict = is_mysql and any(is_named(rule, primary=one, replica=replica) for one in servers)
     # A server passes if its lineage meets the replica's, or if no pair names the server and MySQL's
     # exception does not apply.
-    return [one for one in servers if own & (theirs := lineage(one)) or not (theirs or is_strict)]
+    return [
+        one
+        for one in servers
+        if of_replica & (of_server := lineage(one)) or not (of_server or is_strict)
+    ]
 
 
 def _pairs_of(rule: Rule) -> list[list[str]]:
@@ -369,10 +375,10 @@ class _Standby(Replica):
             if after is None or proof.has_other_source(after, primary):
                 self.remedy = "The replica seems to receive its log from another server"
                 return ProofResult.UNKNOWN
-        elif (own := await self._internal.ask_if_allowed(_HISTORY)) and (
-            theirs := await ask_primary(_HISTORY)
+        elif (of_standby := await self._internal.ask_if_allowed(_HISTORY)) and (
+            of_primary := await ask_primary(_HISTORY)
         ):
-            (system, timeline), (their_system, their_timeline) = own[0], theirs[0]
+            (system, timeline), (their_system, their_timeline) = of_standby[0], of_primary[0]
             if system != their_system or int(timeline) > int(their_timeline):
                 raise NotItsPrimary(_OTHER_HISTORY)
         # The state of the replication has given no answer, so the markers decide.
@@ -435,7 +441,7 @@ class _MysqlReplica(Replica):
         result = markers.result(values, is_named=is_named) if markers else ProofResult.UNKNOWN
         return ProofResult.FOLLOWS if is_source else result
 
-    def _has_source(self, server_id: str, uuid: str, written: dict[str, int]) -> bool:
+    def _has_source(self, server_id: str, uuid: str, server_gtids: dict[str, int]) -> bool:
         """Returns whether the state of the replication shows that a server is the source.
 
         The arguments describe that server, with its transactions as `_gtids` returns them. `uuid`
@@ -449,17 +455,17 @@ class _MysqlReplica(Replica):
                 )
         applied = _applied(self._variables)
         has_other_feed = _is_on(self._variables, "innodb_read_only", "wsrep_on")  # Aurora, Galera
-        if written and not (applied or self._sources or self._is_running or has_other_feed):
+        if server_gtids and not (applied or self._sources or self._is_running or has_other_feed):
             raise NotItsPrimary(_OTHER_HISTORY)  # It has never replicated, as a restored dump.
-        from_there = [one for one in applied if not uuid and one.endswith(f"-{server_id}")]
+        from_server = [one for one in applied if not uuid and one.endswith(f"-{server_id}")]
         # The replica must have no transaction that the server lacks. If SHOW REPLICA STATUS has
         # named the server, only the transactions with its MariaDB `server_id` are compared.
-        for one in from_there if self._sources else applied:
-            if one != uuid and applied[one] > written.get(one, 0):
+        for one in from_server if self._sources else applied:
+            if one != uuid and applied[one] > server_gtids.get(one, 0):
                 raise NotItsPrimary(_OTHER_HISTORY)
         # Without that status, a running MariaDB replica qualifies if every transaction that it has
         # applied came from the server.
-        return bool(self._sources) or (self._is_running and 0 < len(from_there) == len(applied))
+        return bool(self._sources) or (self._is_running and 0 < len(from_server) == len(applied))
 
     async def _check_filters(self) -> None:
         """Raises `NotItsPrimary` if a replication filter affects a database that the user sees.
