@@ -296,7 +296,7 @@ class Work:
         """
         earlier = session.earlier
         for one in (session, *(earlier.sessions if earlier else ())):
-            # Only a cookie sets `earlier.patience_s`, so that field tells where a request is from.
+            # Earlier requests with a time limit of their own (`patience_s`) count as a cookie's.
             is_cookie = one is not session and bool(earlier and earlier.patience_s is not None)
             error = await self._wait_for(one, deadline_s, is_cookie=is_cookie, is_async=is_async)
             if error is not None:
