@@ -43,8 +43,9 @@ def test_whole(): pass
 def test_each_test_is_in_one_part(tmp_path: Path, part: str, passed: set[str]) -> None:
     (tmp_path / "test_mixed.py").write_text(MIXED)
     (tmp_path / "test_whole.py").write_text(WHOLE)
+    plugins = ["-p", "support.parts", "-p", "pytest_timeout"]
     lines = subprocess.check_output(
-        [sys.executable, "-m", "pytest", "-p", "support.parts", "-sq", "-rp", f"--part={part}"],
+        [sys.executable, "-m", "pytest", *plugins, "-sq", "-rp", f"--part={part}"],
         cwd=tmp_path,
         env={"PYTHONPATH": str(Path(__file__).parents[2]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         text=True,
