@@ -77,8 +77,8 @@ async def checkpoint_async(connection: object) -> None:
 class OrderedInstrumentor(Instrumentor):
     """An `Instrumentor` that writes a marker after each write, and checks for it before a read.
 
-    A server is the text `host:port/database`. Where all databases at an address are on one server,
-    writes and reads can name it as `host:port`.
+    A `server` argument has the form `host:port/database`. `begin_write` and `Source` also accept
+    `host:port`, if all databases at that address are on one server.
     """
 
     works_standalone = True
@@ -89,6 +89,7 @@ class OrderedInstrumentor(Instrumentor):
         self._served: dict[str, list[Rule]] = {}
         """The rules of each server."""
         self._served_by = self.rules
+        """The rules from which the caches were filled. Replacing `rules` invalidates the caches."""
         self._whole: dict[str, list[Rule]] = {}
         """The fast path of `select`: the rules of each server whose rules all cover all data."""
         self._unmatched_servers = UnmatchedPatterns(self.rules, "servers")
@@ -144,6 +145,7 @@ class OrderedInstrumentor(Instrumentor):
         if not is_watching and all(one.is_whole for one in served):
             self._whole[server] = served
         named = None if names is None else self.matching(names)
+        # `is_tracked`: a shim already tracks the service here, so the hooks must leave it alone.
         return [
             rule
             for rule in served
@@ -179,7 +181,7 @@ class OrderedInstrumentor(Instrumentor):
             details: Further arguments of `Write`.
         """
         session = current_session()
-        assert session is not None  # noqa: S101 - hooks run only within a request
+        assert session is not None  # noqa: S101 - hooks begin a write only with a session
         client = self._async_client if is_async else self._client
         client = None if session.is_lasting else client
         write = Write(client, session, server, origin, is_async=is_async, **details)

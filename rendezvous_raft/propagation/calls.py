@@ -48,10 +48,12 @@ RequestStarter = Callable[[], AbstractContextManager[object]]
 CONFIRMATION_S_MAX = 1.0
 """How long a call waits for registrations if its context cannot list all unconfirmed branches.
 
-A confirmed branch needs no space. The limit keeps a slow cluster from stalling the call.
+A branch is *unconfirmed*, or `unacknowledged`, until the cluster has answered its registration. A
+confirmed branch needs no space. The limit keeps a slow cluster from stalling the call.
 """
 ECHOED_MAX = 8
-"""If a call names more markers, its response omits them, so that the new markers fit."""
+"""The most markers of the caller that a response repeats. If the caller has sent more, the response
+repeats none, so that the new markers fit."""
 INNER_PATHS_MAX = 256
 """The most paths of nested applications that a request remembers, which bounds its memory."""
 POLL_S = 0.01
@@ -125,8 +127,9 @@ def context_with_space(*, blocks_loop: bool = False) -> RendezvousContext | None
     session = current_session()
     if session is None:
         return None
-    # The session follows several requests, as for a batch of messages, but a context continues only
-    # one. The earlier requests of a cookie, which set `patience_s`, are not such a loss.
+    # The consumer of a batch of messages waits for several `earlier` requests, but a context
+    # continues only one, so the others are reported as dropped. If `patience_s` is set, the earlier
+    # requests come from a cookie, and the context does list their markers.
     if session.earlier is not None and session.earlier.patience_s is None:
         report_drop("message", "several_requests")
     if blocks_loop or asyncio._get_running_loop() is None:  # noqa: SLF001 - it does not raise
@@ -171,8 +174,8 @@ def _is_ready_to_send(session: Session) -> bool:
     """Returns whether the context fits, or a wait for registrations would not help."""
     if not session.is_registering:
         return True
-    # If an earlier message has already left with a summary in place of the unconfirmed branches,
-    # the cluster is slow, and further messages do not wait for it again.
+    # `is_summarised`: an earlier message has left with one branch in place of the unconfirmed ones.
+    # The cluster is then slow, and further messages do not wait for it again.
     is_in_vain = session.is_summarised or session.is_cluster_down
     return is_in_vain or session.context.fits
 
@@ -208,6 +211,7 @@ def learn(session: Session, headers: Headers, on_dropped: DropHook | None) -> No
     answer, is_damaged = _read(headers, on_dropped)
     if answer is not None:
         session.learn(answer)
+        # An answer without a revision or a branch makes later waits ask the leader.
         if answer.request_id == session.request_id and not (
             answer.min_revision or answer.unacknowledged
         ):
@@ -232,6 +236,7 @@ def _lineage_for_caller(lineage: Lineage, received: RendezvousContext) -> Lineag
     if len(sent.markers) > ECHOED_MAX:
         known = dict(sent.markers)
         markers = tuple(one for one in markers if one[0] not in known)
+    # The empty field is `earlier`: a response omits the markers of the user's earlier requests.
     return Lineage(markers, lineage.unnamed, (), lineage.replaced, lineage.uncommitted)
 
 
@@ -333,15 +338,20 @@ class IncomingCall:
             if self._tokens:
                 self._cookies = self._cookie.with_tokens(self._cookies, self._tokens)
             elif self._size is not None:
+                # A very large request may have had no space for the cookie, so it gets fresh reads.
                 self._cookie.cover_unsent(self._size, session)
             if self._cookies:
+                # Add the cookies that this process has sent, but that never reached the browser.
                 self._cookies = self._cookie.with_lost(self._cookies)
                 self._cookie.receive(self._cookies, session)
 
     def cookie_headers(
         self, *, is_secure: bool, method: str, own: Iterable[tuple[str, str]]
     ) -> list[tuple[str, str]]:
-        """Returns the headers with the cookies and the token, if a user's request has written."""
+        """Returns the headers with the cookies and the token, if a user's request has written.
+
+        `own` has the headers that the application has given its response.
+        """
         session = self.session
         if self._cookie is None or session is None or not session.has_writes:
             return []

@@ -43,7 +43,8 @@ _REPLACED = (
 Hook: TypeAlias = Callable[..., Any]
 """Runs instead of a function: `hook(original, *arguments, **options)`. For a method, the first of
 the arguments is its instance. Required arguments come by position, even if the caller has named
-them. All others come as the caller has passed them."""
+them. All others come as the caller has passed them. `Library.bind` supplies one more argument, in
+front of `original`."""
 Hooks: TypeAlias = Mapping[str, Hook]
 """Hooks by the functions that they replace, for example `flask:Flask.__call__`."""
 
@@ -119,7 +120,7 @@ class Patcher(ABC):
         rules: Sequence[Any],  # noqa: ARG003 - for subclasses
         library: str,
     ) -> list[versions.AdapterCheck]:
-        """Checks that the hooks fit the installed libraries. `hooks()` patches `library`."""
+        """Checks that the hooks fit the installed version of `library`, without patching it."""
         # The constructor is skipped, because it may need a cluster. In this package, `hooks()` uses
         # nothing that the constructor sets.
         return versions.check_adapter(library, lambda: check_hooks(object.__new__(cls).hooks()))
@@ -193,6 +194,7 @@ class Patcher(ABC):
             if is_unconditional and patches and len(arguments) >= required:
                 return hook(original, *arguments, **options)
             if find_session() is None and needs_session:
+                # A call or message without a context is reported only at its first datastore call.
                 if is_of_datastore and not is_suppressed() and claim_missing_context():
                     count_use_without_request()
                 is_hooked = runs_always
@@ -235,7 +237,7 @@ class Library:
     Rendezvous on entry and removes them on exit."""
 
     def bind(self, setting: object) -> Library:
-        """Returns the same library with a setting as the first argument of each hook."""
+        """Returns a copy whose hooks get `setting`, such as an `IncomingPolicy`, first."""
         hooks = {
             place: (Always if isinstance(hook, Always) else partial)(hook, setting)
             for place, hook in self.hooks.items()

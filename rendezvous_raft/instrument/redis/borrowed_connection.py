@@ -33,6 +33,7 @@ The SELECT of a script ends with the script, so the connection keeps its databas
 _OCCUPYING = frozenset(
     {"MONITOR", "MULTI", "PSUBSCRIBE", "PSYNC", "QUIT", "SSUBSCRIBE", "SUBSCRIBE", "SYNC"}
 )
+"""The commands after which the server no longer answers an added command normally."""
 _MODAL = _OCCUPYING | {"CLIENT", "DISCARD", "EXEC", "RESET", "SELECT"}
 """The commands that can change a `ConnectionMode`."""
 
@@ -57,7 +58,7 @@ class ConnectionMode:
 DEFAULT_MODE = ConnectionMode()
 """The mode of a new connection."""
 _modes: WeakKeyDictionary[Any, tuple[object, ConnectionMode]] = WeakKeyDictionary()
-"""The mode of each connection, and the socket to which it applies. None: the next socket."""
+"""The socket and mode of each connection. The socket is None if it was not open yet."""
 
 
 def track_mode(

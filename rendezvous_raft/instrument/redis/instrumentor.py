@@ -98,9 +98,10 @@ KEYS_SEARCHED_MAX = 10_000
 """How many keys DBSIZE and RANDOMKEY may scan to leave out the markers. A scan blocks the
 server."""
 _CHECKPOINT = "rendezvous_checkpoint"
-"""The option with which `checkpoint` passes a list for its rules through redis-py."""
+"""The keyword argument that marks the PING of `checkpoint`. Its value is the instrumentor, and a
+list in which the hook collects the rules that have applied."""
 _CHECKPOINTING = CommandEffects(writes_any=True, is_unrepeatable=True)
-"""The effects assumed for a checkpoint's PING, so that it gets a marker for each rule."""
+"""Treats a checkpoint's PING as a write to any key, so that it gets a marker for each rule."""
 _UNPROVEN = object()
 """Replaces the result of a read that may have missed a write. None would be a valid result."""
 
@@ -270,11 +271,12 @@ class RedisInstrumentor(OrderedInstrumentor):
             keys = keys_of(call.commands, written=False)
             prefix, colon, _ = next(iter(keys), "").partition(":")
             observations.name_data(colon and f"{prefix}:*")  # The rest of a key may be a secret.
+        # A session is `unprotected` if it has no request, or lacks the context of its sender.
         if (session is None or session.unprotected) and not (effects.writes or effects.writes_any):
             await self._count_read(call, read)
         if session is None:
             return await resolved(call.send(call.connection))
-        role, origin = None, ""  # Only a call that needs markers has a role.
+        role, origin = None, ""  # `role` stays None unless the call needs markers.
         if call.written:
             role, peer = await self._role(borrowed, ROLE_S), self._peer(borrowed)
             origin = await _prepare_write(call, session, peer)
@@ -414,7 +416,9 @@ class RedisInstrumentor(OrderedInstrumentor):
         rules = self.select(call.borrowed.server)
         if rules and (call.effects.writes or call.effects.writes_any):
             role = await self._role(call.borrowed, ROLE_S)
-            if role.histories and not role.is_replica:  # a write must not depend on Rendezvous
+            if role.histories and not role.is_replica:
+                # A wait could delay or fail this write on a primary. So the call waits only for the
+                # keys that it names, and for rules with `trust_connection = false`.
                 return [one for one in rules if one in named or not one.trust_connection]
         return rules
 
@@ -447,7 +451,9 @@ class RedisInstrumentor(OrderedInstrumentor):
             try:
                 return await redis_markers.find_markers(borrowed, rule, branch_ids)
             except redis.ResponseError as error:
-                await self._role(borrowed, ROLE_S)  # The primary of the writes needs no check.
+                # Learn the server's identity. If this server has taken the writes itself, the read
+                # can proceed although the check has failed.
+                await self._role(borrowed, ROLE_S)
                 if redis_markers.is_cross_slot(error):
                     raise RuntimeError(NO_CLUSTER) from None
                 if isinstance(error, NoPermissionError):
@@ -542,6 +548,8 @@ class _MarkerWriter:
         self._borrowed, self._pool = call.borrowed, call.store.connection_pool
         self._history = history = history_of(peer.seen.identity)
         self._counter = history.take(now_ms := history.clock.now_ms())
+        # `ulid` supplies the end of the branch id, and `locator` tells monitors that the marker is
+        # a counter. `witness` holds the markers that this connection has seen.
         self.write = instrumentor.begin_write(
             call.written,
             call.borrowed.address,
@@ -581,7 +589,9 @@ class _MarkerWriter:
     async def _end(self, error: BaseException | None, mark: Callable[[], Any]) -> None:
         """Completes the markers with `mark`, or schedules a retry. `error` is the call's error."""
         if error is not None and not self._borrowed.is_connected:
-            self._identity = ""  # nothing was acknowledged, so a failover loses nothing
+            # The write was never acknowledged, so no reader can rely on it after a failover. The
+            # retry may therefore store its marker on any primary.
+            self._identity = ""
             self.write.marker_failed(error, self._on_new_connection())
             return
         try:
@@ -600,6 +610,8 @@ class _MarkerWriter:
             self.write.committed()
             for rule, _ in self.write.markers:
                 self._counter.listed_in.add(MarkerPlace.of(rule))
+            # An occupied connection without a replication id has stored a separate key, and has not
+            # set the counter. That counter is not used again.
             if self._identity or not self._borrowed.mode.is_occupied:
                 self._history.give_back(self._counter)
 
@@ -630,7 +642,11 @@ class _MarkerWriter:
 
 
 async def _prepare_write(call: _Call, session: Session, peer: _PeerState) -> str:
-    """Returns the origin of a write, and finds the earlier markers that its marker can replace."""
+    """Returns the origin of a write, and checks which earlier markers its server has.
+
+    The new marker proves those writes too, so it replaces their markers in the context. The check
+    costs a round trip, and normally runs only once `UNREPLACED_MAX` markers are unverified.
+    """
     if peer.role.is_replica:
         return ""
     seen, place = peer.seen, MarkerPlace.of(call.written[0])

@@ -126,6 +126,7 @@ class RoleQuery:
         # `borrowed.loss` is the error that last broke the connection. If it changes, the latest
         # command has broken the connection.
         loss, role = borrowed.loss, await Role.ask(borrowed)
+        # After a timeout of a server that supports INFO, a second attempt would only wait again.
         is_frozen = self._has_answered and isinstance(borrowed.loss, redis.TimeoutError)
         if borrowed.loss is not loss and not is_frozen:
             loss = borrowed.loss
@@ -179,7 +180,7 @@ class PrimaryHistory:
         """For each place, the origin of its writes, and when to read its notes again."""
 
     def take(self, now_ms: int) -> MarkerCounter:
-        """Returns a counter that no write uses. The time is that of `clock`."""
+        """Returns a counter that no write uses. `now_ms` must come from `self.clock`."""
         try:
             while not 0 <= now_ms - (counter := self._idle.pop()).began_ms < COUNTER_MS:
                 pass
@@ -245,6 +246,7 @@ class PrimaryHistory:
         has_time = role.histories and not isinstance(facts[-1], Exception)
         now_ms = int(facts[-1][0]) * 1_000 if has_time else None
         self.clock, latest = ServerClock(now_ms), text(notes[1] or "")
+        # A new write with a time before the horizon would count as visible at once.
         self.clock.stay_after(latest)
         if now_ms is not None:  # This machine's clock may be wrong, and must not raise the horizon.
             await _tidy(borrowed, place, latest, now_ms)
@@ -307,8 +309,8 @@ async def are_evicted(borrowed: BorrowedConnection, rule: Any, branch_ids: Seque
 
     A counter was evicted if the registry, which never expires, lists it and its key is missing.
     Without this check, each read of such a write would wait for its whole timeout. True does not
-    prove that the server has the writes, because a later write may have set the counter again on
-    the primary.
+    prove that the server has the writes: they may have set the counter again on the primary after
+    the eviction, and not have replicated yet.
     """
     place = MarkerPlace.of(rule)
     names = {one[-counters.NAME_LENGTH :] for one in branch_ids}
@@ -334,6 +336,11 @@ def is_cross_slot(answer: object) -> bool:
 def _identity(
     borrowed: BorrowedConnection, place: MarkerPlace, role: Role, stored: bytes | None
 ) -> DatabaseIdentity:
+    """Returns what identifies the data of a Redis server (kind "r"). `stored` is the random id.
+
+    `is_copy` says that the server's primary may have another replication id, and `may_lose_ids`
+    that a flush may have changed the random id.
+    """
     return DatabaseIdentity(
         kind="r",
         servers=role.histories,
@@ -345,7 +352,7 @@ def _identity(
 
 
 async def _tidy(borrowed: BorrowedConnection, place: MarkerPlace, latest: str, now_ms: int) -> None:
-    """Raises the horizon above `latest`, and deletes one batch of the counters that it covers."""
+    """Stores a horizon of at least `latest`, and deletes a batch of the counters that it covers."""
     registry, limit_ms = place.prefix + counters.REGISTRY, now_ms - horizon.AGE_MS
     # The margin allows for another writer that stores a slightly lower horizon afterwards.
     old_ms = limit_ms - COUNTER_MS - horizon.STEP_MS

@@ -1,7 +1,7 @@
 """Decides to which request an incoming call or message belongs, and starts new requests.
 
 With a readable context, the work continues its sender's request. Without one, it starts a request
-if the rule has `start_requests`, and otherwise belongs to none.
+if the rule has `start_requests` or `on_missing = "raise"`, and otherwise belongs to none.
 
 A damaged context may have named writes. So a message with a damaged context gets a request that is
 marked as incomplete (`note_loss`). Its reads try a *checkpoint*: they write to the primary, and
@@ -60,7 +60,7 @@ def receiving(message: object, *, on_missing: OnMissing = "raise") -> Generator[
 
 
 def new_request() -> Session:
-    """Returns the session of a request that begins here."""
+    """Returns the session of a request that begins here, whose id nobody else knows yet."""
     return Session.private(new_request_id())
 
 
@@ -108,6 +108,7 @@ class IncomingPolicy:
 
     def accepts(self, context: RendezvousContext, addresses: Iterable[str]) -> bool:
         """Returns whether to use the context of a call that has come through these addresses."""
+        # Anybody can send a public service a malformed marker id, for which reads wait in vain.
         if self.start_requests and edge.has_impossible_marker(context):
             return False
         return edge.is_among(self.contexts_from, addresses)
@@ -117,6 +118,7 @@ class IncomingPolicy:
 
         Repeated slashes count as one, because some frameworks serve such paths too.
         """
+        # Each call with a request passes here, which shows that the process is a server.
         if not _has_received:
             note_server()
         for held in self.holds:
@@ -150,6 +152,7 @@ class IncomingPolicy:
             return Session(context)
         session.learn(context)
         if not context.min_revision:
+            # The context does not say how current a node must be, so waits have to ask the leader.
             session.forget_revision()
         return session
 
@@ -160,6 +163,8 @@ class IncomingPolicy:
         """
         if is_damaged or self.on_missing == "raise":
             session = new_request()
+            # Reads try a checkpoint (`may_repair`) for a damaged context, but not for a missing
+            # one.
             session.note_loss(may_repair=is_damaged)
             return session
         return ContextlessSession.private(new_request_id()) if self.start_requests else None

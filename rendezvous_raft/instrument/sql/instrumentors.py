@@ -132,7 +132,7 @@ class SqlInstrumentor(OrderedInstrumentor):
         """
         connection: Any = of_this_thread(target)
         if packages_of(connection).isdisjoint(("django", "sqlalchemy", *self.libraries)):
-            # The tests below would accept pymongo's `Database`, which has every attribute.
+            # `hasattr` would accept pymongo's `Database`, which has every attribute.
             return False
         if hasattr(connection, "run_sync"):  # SQLAlchemy with asyncio
             link = await connection.run_sync(self.link_to)

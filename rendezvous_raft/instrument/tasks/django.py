@@ -2,14 +2,14 @@
 
 The framework has no place for a context, so the way depends on the backend. Backends on top of RQ,
 Huey or Celery rely on the hooks of their queue. For django-tasks-db, the context travels and
-returns in the JSON column `args_kwargs`, of which a worker reads only `args` and `kwargs`. Any
-other backend gets a warning.
+returns in the JSON column `args_kwargs`, of which a worker reads only `args` and `kwargs`. The
+dummy and immediate backends have no worker. Any other backend gets a warning.
 
 A finished task stores its *end context*, which also names the task's writes, under `jobs.AT_END`.
 `propagate.py` installs the hooks in `SENDER`, and `receive.py` those in `RECEIVER`. A hook runs in
 place of the named function, which it receives as `original`. `Always` marks the hooks that also run
 outside of a request. Within `jobs.bookkeeping()`, the queue's own writes are not tracked and its
-reads do not wait.
+reads do not wait. A hook's first argument comes from the rules, and only `_run_task` needs it.
 """
 
 from __future__ import annotations

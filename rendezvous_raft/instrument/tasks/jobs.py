@@ -64,7 +64,7 @@ ENDS_MAX = 1_000
 CONTEXT = CONTEXT_HEADER_JMS
 """The field of a task with the context of its sender."""
 ALL_MARKERS = "rendezvous_markers"
-"""The field of a task with more markers than fit into a context, such as a chord's callback."""
+"""The field of a task with more markers than fit into a context, as after many parallel tasks."""
 AT_END = "rendezvous_end"
 """The field of a result, or of a task that has run, with the context at the end of the task."""
 
@@ -72,7 +72,8 @@ Fields = Mapping[str, Any]
 
 _outage = ClusterOutages()
 _confirmers: set[int] = set()
-"""The ids of the processes that have waited for registrations. Their clients notice an outage."""
+"""The ids of the processes that have waited for registrations. Such a process learns of an outage
+from its own client, and does not need `_outage`."""
 _learned: WeakKeyDictionary[Session, set[int]] = WeakKeyDictionary()
 """For each request, hashes of the end contexts that it has merged. An application that polls a
 result would otherwise merge the same context many times."""
@@ -94,6 +95,7 @@ def fields_to_send(previous: Fields | None = None, *, blocks_loop: bool = True) 
         return kept  # A worker that queues a task again must not hide its damaged context.
     if other is not None and other.request_id == session.request_id:
         other = None
+    # The current session has no writes to add, so the task keeps its original context.
     if other is not None and not (session.markers or session.unnamed):
         return kept
     # Code outside of requests sends the task again. The task stays in its original request, and
@@ -234,6 +236,7 @@ def _await_registrations(session: Session) -> None:
     relies_on_others = os.getpid() not in _confirmers and not session.unnamed
     if not (relies_on_others and _outage.is_known(session)):
         _confirmers.add(os.getpid())
+        # Soon after an outage was noted, `patience_s` returns the shorter timeout `RETRY_S`.
         is_retry = relies_on_others and _outage.patience_s(session) == RETRY_S
         timeout_s = RETRY_S if is_retry else RESULT_DELAY_S_MAX
         wait_until(lambda: not session.is_registering or session.is_cluster_down, timeout_s)
@@ -258,6 +261,7 @@ def _markers_of_other(context: RendezvousContext) -> Lineage | None:
     other = Session(context)
     if other.unnamed:
         report_drop("message", "several_requests")
+    # An empty `uncommitted` tells readers that a marker's transaction may still be open.
     lineage = Lineage(tuple(other.markers.items()), uncommitted=() if other.others_open else None)
     return lineage if lineage.markers else None
 
@@ -278,6 +282,7 @@ def _learn(session: Session, end: RendezvousContext | None) -> None:
     elif end.request_id == session.request_id:
         if end.lineage or has_writes(end):
             session.learn(end)
+        # `UNREPORTED`: another task or service has ended without saying whether it has written.
         if end.lineage and UNREPORTED in end.lineage.unnamed:
             session.forget_revision()
     # The task belongs to another request, as when a page polls for a result. Reads then wait for

@@ -25,7 +25,7 @@ DRIVERS = {
     "dynamodb": (*_AWS, "aiodynamo"),
     "s3": (*_AWS, "minio"),
 }
-"""For each table of the rules file, the modules of the drivers that it does not instrument."""
+"""The modules of unsupported drivers, by the TOML table of the rules file, such as `[[redis]]`."""
 FRAMEWORKS = (
     *("aiohttp.web", "blacksheep.server", "bottle", "channels.consumer", "cherrypy", "falcon.app"),
     *("litestar.app", "pyramid.router", "quart.app", "robyn", "sanic.app", "tornado.web"),
@@ -37,7 +37,8 @@ SERVERS = (
     *("aiohttp.web", "robyn", "sanic.app", "tornado.web", "twisted.web.server"),
     *("uvicorn.lifespan", "uwsgi", "waitress"),
 )
-"""The modules of web servers. `outside_requests.py` notices those of the standard library."""
+"""The modules of web servers, by which `has_server` tells a server from a script.
+`outside_requests.py` notices the servers of the standard library."""
 
 _DRIVER = (
     "[[%s]] does not cover %s, which %s imports, so its writes are not tracked and its reads do not"

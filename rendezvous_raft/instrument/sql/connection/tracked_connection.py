@@ -80,9 +80,11 @@ class TrackedConnection:
         self.prepared: PreparedTransaction | None = None
         """The last transaction that this connection has prepared for a two-phase commit."""
         self.possible_write: PossibleWrite | None = None
-        """Set if the role cannot write markers, and only one statement may have written."""
+        """The only statement that may have written, if the database user cannot insert markers. The
+        server is later asked whether it has written, so that readers do not wait in vain."""
         self.has_changed = False
-        """Whether a statement was certainly a write, unlike a routine, which may only read."""
+        """Whether `writes` or `due` includes a definite write, such as an INSERT. A call of a
+        stored routine is tracked as a write too, but may only have read."""
         self.rules: Sequence[Rule] | None = None
         """The rules of the server. None if they are not known yet, or if one has table patterns."""
         self.may_be_alias = True
@@ -106,6 +108,7 @@ class TrackedConnection:
         last = seen.settled_for
         if last and last[1] == changes and last[0]() is session and not two_phase.pending:
             return True
+        # `is_idle`: no read of this request has anything to wait for, on any connection.
         if owner.reader.is_idle(session):
             # Code outside of a request (`is_lasting`) gets no cached answer, because the writes
             # that it must see also change with time.
@@ -116,6 +119,7 @@ class TrackedConnection:
         if two_phase.pending and any(one in two_phase.pending for one in session.markers):
             return False  # Any process may have committed the prepared transaction by now.
         if not rules:
+            # A server without rules needs no check. With None, the statement's tables may need one.
             return rules is not None
         for rule in rules:
             is_known = seen.is_settled(session, rule.service)
@@ -132,6 +136,7 @@ class TrackedConnection:
         state = self.state
         if self.rules is None or state.is_open or state.isolation or self.writes or self.due:
             return False
+        # `for_next` holds what MySQL's SET TRANSACTION has chosen for the next transaction.
         if state.for_next or self.may_be_alias:
             return False
         statement = statements.describe(text, is_mysql=is_mysql)
@@ -168,6 +173,7 @@ class TrackedConnection:
         if self.state.observe(Status.LOST) is WriteOutcome.ROLLED_BACK:
             self.conclude(WriteOutcome.ROLLED_BACK)
         for write in (*self.writes.values(), *self.due):
+            # The remaining writes end with an unknown outcome, and without their markers.
             write.in_doubt()
             if write.is_awaited and (reopen := self.peer.reopen):
                 retry = partial(insert_elsewhere, reopen, None, UnwrittenMarkers(write.markers))

@@ -21,8 +21,7 @@ query.
 
 If a step fails or the time runs out, the read returns to its replica, and waits there. The query
 itself may take as long as the primary works on it (`slow_query_checks.py`). The application sees an
-error of
-the primary only if the replica would raise that error too.
+error of the primary only if the replica would raise that error too.
 
 A `Session` is the state of one request, and a `Link` wraps a driver's connection. A *factory* opens
 connections: a Django database, a SQLAlchemy engine, or a `RepeatedCall` of a driver's `connect`.

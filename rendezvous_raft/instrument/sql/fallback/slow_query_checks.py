@@ -5,15 +5,16 @@ silent whether the query is slow or stuck. TCP notices a dead host, but not a fr
 without its server, or a lock that the reading request itself holds. So a second connection checks,
 at growing intervals, whether the primary still works on the query.
 
-The query's time limit always ends when the answer to the next check is due. The watchdog thread of
-`pool/primary_connection.py` starts each check, and shuts the query's socket down at the limit.
+The query has a time limit, which each successful check extends until the next check must have
+answered. The watchdog thread of `pool/primary_connection.py` starts each check, and shuts the
+query's socket down at the limit.
 
 For example, a report takes 20 s, and the rule's `timeout` is 5 s. Checks after about 3 s and 12 s
 find the query running, so the report completes. Had the primary frozen at the start, the first
 check would have got no answer, and the read would have returned to its replica after 5 s.
 
-A query that ends before the first check costs nothing. If the server is too full for a check, the
-application needs the query's connection, so the query is given up.
+A query that ends before the first check costs nothing. If the server refuses a check because it has
+too many connections, the query is given up, which frees a connection for the application.
 """
 
 from __future__ import annotations
@@ -71,7 +72,11 @@ class ProgressChecks:
 
     @contextmanager
     def running(self) -> Generator[None]:
-        """Checks on the query of the block. The first answer is due by the request's deadline."""
+        """Checks on the query of the block.
+
+        The first check starts in time to answer by the request's deadline, but never before the
+        query has run for `step_s`.
+        """
         with self._primary.within(self._answer_s) as self._limit:
             # Only a successful check extends the limit. Packets on the query's connection do not.
             self._limit.silence_s = 0.0
@@ -88,11 +93,13 @@ class ProgressChecks:
         if self._primary.loop is not None:
             self._in_flight = asyncio.run_coroutine_threadsafe(self._check(), self._primary.loop)
         else:
+            # This is a real thread even under gevent, where a driver in C blocks all greenlets.
             primary_connection.unpatched("start_new_thread")(run_now, (self._check(),))
 
     def _schedule(self, pause_s: float) -> None:
         """Lets the query run until the answer to the next check is due."""
-        if may_fill(self._primary.budget):  # The query must soon notice that the server is full.
+        if may_fill(self._primary.budget):
+            # The server has few connections left, so a check must notice soon if it becomes full.
             pause_s = min(pause_s, max(CHECK_S, self._step_s))
         next_s = clock.monotonic() + pause_s
         self._limit.deadline_s, self._limit.alarm = next_s + self._answer_s, (next_s, self.start)
@@ -106,6 +113,7 @@ class ProgressChecks:
             self._primary.is_blocked = any(row[0] == "1" for row in rows)
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
             rows = ()
+            # On a full server, `has_yielded` closes the query's connection.
             self._primary.has_yielded |= is_full(error)
         now_s = clock.monotonic()
         left_s = self._deadline_s - now_s if self._primary.is_blocked else math.inf

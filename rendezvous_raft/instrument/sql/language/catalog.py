@@ -35,8 +35,8 @@ from rendezvous_raft.tracking.writes import ServerClock
 
 FRESH_S = 60.0
 """How long a catalog is used. For that long, writes through a trigger or a function that another
-process has just created can go untracked. Each new catalog also restarts the deletion of old
-markers."""
+process has just created can go untracked. With each new catalog, writers check again for old
+markers to delete."""
 NAMES_MAX = 20_000
 """Bounds the memory for the names of one database."""
 ASKED_MAX = 1_000
@@ -47,7 +47,9 @@ Rows = Sequence[Sequence[str]]
 Ask = Callable[[str], Awaitable[Rows | None]]
 """Runs a query. Returns None if the server cannot answer it now."""
 _Names = dict[str, tuple[Sequence[str], str]]
-"""For each word, the tables of that name, and the letters that `Dialect.names` explains."""
+"""For each word, the tables of that name, and letters for its hidden effects. `r`: using it reads
+other tables. `c`: changing it changes other tables. `w`: calling it writes. `x`: calling it may run
+code with other privileges."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,7 +61,7 @@ class SqlRule(Rule):
     tables."""
     pairs: Sequence[Sequence[str]] = ()
     """Which replica follows which primary, each as `["primary:port", "replica:port"]`. It allows
-    primary fallback where the servers hide their replication."""
+    primary fallback where Rendezvous cannot learn that from the servers."""
 
     def __post_init__(self) -> None:
         Rule.__post_init__(self)
@@ -146,25 +148,32 @@ class Catalog:
         """By the marker table's schema, the text that identifies the data that a primary shares
         with its replicas. Contexts store this origin with each write."""
         self.permanent_notes: dict[str, str] = {}
-        """By schema, a row of the marker table that is never deleted. Inserting that row again
-        tests whether a marker would be accepted, and writes nothing."""
+        """By schema, a *note* that is never deleted. A note is a row of the marker table that is
+        not a marker. Inserting that row again tests whether a marker would be accepted, and writes
+        nothing."""
         self.checkpoints: dict[tuple[str, str], tuple[str, int]] = {}
-        """By schema and service: the last checkpoint, and how many checkpoints in a row had to be
-        written because the previous one could not be used again."""
+        """By schema and service: the last checkpoint, and how many checkpoints in a row could not
+        be reused. The count identifies a busy database, where trying to reuse one wastes time."""
         self.refused: set[str] = set()
         """The statements that the server has refused to this user. The next catalog inherits
         them."""
         self.is_split = False
         """Whether a proxy sends queries to a replica, and writes to a primary."""
         self.has_checked = False
-        """Whether the last marker check has run without an error."""
+        """Whether the last marker check has run without an error, so that the next one is expected
+        to succeed too."""
         self.tidy: set[str] = set()
         """The schemas whose marker table needs no cleanup until this catalog expires."""
         self._names: _Names = {}
         self._has_tables: dict[tuple[str, ...], bool] = {}
 
     async def facts(self, ask: Ask) -> DatabaseFacts:
-        """Returns the facts, for which only the first call asks the server."""
+        """Returns the facts. Each call asks the server until one has got an answer.
+
+        `Dialect.facts` has alternative queries, which return a row for each marker table. The last
+        four columns say whether the table has triggers, whether the user may insert markers,
+        whether the table allows a horizon, and what its schema is.
+        """
         for query in self._dialect.facts if self.known_facts is None else ():
             if (rows := await ask(query)) and _is_readable(rows):
                 variables = await ask(self._dialect.variables) if self._dialect.variables else ()
@@ -202,6 +211,8 @@ class Catalog:
         """Returns those of the rules whose data the statement may read, and may write."""
         is_opaque = Kind.UNKNOWN in statement.kinds or Kind.DEFINITION in statement.kinds
         changes = is_opaque or Kind.CHANGE in statement.kinds
+        # `calls` has the names that may be functions, which can make a query write. All `words` of
+        # the statement matter only if a rule covers just some tables.
         words = frozenset() if changes else statement.calls
         if (changes or statement.reads) and not all(rule.is_whole for rule in rules):
             words = statement.words
@@ -263,6 +274,8 @@ class Catalog:
         if not rule.is_whole and patterns not in known:
             rows = await ask(self._dialect.tables)
             if rows is not None:
+                # MySQL lists the tables of all databases. A pattern without a schema means only
+                # those of the connection's database, if it has one.
                 is_one_database = not (self._dialect.is_mysql and self.database)
                 known[patterns] = any(
                     rule.matches(f"{schema}.{table}")

@@ -7,11 +7,12 @@ INSERT of a marker. A *question* is SQL with which the application asks for one 
 |---|---|---|
 | a row count | the next statement | `ROW_COUNT()`, `GET DIAGNOSTICS` |
 | found rows | the next SELECT | `FOUND_ROWS()` |
-| warnings and errors | the next statement (in MariaDB, with a table) | `SHOW WARNINGS` and more |
+| warnings and errors | the next statement | `SHOW WARNINGS`, `@@warning_count` and similar |
 
-No statement can set these values. So `Diagnostics` saves them before an internal statement runs. If
-the application then asks for a value, its question is replaced with the saved answer. Most values
-come from the driver, without a round trip.
+MariaDB keeps warnings longer, until a statement uses a table or causes new ones. SQL has no way to
+restore any of these values. So `Diagnostics` saves them before an internal statement runs. If the
+application then asks for a value, its question is replaced with the saved answer. Most values come
+from the driver, without a round trip.
 
 For example, an UPDATE with autocommit changes 3 rows, and the marker's INSERT follows. The
 application's `SELECT ROW_COUNT()` would return 1. So the server gets `SELECT (3 + 0)` instead, with
@@ -61,7 +62,8 @@ class Diagnostics:
         self._row_count = 0
         self._has_conditions = False
         self._query: tuple[str, int] | None = None
-        """The last SELECT and the number of its rows, while the server remembers it."""
+        """The text and row count of the statement that has set `FOUND_ROWS()`, while the server
+        remembers that value. The text is empty for an UPDATE."""
         self._found_rows: int | None = None
         """The saved value of `FOUND_ROWS()`, or None if nothing is saved."""
 
@@ -70,15 +72,19 @@ class Diagnostics:
         text, self.unseen = self.unseen or "", None
         self._row_count = result.row_count
         may_write, self.may_write = self.may_write, False
+        # A successful SHOW WARNINGS or GET DIAGNOSTICS leaves the other values as they are.
         if _IS_DIAGNOSTIC(text) and not result.has_conditions:
             return
         if not _IS_DIAGNOSTIC(text):
+            # A result set determines `FOUND_ROWS()`, and so does an UPDATE, except in MariaDB.
+            # After a nested SELECT, as in INSERT ... SELECT, only the server knows the value.
             if result.rows is not None:
                 self._query, self._found_rows = (text, result.rows), None
             elif not self._is_mariadb and result.row_count >= 0 and _IS_UPDATE(text):
                 self._query, self._found_rows = ("", result.row_count), None
             elif result.row_count >= 0 and _HAS_SELECT(text[:4_096]):  # an error changes nothing
                 self._query = self._found_rows = None
+        # The saved warnings are obsolete once a statement causes new ones or clears the old ones.
         if result.has_conditions:
             self._has_conditions, self.conditions = True, None
         elif (self._has_conditions or self.conditions is not None) and (
@@ -127,6 +133,7 @@ class Diagnostics:
 
 
 _COMMENT = r"/\*(?!M?!).*?(?:\*/|\Z)|(?:--\s|\#)[^\n]*"
+"""Matches a comment, except for `/*! ... */` and `/*M! ... */`, which the server executes."""
 _START = rf"(?:\s|{_COMMENT})*+"
 _FLAGS = re.IGNORECASE | re.DOTALL
 _MAY_ASK = re.compile(r"_count|found_rows|warnings|errors|diagnostics", _FLAGS).search
@@ -219,6 +226,7 @@ def _get(text: str, conditions: Rows, row_count: int) -> str:
 
 
 def _item(name: str, code: int, message: str) -> str:
+    """Returns the literal for one field of a warning or error, such as its MESSAGE_TEXT."""
     state = next((one for one, codes in _SQLSTATES.items() if code in codes), "HY000")
     if name == "mysql_errno":
         return str(code)
