@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from concurrent.futures import Future
+from types import SimpleNamespace
 
 import flask
 import pytest
@@ -17,6 +19,7 @@ from rendezvous_raft import (
     current_context,
     use_context,
 )
+from rendezvous_raft.client import reports
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.client.mistakes import unknown_names
 from rendezvous_raft.context import current_session
@@ -24,7 +27,9 @@ from rendezvous_raft.instrument import Rule, Work
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
 from rendezvous_raft.instrument.request import work
+from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation import cookie
+from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.tracking import observations
 
 pytestmark = pytest.mark.slow
@@ -102,6 +107,67 @@ def test_a_failed_job_stays_open_and_one_that_was_not_sent_does_not(client, rend
     assert len(rendezvous_server.open_branches()) == 1
     perform(message, job=INDEX.awaited()(lambda: None))  # it does not wait for itself
     assert rendezvous_server.open_branches() == []
+
+
+def report_with(pause, monkeypatch):
+    """Stands in for the queue of reports. It runs them in the caller's thread, with this pause."""
+
+    def report(_client, _branches, steps):
+        done = Future()
+        done.set_result(steps(pause))
+        return done
+
+    monkeypatch.setattr(reports, "report", report)
+
+
+@pytest.mark.parametrize("count", [1, REQUIRED_BRANCHES_MAX, 2 * REQUIRED_BRANCHES_MAX + 1])
+def test_a_job_stays_open_until_its_last_write_is_registered(
+    count, client, rendezvous_server, monkeypatch
+):
+    def register(_pause_s=0):
+        client.register_branch("views", branch_id=missing.pop(0), request_id=request_id)
+
+    with client.request():
+        message, request_id = send(INDEX), current_context().request_id
+    (job,) = rendezvous_server.open_branches()
+    writes = [f"views-{number}" for number in range(count)]
+    missing = writes.copy()
+    for _ in range(count - 1):
+        register()
+    report_with(register, monkeypatch)
+    perform(message, job=lambda: current_session().begin(writes))
+    assert missing == []
+    assert job not in rendezvous_server.open_branches()
+
+
+def test_a_worker_gives_up_on_a_write_that_is_never_registered(
+    client, rendezvous_server, monkeypatch, caplog
+):
+    def pause(pause_s):
+        pauses.append(pause_s)
+        assert len(pauses) < 100
+
+    with client.request():
+        message, pauses = send(INDEX), []
+    (job,) = rendezvous_server.open_branches()
+    report_with(pause, monkeypatch)
+    monkeypatch.setattr(work, "clock", SimpleNamespace(monotonic=lambda: sum(pauses)))
+    perform(message, job=lambda: current_session().begin(["views-lost"]))
+    assert rendezvous_server.open_branches() == [job]
+    assert f"Readers wait for {job} until they time out" in caplog.text
+
+
+def test_a_late_job_of_a_polled_task_fails_no_page(client):
+    with client.request():
+        current_session().name_marker("views-1", "primary", is_registered=False)
+        send(INDEX)
+        end = jobs.end_to_send()
+    before = Counter(reads_without_evidence())
+    with client.request():
+        jobs.learn_end("task", end)
+        with HASTY.awaited() as is_current:
+            assert not is_current
+    assert Counter(reads_without_evidence()) - before == {"cookie": 1}
 
 
 async def test_the_blocks_decorate_coroutine_functions(client, rendezvous_server):

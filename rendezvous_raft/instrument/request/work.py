@@ -60,7 +60,8 @@ REPORT_S = 2.0
 """How long a worker blocks while it reports a job as done, which closes the job's branch. The
 worker's process may exit afterwards. If it does not, the report continues in the background."""
 PATIENCE_S = 60.0
-"""How long the background close waits for missing registrations before it logs an error."""
+"""How long the background close waits for missing registrations before it logs an error. Without
+the limit, a lost registration would occupy a thread for ever."""
 PAUSE_S = 0.02
 """The first pause between attempts to close a job. Pauses grow, so as not to flood a node."""
 LATE_JOB_ADVICE = "Is a worker running, and was its job sent within `with work.expected():`?"
@@ -253,7 +254,7 @@ class Work:
                 finding = Finding.STALE if _is_late(problem[0]) else Finding.UNKNOWN
                 observations.note(finding, self.name, place, str(problem[0]))
 
-        # A request that cannot have writes (`is_blank`) has no jobs of its own either.
+        # A request that cannot have writes (`is_blank`) has sent no jobs either.
         if session.earlier is not None or not session.is_blank:
             background.run_in_thread(cluster_client.close_waiter(is_async=False).client, check)
 
@@ -296,7 +297,8 @@ class Work:
         """
         earlier = session.earlier
         for one in (session, *(earlier.sessions if earlier else ())):
-            # Earlier requests with a time limit of their own (`patience_s`) count as a cookie's.
+            # `patience_s` is set for the requests of a cookie, a token or a polled task result.
+            # The current request has not sent their jobs, so a late one must not fail it.
             is_cookie = one is not session and bool(earlier and earlier.patience_s is not None)
             error = await self._wait_for(one, deadline_s, is_cookie=is_cookie, is_async=is_async)
             if error is not None:
@@ -367,17 +369,21 @@ def _jobs_in(session: Session) -> list[str]:
 
 
 def _report(client: Client, session: Session, job: str, pause: Callable[[float], None]) -> None:
-    """Closes a job's branch once the cluster has registered that branch and the job's writes.
-
-    It checks only the first `REQUIRED_BRANCHES_MAX` branches, the most that one call may name.
-    """
+    """Closes a job's branch once the cluster has registered that branch and the job's writes."""
     deadline_s, problem = clock.monotonic() + PATIENCE_S, "some of its writes are not registered"
     pause_s = PAUSE_S
     while clock.monotonic() < deadline_s:
         try:
             with use_session(session):
-                required = [job, *session.unacknowledged][:REQUIRED_BRANCHES_MAX]
-                if not client.describe_request(required_branches=required).missing_branches:
+                required = [job, *session.unacknowledged]
+                batches = (
+                    required[start : start + REQUIRED_BRANCHES_MAX]
+                    for start in range(0, len(required), REQUIRED_BRANCHES_MAX)
+                )
+                if not any(
+                    client.describe_request(required_branches=batch).missing_branches
+                    for batch in batches
+                ):
                     client.close_branch(job, all_regions=True, request_id=session.request_id)
                     return
         except RendezvousError as error:
