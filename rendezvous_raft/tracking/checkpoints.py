@@ -40,7 +40,8 @@ SKIP_S_MAX = 0.5
 """The longest time for which fresh reads fall back without trying a checkpoint. While a replica
 lags, this saves each request a write on the primary and `GRACE_S`."""
 _STEPS_MAX = 3
-"""A read waits this many timeouts for another read's checkpoint, which may try several servers."""
+"""A read waits this many timeouts for another read's checkpoint, which may try several servers.
+Without the limit, one hanging checkpoint would stall every read that shares its queue."""
 
 _committing: ContextVar[CheckpointQueue | None] = ContextVar("rendezvous_checkpoint", default=None)
 """The queue whose checkpoint the current thread or task is writing."""

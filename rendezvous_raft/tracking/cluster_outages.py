@@ -29,7 +29,8 @@ from rendezvous_raft.tracking import backoff
 from rendezvous_raft.tracking.sync_async import resolved
 
 ANSWER_S = 1.0
-"""How long a request waits for a node that it can do without."""
+"""How long a request waits for a node that it can do without. The limit keeps an outage of the
+cluster from stalling reads that a replica can serve."""
 RETRY_S = 0.2
 """The timeout of a retry during an outage. With `ANSWER_S` for every retry, a busy worker would
 spend a third of the outage waiting, instead of a tenth."""
@@ -95,7 +96,7 @@ class ClusterOutages:
     async def check(self, client: Any, session: Session) -> None:
         """Asks the request's shard without the context, and begins or ends the outage.
 
-        This call gets at most half of `ANSWER_S`.
+        This call gets at most half of `ANSWER_S`, because the request has already waited once.
         """
         timeout_s = min(self.patience_s(session), ANSWER_S / 2)
         try:

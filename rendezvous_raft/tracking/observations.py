@@ -154,6 +154,7 @@ def _described(place: str, data: str) -> str:
     if session is not None and session.task:
         work = f"task {session.task[-NAME_LENGTH_MAX:]}"
     elif session is not None and session.paths:
+        # A client chooses the path, so the first slice bounds the work of the regular expression.
         work = "route " + _ID_IN_PATH.sub("*", session.paths[0][:1_000])[:NAME_LENGTH_MAX]
         if len(_routes) >= PLACES_MAX:
             _routes.clear()

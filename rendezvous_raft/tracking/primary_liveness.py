@@ -44,6 +44,7 @@ async def wait_for_login(
     the future of a thread, the coroutine blocks and never suspends.
     """
     began_s = clock.monotonic()
+    # A quick login needs no DNS lookup. For a slow login, the lookup gets the other half.
     if await _ends_within(login, timeout_s / 2):
         return True
     peers, deadline_s = _resolve_in_background(host, port), began_s + timeout_s

@@ -67,7 +67,8 @@ if TYPE_CHECKING:
     from rendezvous_raft.client.results import BranchDescription
 
 POLL_TIMEOUT_S = 0.001
-"""The timeout of a wait that only asks for the state."""
+"""The timeout of a wait that only asks for the state. With a longer timeout, a read whose server
+has the writes would stall until the monitors report them."""
 ASK_AGAIN_S = 0.25
 """How often a blocked read asks the node again. The write may have been rolled back, and the read
 would otherwise wait for it until its timeout."""

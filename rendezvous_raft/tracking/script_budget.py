@@ -50,7 +50,8 @@ class ScriptBudget:
     charged_s: float
     """When the last wait ended."""
     share_left: float = 1.0
-    """The share of the budget that was left at `charged_s`. A wait can overdraw it, down to -1."""
+    """The share of the budget that was left at `charged_s`. A wait can overdraw it, but only down
+    to -1, so that even a very long wait leaves reads unprotected for at most `PERIOD_S`."""
     has_failed: bool = False
     """Whether the last checkpoint could not be written."""
 

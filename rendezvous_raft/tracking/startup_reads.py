@@ -42,8 +42,9 @@ SAME_READ_S = 1.0
 """How long the second wait of a read may reuse the checkpoint of its first wait.
 
 With Django and SQLAlchemy, a read waits once to choose its server, and again when its query is
-sent. If the query is never sent, the next read looks like that second wait. This limit bounds the
-age of the checkpoint on which that next read relies.
+sent. The reuse therefore halves the number of checkpoints. If the query is never sent, the next
+read looks like that second wait. This limit bounds the age of the checkpoint on which that next
+read relies.
 """
 
 _BUSY = (
