@@ -68,6 +68,15 @@ def test_the_cause_of_a_checkpoint_decides_how_patient_a_read_is(
     assert server.checkpoints == [commit_s]
 
 
+def test_a_slow_checkpoint_leaves_the_replica_time_to_catch_up(server, world):
+    async def commit(*_):
+        world.sleep(2)  # twice the rule's timeout
+        return server.write(lag_s=0.5)
+
+    server.commit = commit
+    assert server.read(fresh()) == ("read", 2.5)
+
+
 @pytest.mark.parametrize(
     ("make", "reason"),
     [

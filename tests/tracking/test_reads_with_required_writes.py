@@ -307,6 +307,7 @@ def test_a_context_that_may_explain_the_timeout_gets_a_second_opinion(
     outage, node.error = cluster_outages.ClusterOutages(), error
     run_now(outage.note_failure(node, session := make(), errors.Unavailable(""), world.now_s - 1))
     assert outage.is_known(session) == is_known
+    assert [one.timeout for one in node.calls] == ([] if make is request else [0.5])
 
 
 @pytest.mark.parametrize(("later_s", "outcome"), [(2.5, "unavailable"), (3, "read")])
