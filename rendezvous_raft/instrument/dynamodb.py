@@ -109,7 +109,8 @@ class DynamoDbInstrumentor(Instrumentor):
     def __init__(self, rules: Iterable[Rule], **clients: Any) -> None:
         super().__init__(rules, **clients)
         self._tables: dict[tuple[str, str], Options] = {}
-        """The result of DescribeTable by endpoint and table name, or {} if access was denied."""
+        """The result of DescribeTable by endpoint and table name, or {} if access was denied.
+        Without this cache, each put would cost one more request."""
         self._pruner = Pruner(self._client)
         self._warn_once = cache(_log.warning)
 
@@ -257,6 +258,9 @@ class DynamoDbInstrumentor(Instrumentor):
         if size > BATCH_MAX or not self._are_valid(store, [one[1:] for one in tracked]):
             # DynamoDB rejects the whole batch, so the application gets DynamoDB's own error.
             call(options)
+            # DynamoDB has accepted it, so a table's schema has changed since its description. The
+            # items still lack markers, and are written again below.
+            self._tables.clear()
         answer = call({**options, "RequestItems": others}) if others else {}
         unprocessed = answer.setdefault("UnprocessedItems", {})
         common = {name: value for name, value in options.items() if name != "RequestItems"}

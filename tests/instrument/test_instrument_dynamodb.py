@@ -181,6 +181,26 @@ def test_a_batch_writes_each_item_with_its_marker(
         assert [one.partition(";")[0] for one in found["rv_prev"]] == [branches[0], branches[2]]
 
 
+def test_batches_get_their_markers_after_the_schema_has_changed(
+    table: Any, rendezvous_server: TestServer
+) -> None:
+    store = table.meta.client
+    with rendezvous_server.client().request():
+        table.put_item(Item={"id": "1"})
+        table.delete()
+        store.create_table(
+            TableName="posts",
+            KeySchema=[{"AttributeName": "id", "KeyType": "HASH"}],
+            AttributeDefinitions=[{"AttributeName": "id", "AttributeType": "N"}],
+            BillingMode="PAY_PER_REQUEST",
+        )
+        for _ in range(2):
+            store.batch_write_item(RequestItems={"posts": [{"PutRequest": {"Item": {"id": 1}}}]})
+    _, first, second = rendezvous_server.open_branches()
+    listed = table.get_item(Key={"id": 1})["Item"]["rv_prev"]
+    assert [one.partition(";")[0] for one in listed] == [first, second]
+
+
 async def test_a_transaction_marks_each_item(table: Any, rendezvous_server: TestServer) -> None:
     store = boto3.client("dynamodb", region_name=REGION)
     both = table.meta.client
