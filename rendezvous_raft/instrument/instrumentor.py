@@ -176,8 +176,6 @@ class Instrumentor(Patcher):
         """
         if (session := current_session()) is not None and session.is_lasting:
             # Code outside of a request (`is_lasting`), such as a migration, is never refused.
-            # `note_loss` only tells its session that a write goes untracked.
-            session.note_loss()
             return
         for name in names:
             for rule in self.matching([name]):

@@ -45,6 +45,7 @@ from rendezvous_raft.lab.stores.redis import RedisServer
 from rendezvous_raft.shims.redis import AsyncRedisShim, RedisShim
 from rendezvous_raft.shims.tracking import WRITTEN, WriteTracker
 from rendezvous_raft.testing import TestServer
+from rendezvous_raft.tracking.script_session import ScriptSession
 
 pytestmark = pytest.mark.slow
 
@@ -420,6 +421,8 @@ def test_a_script_counts_as_a_write_of_its_keys(
     instrumentor.rules = (replace(POSTS, trust_connection=True),)
     increment = store.register_script("return redis.call('INCRBY', KEYS[1], ARGV[1])")
     with rendezvous_server.client().request():
+        assert increment(keys=["lock"], args=[2]) == 2
+        assert not rendezvous_server.open_branches()  # A server for locks may have no monitor.
         assert increment(keys=["post:1"], args=[2]) == 2
         assert increment(keys=["other"], args=[2]) == 2
         assert store.eval("return redis.call('GET', KEYS[1])", 1, "post:1") == "2"
@@ -589,11 +592,16 @@ def test_without_a_context_the_current_request_is_left(
 
 
 @pytest.mark.slow
-def test_generated_rules_count_a_write_to_a_cluster(cluster_port, request, monkeypatch, caplog):
-    patches = RedisInstrumentor([RedisRule(service="posts", **generated())], standalone=True)
+@pytest.mark.parametrize("is_script", [False, True], ids=["generated rule", "script"])
+def test_a_write_to_a_cluster_is_counted_unless_it_is_refused(
+    cluster_port, request, monkeypatch, caplog, is_script
+):
+    rule = RedisRule(service="posts", **({} if is_script else generated()))
+    session = ScriptSession(lambda: "r", {}, bool) if is_script else new_request()
+    patches = RedisInstrumentor([rule], standalone=True)
     request.addfinalizer(patches.instrument().uninstrument)
     costs = Costs(monkeypatch, caplog)
-    with redis.RedisCluster("127.0.0.1", cluster_port) as cluster, use_session(new_request()):
+    with redis.RedisCluster("127.0.0.1", cluster_port) as cluster, use_session(session):
         assert cluster.set("counted", "Hello")
         assert cluster.delete("counted") == 1
     assert (costs.counted["cannot_know"], len(costs.warnings)) == (2, 1)

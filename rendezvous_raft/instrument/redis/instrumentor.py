@@ -359,7 +359,7 @@ class RedisInstrumentor(OrderedInstrumentor):
     async def _write(self, call: _Call, session: Session, origin: str) -> Any:
         """Executes a call with its markers, which usually follow the call in the same packet.
 
-        The markers get a round trip of their own if the call may block, or if the server seems to
+        The markers get a separate round trip if the call may block, or if the server seems to
         be a replica, where a script is only a read. The branch then begins after the answer.
         """
         borrowed, peer = call.borrowed, self._peer(call.borrowed)
@@ -500,15 +500,14 @@ class RedisInstrumentor(OrderedInstrumentor):
     def _command_in_cluster(
         self, original: Hook, store: Any, /, *command: Any, **options: Any
     ) -> Any:
-        """Refuses a cluster client's write to covered keys, or reports it if no rule may fail."""
+        """Refuses a cluster client's write to covered keys, or reports it if it must not fail."""
         nodes = getattr(store, "cluster_client", getattr(store, "_client", store)).nodes_manager
         written = list(keys_of([command], written=True))
         servers = nodes.startup_nodes if written else ()
         if rules := [rule for name in servers for rule in self.select(f"{name}/0", written)]:
-            if all(policy_of(one).never_fails for one in rules):
-                self._count_write_to_cluster(rules[0])
-            else:
-                self.refuse(written, text(command[0]), _LEAVE_CLUSTER)
+            if not all(policy_of(one).never_fails for one in rules):
+                self.refuse(written, text(command[0]), _LEAVE_CLUSTER)  # It lets scripts through.
+            self._count_write_to_cluster(rules[0])
         return original(store, *command, **options)
 
     def _count_write_to_cluster(self, rule: Rule) -> None:
@@ -653,7 +652,7 @@ async def _prepare_write(call: _Call, session: Session, peer: _PeerState) -> str
     origin = await history_of(seen.identity).origin(call.borrowed, place, peer.role)
     # A flush deletes the earlier markers, so the flush's marker has to replace all of them.
     at_least = 1 if call.effects.flushes else UNREPLACED_MAX
-    # A request that cannot have writes (`is_blank`) has no markers of its own to replace.
+    # A request that cannot have writes (`is_blank`) has no markers to replace.
     for rule in call.written if session.earlier or not session.is_blank else ():
         find_markers = partial(redis_markers.find_markers, call.borrowed)
         await find_earlier_markers(session, rule, origin, seen, find_markers, at_least=at_least)
