@@ -16,6 +16,7 @@ import redis
 import redis.asyncio
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
+from support.checkpoint_log import record_primaries
 from support.generated_rules import Costs, generated
 from support.process_state import forget
 from support.redis_markers import marked
@@ -82,6 +83,13 @@ class Servers:
                 timeout_s=None,
             )
             until_sync(lambda: self.replica.get("rendezvous:now") == now, timeout_s=None)
+
+    def promote_again(self):
+        """Gives the primary a new replication id, as a failover behind one address does."""
+        self.pause()
+        self.admins[0].replicaof(HOST, self._nowhere)
+        self.admins[0].replicaof("no", "one")
+        self.resume()
 
     def finish(self, result):
         """Awaits a result in the context of the caller."""
@@ -440,6 +448,22 @@ def test_markers_do_not_grow_with_writes_or_connections(servers, instrument):
                 own_connection.set("a", None)
     assert len(servers.primary.keys(f"rendezvous:{counters.COUNTER}*")) == 1
     assert servers.primary.dbsize() < 10
+
+
+def test_announcements_do_not_grow_with_writes(servers):
+    command = redis_markers.announcement("shop-1", "shop", redis_markers.MarkerPlace.of(SHOP))
+    pipeline = servers.primary.pipeline()
+    for _ in range(2_000):
+        pipeline.execute_command(*command)
+    assert 0 < pipeline.xlen(command[1]).execute()[-1] < 2_000
+
+
+def test_no_write_uses_a_counter_that_other_writers_may_delete():
+    history = redis_markers.PrimaryHistory()
+    history.give_back(counter := history.take(0))
+    assert history.take(1) is counter
+    history.give_back(counter)
+    assert history.take(horizon.AGE_MS) is not counter
 
 
 def test_a_horizon_replaces_old_counters(servers, instrument):
@@ -821,6 +845,18 @@ def test_a_fresh_read_sees_the_writes_of_other_clients(servers, instrument, conn
             assert servers.finish(replica.get("key")) == value
 
 
+def test_checkpoints_reveal_a_failover(servers, instrument, connect, monkeypatch):
+    monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
+    instrument(timeout=60)
+    replica, primaries = connect(1), record_primaries(monkeypatch)
+    for has_failover in (False, False, True):
+        if has_failover:
+            servers.promote_again()
+        with fresh():
+            servers.finish(replica.get("key"))
+    assert primaries[0] == primaries[1] != primaries[2]
+
+
 def test_a_replica_names_the_primary_for_checkpoints_that_stay_small(servers, instrument, connect):
     instrument(timeout=60)
     replica, sizes = connect(1), set()
@@ -845,3 +881,20 @@ def test_a_fresh_read_is_counted_while_the_primary_takes_no_write(
     finally:
         servers.admins[0].client_unpause()
     assert (costs.counted, costs.pauses) == ({"no_checkpoint": 1}, 0)
+
+
+def test_a_silent_primary_is_not_tried_with_each_login(servers, instrument, monkeypatch):
+    monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
+    instrument(**generated())
+    logins, log_in = [], redis.Connection.connect
+
+    def time_out(connection):
+        if connection.port != servers.ports[0]:
+            return log_in(connection)
+        logins.append(connection.username)
+        raise redis.TimeoutError
+
+    with redis.Redis(HOST, servers.ports[0], username="other"), fresh():
+        monkeypatch.setattr(redis.Connection, "connect", time_out)
+        assert servers.replica.get("key") is None
+    assert len(logins) == 1
