@@ -20,12 +20,15 @@ from contract import in_thread, probe_in, wait_until_found
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from pymongo import AsyncMongoClient, DeleteOne, InsertOne, MongoClient, WriteConcern
+from pymongo._csot import get_timeout
 from pymongo.errors import DuplicateKeyError, OperationFailure, PyMongoError
 from pymongo.monitoring import CommandListener
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import SecondaryPreferred
 from pymongo.server_api import ServerApi
 from pymongo.server_type import SERVER_TYPE
+from support.checkpoint_log import record_primaries
+from support.generated_rules import fix_backoffs
 from support.waiting import until_sync
 
 from rendezvous_raft import (
@@ -50,6 +53,7 @@ from rendezvous_raft.instrument import (
     suppress,
 )
 from rendezvous_raft.instrument.mongodb import MongoDbInstrumentor
+from rendezvous_raft.instrument.mongodb.checkpoint_writer import on_primary
 from rendezvous_raft.instrument.mongodb.markers import MarkerCollection
 from rendezvous_raft.instrument.outside_requests import OutsideInstrumentor
 from rendezvous_raft.instrument.request.incoming import new_request
@@ -59,6 +63,7 @@ from rendezvous_raft.protocol.markers import BRANCHES_PER_ITEM_MAX, MARKER_TABLE
 from rendezvous_raft.shims.mongodb import MongoDbShim
 from rendezvous_raft.shims.tracking import WRITTEN
 from rendezvous_raft.tracking import checkpoints
+from rendezvous_raft.tracking.marker_retries import MarkerRetries
 from rendezvous_raft.tracking.sync_async import resolved
 
 POSTS = Rule(service="posts", patterns=["blog.items"], regions=["eu", "us"], timeout=0.02)
@@ -170,6 +175,20 @@ class Members:
             until_sync(
                 lambda: self.run(self.secondary.database.ticks.find_one(tick)), timeout_s=None
             )
+
+    def elect_again(self):
+        """Makes the only voter step down, and waits until its client knows that it has won."""
+
+        def has_won():
+            (member,) = self.clients[0].topology_description.server_descriptions().values()
+            return member.is_writable and member.election_id != former
+
+        command = self.admins[0].admin.command
+        former = self.run(command("hello"))["electionId"]
+        self.run(command("replSetStepDown", 60, force=True, secondaryCatchUpPeriodSecs=0))
+        self.run(command("replSetFreeze", 0))
+        until_sync(has_won, timeout_s=None)
+        self.catch_up()
 
     @contextmanager
     def paused(self):
@@ -411,6 +430,35 @@ class InstrumentationContract:
 
     @synchronous
     @in_thread
+    def test_only_one_read_of_a_request_waits_for_a_failing_primary(
+        self, servers, members, monkeypatch, request
+    ):
+        fix_backoffs(monkeypatch, 600.0)
+        monkeypatch.setattr("rendezvous_raft.instrument.mongodb.instrumentor.ATTEMPT_S_MIN", 60.0)
+        monkeypatch.setattr(MarkerCollection, "ping", ping := Mock(side_effect=PyMongoError))
+        rule = replace(POSTS, when_late="primary", on_timeout="proceed")
+        request.addfinalizer(MongoDbInstrumentor([rule], standalone=True).instrument().uninstrument)
+        both = MongoClient(servers.uri("eu"), readPreference="secondary")
+        with both, members.paused(), use_session(new_request()):
+            both.blog.items.insert_one({"_id": 5})
+            assert [both.blog.items.find_one(5) for _ in range(3)] == [None] * 3
+        assert ping.call_count == 1
+
+    @synchronous
+    @in_thread
+    def test_each_write_deletes_old_markers_until_none_are_left(self, members, client):
+        markers = members.primary.database[MARKER_TABLE]
+        then = datetime.now(UTC) - timedelta(hours=2)
+        start = f"posts-{horizon.as_digits(int(then.timestamp() * 1_000))}"
+        old = {f"{start}{one:016}" for one in range(2 * horizon.DELETED_AT_ONCE_MAX + 1)}
+        markers.insert_many({"_id": one, "at": then} for one in old)
+        with client.request():
+            for _ in range(3):
+                members.primary.insert_one({})
+        assert old.isdisjoint(members.markers())
+
+    @synchronous
+    @in_thread
     def test_a_horizon_replaces_old_markers(self, members, client):
         markers = members.primary.database[MARKER_TABLE]
         then = datetime.now(UTC) - timedelta(hours=2)
@@ -593,6 +641,48 @@ class InstrumentationContract:
         with suppress():
             until_sync(lambda: branch in members.markers(), timeout_s=None)
 
+    @pytest.mark.long
+    @synchronous
+    @in_thread
+    def test_no_marker_is_retried_for_a_write_that_an_election_may_have_lost(
+        self, members, client, monkeypatch
+    ):
+        queued, retries = [], {}
+        with monkeypatch.context() as patch:
+            patch.setattr(MarkerRetries, "add", lambda *arguments: queued.append(arguments[2:]))
+            patch.setattr(MarkerCollection, "insert", Mock(side_effect=OperationFailure("refused")))
+            for concern in (None, 1, "majority"):
+                with client.request():
+                    members.primary.with_options(write_concern=WriteConcern(concern)).insert_one({})
+                retries[concern] = queued.pop()
+            with client.request(), members.clients[0].start_session() as session:
+                session.start_transaction()
+                members.primary.insert_one({}, session=session)
+                assert current_context().lineage.markers  # A reader may wait from now on.
+                session.abort_transaction()
+            retries["aborted"] = queued.pop()
+        members.elect_again()
+        for _, _, retry in retries.values():
+            members.run(outcome(retry))
+        marked = [name for name, (branch, *_) in retries.items() if branch in members.markers()]
+        assert marked == ["majority", "aborted"]
+
+    @pytest.mark.long
+    @synchronous
+    @in_thread
+    def test_checkpoints_reveal_an_election(self, members, monkeypatch, request):
+        monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
+        patches = MongoDbInstrumentor([replace(POSTS, timeout=60)], standalone=True)
+        request.addfinalizer(patches.instrument().uninstrument)
+        items = members.primary.with_options(read_concern=ReadConcern("majority"))
+        primaries = record_primaries(monkeypatch)
+        for has_election in (False, False, True):
+            if has_election:
+                members.elect_again()
+            with fresh():
+                assert items.find_one(0)
+        assert primaries[0] == primaries[1] != primaries[2]
+
     @in_thread
     def test_a_fresh_read_sees_the_writes_of_other_clients(self, client, members, monkeypatch):
         monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
@@ -610,6 +700,17 @@ class InstrumentationContract:
                 unseen.enter_context(suppress())
             unseen.close()
             assert members.run(members.secondary.find_one()) is None
+
+    @synchronous
+    @in_thread
+    def test_a_distant_primary_gets_time_for_the_round_trips_of_a_checkpoint(
+        self, members, monkeypatch
+    ):
+        async def read_limit(_):
+            return get_timeout()
+
+        monkeypatch.setattr("pymongo.server_description.ServerDescription.round_trip_time", 30.0)
+        assert members.run(on_primary(members.clients[0], None, read_limit, 60.0)) > 10 * 30.0
 
     @in_thread
     def test_a_fresh_read_gives_up_on_a_silent_primary(self, client, members, monkeypatch):

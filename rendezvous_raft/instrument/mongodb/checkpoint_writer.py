@@ -170,7 +170,7 @@ async def on_primary(
         likely = address or reader.description.primary or ("", 0)
         member = await _in_background(client, log_in(), likely, timeout_s)
     travel_s = ROUND_TRIPS_MAX * (member.description.round_trip_time or 0.0)
-    if travel_s < timeout_s / 2:
+    if travel_s < timeout_s / 2:  # A nearby primary needs no thread or task for each call.
         return await run(timeout_s)
     work = run(timeout_s + travel_s)
     return await _in_background(client, work, member.description.address, timeout_s)

@@ -95,8 +95,12 @@ class _Writes:
     """The `Server` of pymongo that has executed the writes."""
     attempts: int = 0
     """How often pymongo has selected a server for the writes. A retry selects again."""
-    may_be_lost: bool = False
-    """Whether a failover can roll back the writes after their acknowledgement, as with `w=1`."""
+    election: str = ""
+    """The election id of `member`, if a later election can roll back the acknowledged writes.
+
+    Only an explicit `w="majority"` rules that out. The server's default may be `w=1`, and an
+    ordinary user may not ask for the default.
+    """
     may_be_committed: bool = False
     """Whether a commit has ended with an unknown outcome."""
     journals: bool = False
@@ -191,10 +195,9 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         client = getattr(target, "client", None)
         if not isinstance(client, MongoClient | AsyncMongoClient):
             return False
-        writes = _Writes(client=client, member=await primary_of(client), may_be_lost=True)
+        writes = _Writes(client=client, member=await primary_of(client))
         if writes.member.description.is_writable:
-            self._ahead_of_majority.add(_writer(writes.member))
-            await self._begin(writes, [(target.name, None)])
+            await self._begin(writes, [(target.name, None)], w=1)
         has_rules = bool(writes.by_database)
         await self._finish(writes)
         return has_rules
@@ -280,11 +283,8 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             writes.client = client
             writes.member = member if member.description.is_writable else await primary_of(client)
             writes.attempts += 1
-            acknowledgers = getattr(concern, "document", {}).get("w")
-            writes.may_be_lost = isinstance(acknowledgers, int)
-            if acknowledgers != "majority":  # the default of the server may be 1
-                self._ahead_of_majority.add(_writer(writes.member))
-            await self._begin(writes, call.effects.written)
+            w = getattr(concern, "document", {}).get("w")
+            await self._begin(writes, call.effects.written, w)
             # The writes of a transaction stay uncommitted after this call returns.
             for write in () if writes is call.writes else writes.by_database.values():
                 write.stays_open()
@@ -401,8 +401,14 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             if any(_may_match(database, pattern) for pattern in rule.patterns)
         ]
 
-    async def _begin(self, writes: _Writes, places: Iterable[Namespace]) -> None:
-        """Begins a `Write` for each database in which a rule covers the written data."""
+    async def _begin(self, writes: _Writes, places: Iterable[Namespace], w: object) -> None:
+        """Begins a `Write` for each database in which a rule covers the written data.
+
+        `w` is that option of the write concern, or None for the server's default.
+        """
+        if w != "majority":
+            writes.election = str(writes.member.description.election_id)
+            self._ahead_of_majority.add(_writer(writes.member))
         session = current_session()
         assert session is not None  # noqa: S101 - hooks run only within a request
         for place in places:
@@ -413,7 +419,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             seen = self._seen_markers(markers)
             if key not in writes.by_database:
                 notes = await self._notes_of(markers)
-                writes.journals = notes.needs_journal and not writes.may_be_lost
+                writes.journals = notes.needs_journal and not isinstance(w, int)
                 origin = markers.origin(notes.ids).text
                 for rule in rules:
                     await find_earlier_markers(session, rule, origin, seen, markers.find_markers)
@@ -508,6 +514,7 @@ def _runner() -> object:
 
 @cache
 def _parameters(method: Hook) -> list[str]:
+    """Returns the names of a method's parameters. `signature` is too slow for each call."""
     return list(signature(method).parameters)[1:]
 
 
@@ -583,6 +590,7 @@ def _withdraw(writes: _Writes) -> None:
 
     If a reader may already be waiting for a write, that write stays and still gets its marker.
     """
+    writes.election = ""  # There is no data that an election could lose.
     for key, write in list(writes.by_database.items()):
         write.rolled_back()
         if not write.is_awaited:
@@ -597,7 +605,7 @@ def _abandon(writes: _Writes, pid: int) -> None:
         _withdraw(writes)
     for (database, _), write in writes.by_database.items():
         branch_ids = [one for _, one in write.markers]
-        write.marker_failed(None, partial(_insert_again, writes.client, None, database, branch_ids))
+        write.marker_failed(None, partial(_insert_again, writes.client, "", database, branch_ids))
 
 
 async def _mark(
@@ -608,10 +616,10 @@ async def _mark(
     # After a lost connection or a cancellation, an attempt now would only delay the application.
     # `marker_failed` retries in the background.
     failure = error if isinstance(error, ConnectionFailure) or _is_cancellation(error) else None
-    primary = writes.member.description.address if writes.may_be_lost and not error else None
+    election = "" if error else writes.election
     for (database, _), write in pending.items():
         branch_ids = [one for _, one in write.markers]
-        retry = partial(_insert_again, writes.client, primary, database, branch_ids)
+        retry = partial(_insert_again, writes.client, election, database, branch_ids)
         if failure is None:
             try:
                 markers = MarkerCollection(
@@ -632,9 +640,12 @@ def _is_cancellation(error: BaseException | None) -> bool:
     return error is not None and not isinstance(error, Exception)
 
 
-async def _insert_again(client: Any, primary: object, database: str, branch_ids: list[str]) -> None:
-    """Retries failed markers. With the address of a `primary`, it refuses any other member."""
+async def _insert_again(client: Any, election: str, database: str, branch_ids: list[str]) -> None:
+    """Retries failed markers. With an `election`, it refuses the winner of any other one.
+
+    The address would not suffice: a member can roll back a write and then become primary again.
+    """
     member = await primary_of(client)
-    if primary not in (None, member.description.address):
+    if election and election != str(member.description.election_id):
         raise NotPrimaryError("the primary has changed, and may have lost the write")
     await MarkerCollection(client, member, database).insert(branch_ids)
