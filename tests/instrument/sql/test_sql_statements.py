@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -42,9 +44,39 @@ def test_each_statement_of_a_text_gets_its_kind(text, kinds):
     assert [kind.name for kind in describe(text, is_mysql=text in MYSQL).kinds] == kinds.split()
 
 
-def test_only_a_write_that_copies_from_a_table_reads():
-    assert describe("INSERT INTO a SELECT * FROM b", is_mysql=False).reads
-    assert not describe("INSERT INTO a SELECT * FROM UNNEST(%s)", is_mysql=False).reads
+GIVEN_ROWS = [
+    "UNNEST((%s)::int[], (%s)::varchar(9)[])",
+    "unnest($1) WITH ORDINALITY AS v (n, place)",
+    "(VALUES (%(n)s, 0), (lower('A'), 1)) AS imp_sen(p0, sen_counter)",
+    "(SELECT 1) AS v",
+    "generate_series(1, 9) AS n",
+    "jsonb_to_recordset($1) AS v(n int)",
+]
+TABLES = ["b", '"order"', "orders o", "s.b", "ONLY (b)", "(TABLE b) c", "(SELECT n FROM b) AS c"]
+TABLES += ["report(1)", "(b CROSS JOIN unnest($1))"]
+WRITES = [
+    "INSERT INTO a SELECT * FROM {}",
+    "INSERT INTO a (n) SELECT n FROM {} ORDER BY 1 RETURNING id",
+    "INSERT INTO a SELECT * FROM {} ON CONFLICT (id) DO UPDATE SET n = 1, m = 2",
+    "DELETE FROM a WHERE id IN (SELECT n FROM {}) AND (n > 0)",
+]
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_only_a_write_that_selects_from_a_table_reads(write):
+    for rows, table, link in product(GIVEN_ROWS, TABLES, [", ", " CROSS JOIN "]):
+        assert not describe(write.format(rows), is_mysql=False).reads, rows
+        for sources in (table, table + link + rows, rows + link + table):
+            assert describe(write.format(sources), is_mysql=False).reads, sources
+    for sources in ("b", "b, (SELECT 1) AS v", "(SELECT 1) AS v, (b, c)", "((SELECT 1) AS v, b)"):
+        assert describe(write.format(sources), is_mysql=True).reads, sources
+
+
+def test_the_word_table_can_stand_for_a_select():
+    assert describe("INSERT INTO a TABLE b", is_mysql=False).reads
+    assert describe("INSERT INTO a SELECT 1 UNION TABLE b", is_mysql=False).reads
+    assert not describe("INSERT INTO a SELECT 1", is_mysql=False).reads
+    assert not describe("LOAD DATA INFILE 'f' INTO TABLE a", is_mysql=True).reads
 
 
 @pytest.mark.parametrize(

@@ -283,7 +283,7 @@ def _scan(text: str, *, is_mysql: bool) -> Statement:
         words.update(part)
         if kind in DATA_KINDS:
             calls.update(part[at - 1] for at, word in enumerate(part) if at and word == "(")
-        reads |= _reads(kind, part)
+        reads |= _reads(kind, part, is_mysql=is_mysql)
         if kind in {Kind.COMMIT, Kind.ROLLBACK} and part[-2:] == ["and", "chain"]:
             kinds.append(Kind.BEGIN)
         if kind in {Kind.DEFINITION, Kind.UNKNOWN} and "begin" in part and part is not parts[-1]:
@@ -314,6 +314,15 @@ _SOURCES = _set(
 """The words which show that a query reads a table or the schema."""
 _SCHEMA = _set("columns create databases fields index indexes keys schemas table tables triggers")
 """The words with which MySQL's SHOW reads the schema, which a request may have changed."""
+_GIVEN_ROWS = re.compile(
+    r"from (?:\( (?:values |select )+\)"
+    r"|(?:unnest|generate_series|jsonb?_(?:to_|populate_|array_|each|table)\w*) \( \))"
+    r"(?: with ordinality)?(?: as \S+(?: \( \))?)?"
+    r"(?:$| (?:\)|where|group|order|limit|on|returning)(?!\S))"
+)
+"""Matches the `_outline` of a FROM clause whose only source is rows that the statement supplies.
+ORMs insert many rows into PostgreSQL that way. Any other FROM clause may read a table. The scanner
+drops commas, so an alias without AS looks like a second source, and costs a marker check."""
 _VARIABLE = re.compile(
     r"""\bset\s++(?:local\s++|session\s++)?("?\w++"?\.[\w."]++)"""
     r"|\b(?:set_config|current_setting)\s*+\(\s*+(?:'([\w.]++)'(?:::text)?\s*+[,)])?",
@@ -382,16 +391,28 @@ def _kind_of(part: list[str], *, is_mysql: bool) -> Kind:
     return Kind.CHANGE if writes else kind
 
 
-def _reads(kind: Kind, part: list[str]) -> bool:
+def _reads(kind: Kind, part: list[str], *, is_mysql: bool) -> bool:
     """Returns whether one statement reads tables, and so may have to wait for a write."""
-    if kind is Kind.CHANGE and "select" in part:
-        # ORMs insert many rows with SELECT FROM (VALUES ...) or FROM unnest(...).
-        rest = part[part.index("select") :]
-        return any(
-            word in {"from", "join"} and "(" not in rest[at + 1 : at + 3]
-            for at, word in enumerate(rest)
-        )
-    return kind is Kind.UNKNOWN or (kind is Kind.QUERY and not _SOURCES.isdisjoint(part))
+    if kind is not Kind.CHANGE:
+        return kind is Kind.UNKNOWN or (kind is Kind.QUERY and not _SOURCES.isdisjoint(part))
+    query = part[part.index("select") :] if "select" in part else []
+    if is_mysql:
+        # A write without SELECT takes no snapshot, so a marker check would take one too early.
+        return "from" in query or "table" in query
+    if "table" in part or "join" in query or query.count("from") > 1:
+        return True
+    return "from" in query and not _GIVEN_ROWS.match(_outline(query[query.index("from") :]))
+
+
+def _outline(words: list[str]) -> str:
+    """Joins the words, but keeps only a query's verb within parentheses: `from ( values )`."""
+    kept, depth = [], 0
+    for word in words:
+        depth -= word == ")"
+        if depth <= 0 or (depth == 1 and word in {"values", "select"}):
+            kept.append(word)
+        depth += word == "("
+    return " ".join(kept)
 
 
 def _has_change(verb: str, part: list[str], *, is_mysql: bool) -> bool:
