@@ -184,6 +184,20 @@ def test_a_released_table_gets_no_horizon(rig):
     assert not horizon.latest(notes)
 
 
+@pytest.mark.long
+@using(["pymysql"])
+def test_each_of_many_tenants_learns_whether_its_table_allows_a_horizon(rig):
+    tenants = [f"shop{number}" for number in range(101)]
+    for name in tenants:
+        rig.sql(f"CREATE DATABASE {name}")
+        rig.callback(rig.sql, f"DROP DATABASE {name}")
+        rig.sql(f"CREATE TABLE {name}.rendezvous_branches (branch_id char(9)) ENGINE = MEMORY")
+    connection = rig.connect(url=rig.servers.admin_urls["eu"])
+    for name in tenants:
+        connection.execute(f"USE {name}")
+        assert name in [row[-1] for row in connection.execute(dialects.MYSQL.facts[0])]
+
+
 @using(["psycopg"])
 def test_another_database_does_not_wait(rig):
     rig.sql("DROP DATABASE IF EXISTS tenant", "CREATE DATABASE tenant OWNER app")

@@ -245,6 +245,8 @@ MYSQL = Dialect(
     is_mysql=True,
     quote="`",
     on_duplicate="ON DUPLICATE KEY UPDATE branch_id = branch_id",
+    # Each tenant's catalog keeps these rows, so the LIMIT bounds the memory. The connection's own
+    # marker table must be among them, because its comment says whether markers may be deleted.
     facts=(
         f"""
 SELECT '', CONCAT(@@hostname, ':', @@server_id), '',
@@ -254,7 +256,7 @@ SELECT '', CONCAT(@@hostname, ':', @@server_id), '',
   IF(t.table_comment = '{HORIZON_COMMENT}', '1', '0'), COALESCE(t.table_schema, '')
 FROM (SELECT 1) one LEFT JOIN (
   SELECT table_schema, table_comment FROM information_schema.tables
-  WHERE table_name = '{MARKER_TABLE}' LIMIT 100
+  WHERE table_name = '{MARKER_TABLE}' ORDER BY table_schema = DATABASE() DESC LIMIT 100
 ) t ON TRUE""",
     ),
     variables="SHOW GLOBAL VARIABLES"
