@@ -307,6 +307,7 @@ class SqlMarkerCheck:
 
 @lru_cache(maxsize=100)
 def _warn_of_snapshot(server: str) -> None:
+    """Warns once for each server. The size of the cache bounds the memory."""
     _log.warning(
         "%s lags, and a read waits because it cannot fall back to the primary: its transaction"
         " keeps a snapshot. Django and SQLAlchemy can fall back at READ COMMITTED",

@@ -7,6 +7,7 @@ import asyncio
 import re
 from urllib.parse import urlsplit
 
+import asyncpg
 import pytest
 import sqlalchemy
 import wrapt
@@ -275,6 +276,22 @@ def test_a_rollback_by_another_process_releases_a_message_after_its_request(rig)
         rig.done(asyncio.sleep(0))
     with elsewhere(message):
         assert rig.connect().execute(READ) == []
+
+
+@using(["asyncpg"])
+def test_a_program_that_ends_right_after_its_second_phase_reports_no_lost_marker(rig, caplog):
+    async def program():
+        asyncio.get_running_loop().time = lambda: 0.0  # Both phases take no time on any machine.
+        writer = await asyncpg.connect(rig.servers.urls["eu"])
+        with request(rig, standalone=True):
+            for text in ("BEGIN", INSERT, "PREPARE TRANSACTION 'one'", "COMMIT PREPARED 'one'"):
+                await writer.execute(text)
+        await writer.close()
+
+    rig.instrument(standalone=True)
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        runner.run(program())
+    assert (len(rig.servers.markers()), caplog.text) == (1, "")
 
 
 @using(BOTH)

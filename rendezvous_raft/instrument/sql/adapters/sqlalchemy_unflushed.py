@@ -73,4 +73,5 @@ def _flush(_: object, original: Hook, session: Any, /, *arguments: Any, **option
 
 @lru_cache(maxsize=1_000)
 def _warn_once(model: str) -> None:
+    """Warns once for each model. The size of the cache bounds the memory."""
     _log.warning(NOT_FLUSHED, model)

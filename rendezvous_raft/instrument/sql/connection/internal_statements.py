@@ -314,7 +314,7 @@ class InternalStatements:
             raise
 
     async def _run_alone(self, verb: str, text: str) -> Rows:
-        """Runs a statement in a transaction of its own, which `verb` ends."""
+        """Runs a statement in a separate transaction, which `verb` ends."""
         link = self._link
         try:
             return await link.run(text)

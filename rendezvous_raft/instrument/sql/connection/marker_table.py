@@ -165,4 +165,5 @@ async def _origin(
 
 @lru_cache(maxsize=100)
 def _warn_once(table: str, error: str) -> None:
+    """Warns once for each table and error. The size of the cache bounds the memory."""
     _log.warning(NOT_TIDY, table, error)

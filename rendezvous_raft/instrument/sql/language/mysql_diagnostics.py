@@ -78,6 +78,7 @@ class Diagnostics:
         if not _IS_DIAGNOSTIC(text):
             # A result set determines `FOUND_ROWS()`, and so does an UPDATE, except in MariaDB.
             # After a nested SELECT, as in INSERT ... SELECT, only the server knows the value.
+            # Searching the whole text for that SELECT would double the CPU time of a bulk load.
             if result.rows is not None:
                 self._query, self._found_rows = (text, result.rows), None
             elif not self._is_mariadb and result.row_count >= 0 and _IS_UPDATE(text):
@@ -102,7 +103,8 @@ class Diagnostics:
             if "sql_calc_found_rows" in text.lower():
                 rows = int((await send("SELECT FOUND_ROWS()"))[0][0])
             elif rows and (skipped := _OFFSET.search(text[-200:])):
-                # `FOUND_ROWS()` includes the rows that an OFFSET has skipped.
+                # `FOUND_ROWS()` includes the rows that an OFFSET has skipped. Only the end is
+                # searched, because a long literal could make the search take quadratic time.
                 rows += int(skipped[1] or skipped[2])
             self._found_rows = rows
 
@@ -275,6 +277,7 @@ def _fill(text: str, counts: dict[str, int | None]) -> str:
         if level.is_in_columns and word in _AFTER_COLUMN:
             if level.has_changed and not _has_alias(words[level.first : at]):
                 end = tokens[at - 1].end()
+                # The server cuts the name of a column at 255 characters.
                 name = text[tokens[level.first].start() : end][:255].replace("`", "``")
                 if "%s" not in name and "%(" not in name:  # SQLAlchemy has yet to fill these in
                     name = name[:_INNER_NAME_LENGTH_MAX].rstrip(" `") if levels[1:] else name
