@@ -49,6 +49,7 @@ from rendezvous_raft.propagation.edge import Callers
 
 SECRET_VARIABLE = "RENDEZVOUS_COOKIE_SECRET"  # noqa: S105 - only its name
 SECRET_LENGTH_MIN = 16
+"""A user who has one signed cookie could guess a shorter secret, and then forge cookies."""
 ALL_ATTRIBUTES = {"All", ".*"}
 """Names that make SQS return all attributes of a message."""
 

@@ -57,7 +57,7 @@ repeats none, so that the new markers fit."""
 INNER_PATHS_MAX = 256
 """The most paths of nested applications that a request remembers, which bounds its memory."""
 POLL_S = 0.01
-"""How often `wait_until` checks its condition."""
+"""How often `wait_until` checks its condition. Without a pause, it would keep a core busy."""
 
 _ANY_CONTEXT = RendezvousContext("any")
 """Stands for an unreadable context, to ask whether its caller is trusted."""
@@ -314,7 +314,7 @@ class IncomingCall:
         """Makes the call of a nested application part of this call, and applies its policy too.
 
         Returns False, and changes nothing, if the inner call has another context, or a cookie or
-        token that this call lacks. The inner call then needs a request of its own.
+        token that this call lacks. The inner call then needs a separate request.
         """
         session, known = self.session, set(_find_signatures(f"{self._cookies};{self._tokens}"))
         if session is None or _read(inner.headers or (), None)[0] not in (None, self._sent):

@@ -474,7 +474,7 @@ def _merged(secret: str, backup_text: str, *texts: str) -> tuple[tuple[_Line, ..
     return tuple(newest), cut_until_s, len(valid) < len(set(texts))
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=256)  # an API client sends the same token with each request
 def _verified(secret: str, value: str) -> _Value:
     """Parses a cookie or token. The result is empty if the signature is wrong."""
     payload, _, signature = value.partition(".")
@@ -513,13 +513,13 @@ def _backup_name(secret: str) -> str:
     return f"{NAME}-{hmac.digest(secret.encode(), b'rendezvous-backup-1', 'sha256')[:4].hex()}"
 
 
-@lru_cache(maxsize=16)
+@lru_cache(maxsize=16)  # saves an HMAC in each request
 def _names(secret: str) -> tuple[str, ...]:
     """Returns the names of all cookies of an application, the most important one first."""
     return _backup_name(secret), NAME, *cookie_overwrites.NAMES
 
 
-@lru_cache(maxsize=16)
+@lru_cache(maxsize=16)  # saves an HMAC in each request that has the cookie
 def _find_backup(secret: str) -> Callable[[str], re.Match[str] | None]:
     return re.compile(rf";\s*{_backup_name(secret)}=([^;\s]*)").search
 

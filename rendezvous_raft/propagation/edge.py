@@ -87,7 +87,7 @@ def http_headers(
     return list(headers.items())
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=256)  # parsing is slow, and most calls come from the same few addresses
 def _is_public(text: str) -> bool:
     try:
         address = ip_address(text.partition(":")[0] if text.count(":") == 1 else text)

@@ -93,6 +93,17 @@ subprocess.run("echo $ADDED ${REMOVED-gone} ${RENDEZVOUS_PARENT_MARKERS#*!}", sh
     assert output_of(code) == ["a=b", "gone", "shop-1"]
 
 
+def test_a_request_with_very_many_writes_can_start_a_child():
+    code = """
+with use_session(incoming.new_request()):
+    for number in range(5_000):
+        write(f"shop-{number:026}")
+    command = "echo ${RENDEZVOUS_PARENT_MARKERS:+started}"
+    subprocess.run(command, shell=True, env={"RENDEZVOUS_AUTO": "1"})
+"""
+    assert output_of(code) == ["started"]
+
+
 def test_the_thread_of_a_request_is_freed_without_a_collection():
     code = """
 gc.disable()

@@ -6,6 +6,7 @@ import threading
 from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import MappingProxyType
+from unittest.mock import ANY, AsyncMock, Mock
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
 
@@ -21,6 +22,7 @@ from rendezvous_raft import RendezvousContext, current_context, use_context
 from rendezvous_raft.context import CONTEXT_HEADER
 from rendezvous_raft.instrument.propagate import HTTP_CLIENTS, ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.request.holds import Hold
+from rendezvous_raft.instrument.transports import http_clients
 
 pytestmark = pytest.mark.slow
 
@@ -162,6 +164,15 @@ async def test_a_call_is_held_once_also_after_a_redirect(client, server, holds):
     await get(client, f"{server.foreign}/200")
     await get(client, f"{server.own}/302?{server.foreign}/200")
     assert holds == [0, 2]
+
+
+async def test_the_hold_of_a_redirect_leaves_time_for_the_call(server, monkeypatch):
+    monkeypatch.setattr(http_clients, "Hold", new_hold := Mock(return_value=AsyncMock()))
+    instrument(hold=True, hold_timeout=200)
+    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=100)) as http:
+        with use_context(CONTEXT):
+            (await http.get(f"{server.own}/302?{server.foreign}/200")).close()
+    new_hold.assert_called_once_with(ANY, 50)
 
 
 def test_the_calls_of_botocore_get_no_header_and_no_hold(server, holds):

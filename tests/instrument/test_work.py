@@ -249,6 +249,18 @@ def test_a_page_without_evidence_is_served_and_counted(fault, site, rendezvous_s
     assert (REGISTRY.get_sample_value(*metric) or 0) - late == (fault != "down")
 
 
+def test_a_page_does_not_wait_for_a_job_that_has_failed_long_ago(
+    site, client, rendezvous_server, monkeypatch
+):
+    site.get("/", endpoint="home")(INDEX.awaited()(lambda: "served"))
+    browser = site.test_client()
+    browser.post("/")
+    rendezvous_server.open_branches()
+    monkeypatch.setattr(work, "RECENT_S", -time.time() / 100)
+    monkeypatch.setattr(type(client), "wait_request", lambda *_, **__: pytest.fail("it waits"))
+    assert browser.get("/").text == "served"
+
+
 def test_a_job_that_the_cookie_had_no_space_for_is_not_taken_for_finished(site):
     browser = site.test_client()
     browser.post("/")

@@ -90,6 +90,14 @@ def test_a_request_that_fits_without_the_added_cookies_fits_with_them(monkeypatc
             assert browser.protection() != "none"
 
 
+def test_the_cookies_leave_space_for_a_longer_url():
+    for other_bytes in range(2_000, 3_000, 100):
+        browser = Browser(other_bytes)
+        for _ in range(10):
+            browser.post()
+            assert browser.request_bytes() + 500 <= 4_096
+
+
 @pytest.mark.parametrize("limit", [8_180, 8_192, 16_384])
 def test_other_servers_limit_only_the_cookie_header(limit):
     for header_bytes in (*range(limit - 2_000, limit, 97), *range(limit - 70, limit + 1)):

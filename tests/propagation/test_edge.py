@@ -11,6 +11,7 @@ from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.propagation import asgi, cookie, wsgi
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall, learn
 from rendezvous_raft.propagation.edge import http_headers
+from rendezvous_raft.propagation.header_limits import combined
 from rendezvous_raft.protocol.ids import IdFactory
 
 JAR = cookie.BrowserCookie(secret="s" * 16, timeout_s=1, max_age_s=60)
@@ -90,6 +91,21 @@ def test_the_added_headers_fit_beside_those_of_the_application(carrier):
     assert write(3_800)[1] == []
 
 
+def test_a_long_token_goes_only_to_a_caller_that_has_sent_one():
+    token = ""
+    for _ in range(8):
+        token = dict(write(0, tokens=token)[1])["rendezvous-token"]
+    assert len(token) > 1_500
+    assert "rendezvous-token" not in dict(write(0, cookies=f"rendezvous={token}")[1])
+
+
+@pytest.mark.parametrize(("value_bytes", "copies"), [(100, 2), (1_500, 1)])
+def test_only_a_short_cookie_of_the_application_is_repeated(value_bytes, copies):
+    own = ("Set-Cookie", f"session={'x' * value_bytes}")
+    headers = combined([own], [("set-cookie", "rendezvous=value")])
+    assert (headers.count(own), headers[-1]) == (copies, own)
+
+
 def test_a_caller_learns_that_the_response_had_no_space():
     for own_bytes, is_lost in ((3_000, False), (3_800, True)):
         caller = Session(RendezvousContext("r"))
@@ -103,5 +119,5 @@ def test_many_or_long_values_cost_few_signatures(monkeypatch):
     values = [*(f"{number}.x" for number in range(5_000)), "x" * 60_000]
     JAR.with_tokens("", ",".join(values))
     JAR.receive(";".join(f"rendezvous=c{one}" for one in values), Session.private("r"))
-    assert 0 < len(signed) <= 2 * cookie.VALUES_MAX
+    assert 0 < len(signed) <= 2 * 64
     assert max(map(len, signed)) < 10

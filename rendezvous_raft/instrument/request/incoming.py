@@ -107,7 +107,7 @@ class IncomingPolicy:
     holds: tuple[HeldPaths, ...] = ()
 
     def accepts(self, context: RendezvousContext, addresses: Iterable[str]) -> bool:
-        """Returns whether to use the context of a call that has come through these addresses."""
+        """Returns whether to use the context of a call that has passed through these addresses."""
         # Anybody can send a public service a malformed marker id, for which reads wait in vain.
         if self.start_requests and edge.has_impossible_marker(context):
             return False
