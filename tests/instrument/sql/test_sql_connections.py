@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -135,7 +136,8 @@ from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.tracking import checkpoints
 
 pool_policy.IDLE_S = fallback_read.ATTEMPT_S_MIN = checkpoints.ANSWER_S = 240.0
-rule = SqlRule(service="shop", regions=["us"], when_late="primary", pairs=[sys.argv[3:]])
+rule = SqlRule(service="shop", regions=["us"], when_late=sys.argv[3], pairs=[sys.argv[4:]],
+               primary=sys.argv[4], on_timeout="proceed", timeout=0.05)
 kind = MysqlInstrumentor if "mysql" in sys.argv[1] else PostgresInstrumentor
 kind([rule], standalone=True).instrument()
 engines = [sqlalchemy.create_engine(url, isolation_level="AUTOCOMMIT") for url in sys.argv[1:3]]
@@ -145,16 +147,28 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.parametrize("falls_back", [True, False], ids=["fallback", "only a checkpoint"])
 @using(["postgresql+psycopg", "mysql+pymysql"])
-def test_another_process_frees_its_connections_too(rig, account, patient):
+def test_another_process_frees_its_connections_too(rig, account, patient, monkeypatch, falls_back):
+    def resume_other(*arguments, **facts):
+        other.send_signal(signal.SIGCONT)
+        return pool_policy.retry_pause_s(*arguments, **facts)
+
+    when_late = "primary" if falls_back else "wait"
     urls = [rig.driver + url[url.index(":") :] for url in (account.primary, account.replica)]
     rig.servers.unseen(BUMP)
-    command = [sys.executable, "-c", OTHER_PROCESS, *urls, *rig.servers.pair]
+    command = [sys.executable, "-c", OTHER_PROCESS, *urls, when_late, *rig.servers.pair]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
-        assert other.stdout.readline() == b"1\n"
-        assert account.connections() == 2, "one for the checkpoint, and one for the fallback"
-        instrument(rig)
-        assert len(account.connect(LIMIT)) == account.connections()
+        assert other.stdout.readline() == (b"1\n" if falls_back else b"0\n")
+        assert account.connections() == 1 + falls_back, "the checkpoint has a separate connection"
+        instrument(rig, when_late=when_late)
+        # Pause the other process until a refusal, or it may free its connections in time.
+        monkeypatch.setattr(refused_logins, "retry_pause_s", resume_other)
+        other.send_signal(signal.SIGSTOP)
+        try:
+            assert len(account.connect(LIMIT)) == account.connections()
+        finally:
+            other.send_signal(signal.SIGCONT)
 
 
 @using([DJANGO])
@@ -206,7 +220,7 @@ def test_a_server_that_is_full_for_other_reasons_delays_only_one_login(rig, acco
     assert refusal() == (plain, 3)
 
 
-@pytest.mark.parametrize("reason", ["replica", "other server", "no fallback", "event loop"])
+@pytest.mark.parametrize("reason", ["replica", "other server", "event loop"])
 @using(["psycopg"])
 def test_a_login_fails_at_once_if_waiting_is_useless_or_freezes_a_loop(rig, account, reason):
     proxy = rig.enter_context(Proxy(account.primary))
@@ -214,7 +228,6 @@ def test_a_login_fails_at_once_if_waiting_is_useless_or_freezes_a_loop(rig, acco
     changes = {
         "replica": {"pairs": [[rig.servers.pair[0], address_of(proxy.url)]]},
         "other server": {"servers": rig.servers.pair},
-        "no fallback": {"when_late": "wait"},
     }
     instrument(rig, **changes.get(reason, {}))
 

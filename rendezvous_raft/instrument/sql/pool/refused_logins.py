@@ -121,7 +121,11 @@ def _vacate(
 
 
 def _may_use(rule: Rule, servers: list[Address]) -> bool:
-    """Returns whether a rule can make processes connect to any database of these servers."""
+    """Returns whether a rule can make processes connect to any database of these servers.
+
+    Even a rule without primary fallback can, because `fresh()` blocks and startup reads commit
+    checkpoints.
+    """
 
     def may_be_primary(one: Address) -> bool:
         names = (name.rpartition("/")[0] or name for name in rule.servers)
@@ -129,8 +133,7 @@ def _may_use(rule: Rule, servers: list[Address]) -> bool:
         is_served |= rule.serves(one.server) or rule.primary_address == one[:2]
         return not one.host or (is_served and not is_named_as_replica(rule, one))
 
-    connects = rule.when_late == "primary" or rule.fresh
-    return connects and (not servers or any(map(may_be_primary, servers)))
+    return not servers or any(map(may_be_primary, servers))
 
 
 @lru_cache(maxsize=BUDGETS_MAX)
