@@ -484,6 +484,7 @@ class SqlCheckpointWriter:
             await link.use_autocommit()  # before the connection's first statement
         if server in self._known.abandoned:
             query = _STUCK_IN_MYSQL if link.dialect.is_mysql else _STUCK_IN_POSTGRES
+            # The minimum age keeps the healthy statements of other processes from counting.
             if await link.run(query.format(seconds=min(self._timeout_s, 1.0) / 2)):
                 return True
             self._known.abandoned.discard(server)

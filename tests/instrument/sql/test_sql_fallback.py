@@ -764,6 +764,7 @@ TENANCY = [
     "CREATE FUNCTION tenant() RETURNS int NO SQL RETURN @tenant",
     "CREATE FUNCTION enter() RETURNS int NO SQL RETURN @tenant := 7",
     "CREATE PROCEDURE choose() SET @tenant = 7",
+    "CREATE PROCEDURE freeze() SET timestamp = 7",
     "CREATE PROCEDURE shadow() CREATE TEMPORARY TABLE secrets AS SELECT 7 AS hash",
     "CREATE VIEW own AS SELECT tenant() AS tenant FROM items",
     "CREATE VIEW `Außen` AS SELECT tenant FROM items, own",
@@ -798,6 +799,7 @@ def tenancy(rig, application):
             "DO 0",
             "SELECT NULLIF(LEAST(UNIX_TIMESTAMP(), 8), 8) FROM items",
         ),
+        ({}, "CALL freeze()", "SELECT NULLIF(LEAST(UNIX_TIMESTAMP(), 8), 8) FROM items"),
     ],
 )
 @using(["mysql+pymysql", "mysql+mysqldb"], always="mysql+mysqldb")

@@ -45,8 +45,10 @@ from rendezvous_raft.instrument.sql.connection import replication_proof
 from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sql.pool import primary_connection
+from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
 from rendezvous_raft.protocol import horizon
-from rendezvous_raft.tracking import checkpoints
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking import checkpoints, reads
 from rendezvous_raft.tracking.backoff import Backoff
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -447,6 +449,32 @@ def test_each_replica_gets_the_checkpoint_of_its_own_primary_until_it_is_promote
     other.kill("eu")
     with request():
         assert readers[other].execute(READ) == ROWS
+
+
+@using(["psycopg"])
+def test_reads_that_gave_up_on_a_stuck_replica_wait_again_after_a_failover(rig, costs, monkeypatch):
+    """The failover may have lost the old checkpoints, so a healthy replica can lack them."""
+
+    def waits():
+        before = costs.pauses
+        with request():
+            reader.execute(READ)
+        return costs.pauses > before
+
+    real, timeout_s = clock.monotonic, 30
+    # Each pause uses up the timeout.
+    monkeypatch.setattr(clock, "monotonic", lambda: real() + timeout_s * costs.pauses)
+    monkeypatch.setattr(reads, "GRACE_S", 0.0)
+    keep_idle_connections(monkeypatch)
+    rig.instrument(standalone=True, fresh=True, **generated() | {"timeout": timeout_s})
+    _unused, reader = rig.connect(), rig.connect("us")
+    assert [waits(), waits()] == [True, False]
+
+    # A stand-in for the failover: new connections report another server.
+    identify = "SELECT pg_backend_pid()::text, 'promoted'"
+    replace_constant(monkeypatch, primary_connection, "pg_postmaster_start_time", identify)
+    shared_pool.close_idle()
+    assert waits()
 
 
 @using(["asyncpg"])

@@ -128,6 +128,14 @@ def test_a_named_pair_falls_back_until_the_replica_has_another_history(rig, hidd
     assert "another history" in caplog.text
 
 
+@using([DJANGO])
+def test_an_old_marker_that_the_primary_has_deleted_is_no_other_history(rig, hidden, start):
+    rig.sql("INSERT INTO rendezvous_branches VALUES ('shop-old', NOW() - INTERVAL '2' HOUR)")
+    rig.servers.replicate()
+    rig.sql("DELETE FROM rendezvous_branches WHERE branch_id = 'shop-old'")
+    assert visit(*map(start(pairs=[rig.servers.pair]), rig.servers.urls.values())) == FELL_BACK
+
+
 @pytest.mark.parametrize(
     ("pairs", "expected"),
     [

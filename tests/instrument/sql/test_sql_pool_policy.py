@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address
@@ -71,6 +71,35 @@ def test_a_burst_begins_at_most_eight_logins_before_it_knows_the_usage():
     assert len(slots) == 8
 
 
+def test_stalled_logins_hold_no_read_back():
+    new = slot(budget := server(10))
+    stalled = [Slot(budget=budget, created_s=NOW_S - 1) for _ in range(8)]
+    assert choose(new, stalled)[0] is PoolChoice.OPEN
+
+
+@pytest.mark.parametrize(("used", "is_in_upkeep"), [(60, False), (10, True)])
+def test_a_read_waits_briefly_for_a_connection_that_may_soon_be_free(used, is_in_upkeep):
+    new = slot(server(used))
+    busy = [replace(new, is_in_upkeep=is_in_upkeep)]
+    first, _ = policy.choose(new, busy, now_s=NOW_S, waited_s=0, is_paused=False)
+    assert (first, choose(new, busy)[0]) == (PoolChoice.WAIT, PoolChoice.OPEN)
+
+
+@pytest.mark.parametrize(
+    ("facts", "life_s"),
+    [({}, 60), ({"is_pooled": True}, 1), ({"is_pooled": True, "multiplexed_s": NOW_S}, 60)],
+    ids=["direct", "session pooler", "transaction pooler"],
+)
+def test_a_connection_that_is_always_busy_closes_when_the_manual_says(facts, life_s):
+    busy = slot(server(10, **facts))
+    assert not policy.must_close(busy, NOW_S + life_s - 0.01)
+    assert policy.must_close(busy, NOW_S + life_s)
+
+
+def test_a_process_keeps_checking_the_usage_of_an_ample_server():
+    assert [policy.is_check_due(server(10), NOW_S + s) for s in (1, 1.5)] == [False, True]
+
+
 @given(percents, percents, connections)
 def test_a_fuller_server_never_leaves_a_process_more_connections(first, second, drawn):
     def kept(used):
@@ -101,6 +130,7 @@ def test_a_read_replaces_only_an_idle_connection_and_keeps_the_budget(used, draw
 
 
 @given(percents, connections, st.booleans())
+@example(100, [(0, False, None)], False)
 def test_an_old_usage_never_ends_fallback(used, drawn, is_pooled):
     budget = replace(server(used, is_pooled=is_pooled), checked_s=NOW_S - 3)
     assert choose(slot(budget), [slot(budget, *one) for one in drawn])[0] is PoolChoice.OPEN

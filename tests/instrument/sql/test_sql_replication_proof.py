@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from rendezvous_raft import InvalidArgument
 from rendezvous_raft.instrument.sql import SqlRule
+from rendezvous_raft.instrument.sql.connection import known_primaries
 from rendezvous_raft.instrument.sql.connection.replication_proof import (
     PROOF_S,
     SHARED_S,
@@ -104,6 +107,16 @@ def test_a_lagging_standby_differs_from_that_of_another_primary(standby, has_sta
     proof, primary = StandbyProof(), at(50, time_s=100, has_standbys=has_standbys)
     assert not proof.holds(standby, primary, standby, 0)
     assert proof.has_other_source(standby, primary) is expected
+
+
+def test_a_busy_process_remembers_a_marker_that_a_long_stuck_replica_has(monkeypatch):
+    known, now_s = known_primaries.KnownPrimaries(tuple), 0
+    monkeypatch.setattr(known_primaries, "clock", SimpleNamespace(monotonic=lambda: now_s))
+    for now_s in range(0, 7_200, 10):
+        known.note_marker("primary", "shop", str(now_s))
+    ages_s = [now_s - int(one) for one in known.markers("primary", "shop")]
+    assert min(ages_s) <= 60
+    assert 3_000 <= max(ages_s) <= 3_600
 
 
 @pytest.mark.parametrize(

@@ -67,7 +67,8 @@ class KnownPrimaries:
     chosen: dict[tuple[Address, str], tuple[Target, float]] = field(default_factory=dict)
     """By replica and service: where checkpoints go, and until when."""
     independent_until_s: dict[str, float] = field(default_factory=dict)
-    """By the identity of a MySQL server: until when it is known to follow no other server."""
+    """By the identity of a MySQL server: until when it is known to follow no other server. That
+    halves the round trips of a fresh read on a primary."""
     named: dict[tuple[Address, str], NamedPrimary] = field(default_factory=dict)
     """By replica and service: the state of the primary that the rule's `pairs` names."""
     with_replicas: set[str] = field(default_factory=set)
@@ -128,7 +129,8 @@ class RouteAttempts:
     proof_backoff: Backoff = field(default_factory=Backoff)
     """Active after a proof without a result, so a waiting read does not keep asking the primary."""
     seen_by_server: dict[str, SeenMarkers] = field(default_factory=dict)
-    """The markers found there, by the server's identity. They hold for all direct connections."""
+    """The markers found there, by the server's identity. They hold for all direct connections, so
+    a request checks for them at most once."""
 
 
 @dataclass(slots=True)

@@ -153,7 +153,7 @@ class StandbyProof:
 
         A commit gets its timestamp before its log position. So if the standby has applied a commit
         with a later time than one of the primary's positions, it must have reached that position.
-        Otherwise the commit has come from another server.
+        Otherwise another server made that commit.
         """
         return (bool(standby.receiver) and not primary.has_standbys) or any(
             standby.lsn < one.lsn and standby.time_s > one.time_s > 0 for one in list(self._recent)

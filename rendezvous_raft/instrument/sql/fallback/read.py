@@ -234,7 +234,8 @@ class FallbackRead:
             if is_silent and route.answered_s < began_s:
                 route.backoff.note_timeout()
             # Retry once if the server closed the connection, or a table changed, while the
-            # connection was idle. Such a failure comes quickly.
+            # connection was idle. Such a failure comes quickly. After a later one, a retry would
+            # repeat a slow query that an operator may have ended to relieve the primary.
             is_quick = clock.monotonic() < began_s + ATTEMPT_S_MIN
             if not (is_first and is_quick and (primary.was_lost or has_old_plan)):
                 break

@@ -250,7 +250,8 @@ _FOR_SESSION = {
     "default_transaction_isolation": "read committed",
 }
 _IDLE_LIMIT = {"idle_in_transaction_session_timeout": "2s"}
-"""Ends the transaction of a process that is frozen, or whose other threads cannot run."""
+"""Ends the transaction of a process that is frozen, or whose other threads cannot run. The
+transaction's locks would otherwise block migrations."""
 _APPLY = """SELECT pg_backend_pid()::text, count(set_config(key, value, {is_local}))::text
 FROM json_each_text({values}::json) WHERE value IS DISTINCT FROM current_setting(key, true)"""
 """Changes each setting that differs, and returns the backend's id and the number of changes."""
@@ -343,7 +344,8 @@ _MYSQL_ACCOUNT = """CONCAT_WS(' ', CURRENT_USER(), DATABASE(),
   IF(@@time_zone = 'SYSTEM', @@system_time_zone, ''),
   IF(ABS(TIMESTAMPDIFF(SECOND, NOW(), SYSDATE())) > 5, NOW(6), ''))"""
 """Returns the account, the database, the system's time zone if it applies, and the session's time
-if `SET timestamp` has frozen it. That statement stops NOW(), but not SYSDATE()."""
+if `SET timestamp` has frozen it. That statement stops NOW(), but not SYSDATE(). The margin of 5 s
+keeps a slow statement from looking like a frozen clock."""
 _USER_VARIABLES = (
     "SELECT '' FROM information_schema.user_variables WHERE variable_value IS NOT NULL LIMIT 1"
 )
@@ -362,11 +364,13 @@ _MYSQL_READ = (
 _MYSQL_ADMISSION = f"{{identify}}, {{usage}}, {_MYSQL_ACCOUNT}, {{values}} LIMIT 1"
 _is_number = re.compile(r"\d+(\.\d+)?").fullmatch
 _SERVERS_MAX = 1_000
+"""The servers in `_differing`. This bounds the memory."""
 
 _differing: dict[str, frozenset[str]] = {}
 """By `Address.server`, the variables of MySQL that a new primary connection had to change. That
 saves each later connection two to four statements, beside the five that it needs."""
 _schemas: WeakKeyDictionary[Catalog, tuple[set[str], frozenset[str]]] = WeakKeyDictionary()
+"""The results of `_read_schema`. They save each request two scans of the system catalogs."""
 
 
 async def _read_schema(internal: InternalStatements) -> tuple[set[str], frozenset[str]]:
