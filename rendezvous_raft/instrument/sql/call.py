@@ -269,7 +269,6 @@ class Call:
         )
         # `is_lasting` marks the session of a script, which runs outside of any request.
         if writes and session.is_lasting and not await self._can_track_in_script(statement):
-            session.note_loss()  # Tells the session that this write goes untracked.
             writes, self._is_lazy = False, True
         is_lazy = self._is_lazy
         # The marker check must not wrap a lazy read in a transaction, and the same holds for any
