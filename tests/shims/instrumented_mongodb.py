@@ -27,6 +27,7 @@ from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import SecondaryPreferred
 from pymongo.server_api import ServerApi
 from pymongo.server_type import SERVER_TYPE
+from pymongo.synchronous.pool import Connection
 from support.checkpoint_log import record_primaries
 from support.generated_rules import fix_backoffs
 from support.waiting import until_sync
@@ -642,13 +643,20 @@ class InstrumentationContract:
             until_sync(lambda: branch in members.markers(), timeout_s=None)
 
     @pytest.mark.long
+    @pytest.mark.parametrize("hello", [{}, {"arbiters": ["a:1"]}, {"maxWireVersion": 9}], ids=str)
     @synchronous
     @in_thread
     def test_no_marker_is_retried_for_a_write_that_an_election_may_have_lost(
-        self, members, client, monkeypatch
+        self, members, client, monkeypatch, hello
     ):
-        queued, retries = [], {}
+        def command(connection, database, sent, *more, **options):
+            """Stands in for the replica sets whose default write concern is w=1."""
+            answer = send(connection, database, sent, *more, **options)
+            return answer | hello if database != "admin" and "hello" in sent else answer
+
+        queued, retries, send = [], {}, Connection.command
         with monkeypatch.context() as patch:
+            patch.setattr(Connection, "command", command)
             patch.setattr(MarkerRetries, "add", lambda *arguments: queued.append(arguments[2:]))
             patch.setattr(MarkerCollection, "insert", Mock(side_effect=OperationFailure("refused")))
             for concern in (None, 1, "majority"):
@@ -665,7 +673,7 @@ class InstrumentationContract:
         for _, _, retry in retries.values():
             members.run(outcome(retry))
         marked = [name for name, (branch, *_) in retries.items() if branch in members.markers()]
-        assert marked == ["majority", "aborted"]
+        assert marked == [*([] if hello else [None]), "majority", "aborted"]
 
     @pytest.mark.long
     @synchronous

@@ -96,11 +96,9 @@ class _Writes:
     attempts: int = 0
     """How often pymongo has selected a server for the writes. A retry selects again."""
     election: str = ""
-    """The election id of `member`, if a later election can roll back the acknowledged writes.
-
-    Only an explicit `w="majority"` rules that out. The server's default may be `w=1`, and an
-    ordinary user may not ask for the default.
-    """
+    """The election id of `member` at the time of the writes."""
+    is_durable: bool = False
+    """Whether the acknowledged writes survive an election, as they do with `w="majority"`."""
     may_be_committed: bool = False
     """Whether a commit has ended with an unknown outcome."""
     journals: bool = False
@@ -406,8 +404,8 @@ class MongoDbInstrumentor(OrderedInstrumentor):
 
         `w` is that option of the write concern, or None for the server's default.
         """
+        writes.election = str(writes.member.description.election_id)
         if w != "majority":
-            writes.election = str(writes.member.description.election_id)
             self._ahead_of_majority.add(_writer(writes.member))
         session = current_session()
         assert session is not None  # noqa: S101 - hooks run only within a request
@@ -419,6 +417,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             seen = self._seen_markers(markers)
             if key not in writes.by_database:
                 notes = await self._notes_of(markers)
+                writes.is_durable = notes.defaults_to_majority if w is None else w == "majority"
                 writes.journals = notes.needs_journal and not isinstance(w, int)
                 origin = markers.origin(notes.ids).text
                 for rule in rules:
@@ -616,7 +615,7 @@ async def _mark(
     # After a lost connection or a cancellation, an attempt now would only delay the application.
     # `marker_failed` retries in the background.
     failure = error if isinstance(error, ConnectionFailure) or _is_cancellation(error) else None
-    election = "" if error else writes.election
+    election = "" if error or writes.is_durable else writes.election
     for (database, _), write in pending.items():
         branch_ids = [one for _, one in write.markers]
         retry = partial(_insert_again, writes.client, election, database, branch_ids)

@@ -44,6 +44,7 @@ NOTES_S = 60.0
 The reading must recur, because it also triggers the deletion of old markers."""
 NOTES_MAX = 100
 """Bounds the answer to the query for notes. A database normally has only a few."""
+_WIRE_VERSION_5_0 = 13
 _BAD_VALUE = 2
 _DUPLICATE_KEY = 11000
 _NOTES = {"_id": {"$gt": horizon.NOTE, "$lt": horizon.AFTER_NOTES}}
@@ -66,6 +67,11 @@ class DatabaseNotes:
 
     That is the case with one or two members. Unless a write asks for a sync, the primary syncs only
     every 100 ms. With more members, the secondaries form a majority, and they sync at once.
+    """
+    defaults_to_majority: bool = False
+    """Whether the built-in write concern is `w="majority"`: from MongoDB 5.0, without arbiters.
+
+    An administrator can set another default, but an ordinary user may not ask for that one.
     """
 
 
@@ -147,6 +153,8 @@ class MarkerCollection:
             hello = await self._command({"hello": 1})
             now, notes.needs_journal = hello["localTime"], len(hello.get("hosts", ())) in (1, 2)
             notes.clock = ServerClock(int(now.replace(tzinfo=UTC).timestamp() * 1_000))
+            is_recent = hello["maxWireVersion"] >= _WIRE_VERSION_5_0
+            notes.defaults_to_majority = is_recent and not hello.get("arbiters")
         except (PyMongoError, KeyError) as error:
             if isinstance(error, ConnectionFailure):
                 notes.expires_s, notes.is_tidy = 0.0, True  # The next write asks again.
