@@ -76,7 +76,7 @@ _PLACES = {
     "instrument.sql.progress": "instrument.sql.fallback.slow_query_checks",
     "instrument.sql.room": "instrument.sql.pool.connection_budget",
     "instrument.sql.settings": "instrument.sql.pool.session_settings",
-    "instrument.sql.state": "instrument.sql.connection.transaction",
+    "instrument.sql.state": "instrument.sql.connection.transaction_state",
     "instrument.sql.statements": "instrument.sql.language.statements",
     "instrument.sql.tracked": "instrument.sql.connection.tracked_connection",
     "instrument.sql.twin": "instrument.sql.pool.primary_connection",

@@ -42,7 +42,7 @@ from rendezvous_raft.instrument.sql.connection.internal_statements import (
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
 from rendezvous_raft.instrument.sql.connection.no_write_proof import PossibleWrite
 from rendezvous_raft.instrument.sql.connection.tracked_connection import OwningInstrumentor
-from rendezvous_raft.instrument.sql.connection.transaction import WriteOutcome
+from rendezvous_raft.instrument.sql.connection.transaction_state import WriteOutcome
 from rendezvous_raft.instrument.sql.connection.two_phase import PreparedTransaction
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.dialects import READ_ONLY

@@ -50,7 +50,7 @@ from rendezvous_raft.instrument.sql.connection.login_factories import RepeatedCa
 from rendezvous_raft.instrument.sql.connection.marker_table import explain, origin_of_write, tidy
 from rendezvous_raft.instrument.sql.connection.replication_proof import ProofResult, Replica
 from rendezvous_raft.instrument.sql.connection.tracked_connection import OwningInstrumentor
-from rendezvous_raft.instrument.sql.connection.transaction import TransactionState
+from rendezvous_raft.instrument.sql.connection.transaction_state import TransactionState
 from rendezvous_raft.instrument.sql.language.catalog import DatabaseFacts, Rows
 from rendezvous_raft.instrument.sql.language.dialects import literals
 from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted, is_full

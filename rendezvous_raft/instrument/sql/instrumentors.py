@@ -53,7 +53,7 @@ ADAPTERS = {
     "sqlalchemy.orm": "rendezvous_raft.instrument.sql.adapters.sqlalchemy_unflushed",
 }
 """For each module of a library, the adapter that loads once the application has imported it."""
-MAPPERS = ("django.db.backends.utils", "sqlalchemy", "asyncpg.connection")
+FALLBACK_LIBRARIES = ("django.db.backends.utils", "sqlalchemy", "asyncpg.connection")
 """The modules whose adapters help to connect to a primary. They load only if a rule asks for
 primary fallback (`when_late = "primary"`) or for fresh reads."""
 CATALOGS_MAX = 1_000
@@ -209,7 +209,7 @@ class SqlInstrumentor(OrderedInstrumentor):
     @classmethod
     def _modules(cls, rules: Iterable[Rule]) -> tuple[str, ...]:
         falls_back = any(rule.when_late == "primary" or rule.fresh for rule in rules)
-        return *cls.libraries, *(MAPPERS if falls_back else ()), "sqlalchemy.orm"
+        return *cls.libraries, *(FALLBACK_LIBRARIES if falls_back else ()), "sqlalchemy.orm"
 
     def _add(self, library: str) -> None:
         """Installs the hooks for a library that the application has imported."""

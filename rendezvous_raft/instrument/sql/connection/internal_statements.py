@@ -31,7 +31,7 @@ from rendezvous_raft.instrument.ordered import Write
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection.driver_interface import Link, Reopen, Status
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
-from rendezvous_raft.instrument.sql.connection.transaction import TransactionState
+from rendezvous_raft.instrument.sql.connection.transaction_state import TransactionState
 from rendezvous_raft.instrument.sql.language.catalog import Catalog, DatabaseFacts, Rows
 from rendezvous_raft.instrument.sql.language.dialects import (
     NOT_NULL,

@@ -18,7 +18,7 @@ from __future__ import annotations
 import re
 
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
-from rendezvous_raft.instrument.sql.connection.transaction import TransactionState
+from rendezvous_raft.instrument.sql.connection.transaction_state import TransactionState
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
 

@@ -30,7 +30,10 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import (
 from rendezvous_raft.instrument.sql.connection.internal_statements import insert_elsewhere
 from rendezvous_raft.instrument.sql.connection.known_primaries import KnownPrimaries, Route
 from rendezvous_raft.instrument.sql.connection.no_write_proof import PossibleWrite
-from rendezvous_raft.instrument.sql.connection.transaction import TransactionState, WriteOutcome
+from rendezvous_raft.instrument.sql.connection.transaction_state import (
+    TransactionState,
+    WriteOutcome,
+)
 from rendezvous_raft.instrument.sql.connection.two_phase import PreparedTransaction
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Catalog

@@ -34,7 +34,7 @@ from rendezvous_raft.context import Session
 from rendezvous_raft.instrument.sql.connection.driver_interface import Link
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
-from rendezvous_raft.instrument.sql.connection.transaction import WriteOutcome
+from rendezvous_raft.instrument.sql.connection.transaction_state import WriteOutcome
 from rendezvous_raft.instrument.sql.language.dialects import is_plain, literals
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.marker_retries import retries
