@@ -215,7 +215,6 @@ IDENTITY_PLANTS: tuple[tuple[Plant, Kind, range], ...] = (
     (a_majority_bootstraps, accidents("empty", first_starts_s=10.0), range(4, 24)),
     (epochs_are_stored_after_the_welcome, accidents("put_back"), range(5)),
     (only_the_counter_of_an_epoch_counts, accidents("clone"), range(10)),
-    (every_directory_counts, accidents("clone"), range(15, 25)),
     (one_of_two_members_checks_its_callers, accidents("move_address"), range(10)),
     (an_empty_log_follows_the_settings, bootstrap("relist", 0.1), range(30)),
     (a_recovered_cluster_keeps_its_identity, waiting, range(20)),
@@ -224,7 +223,7 @@ IDENTITY_PLANTS: tuple[tuple[Plant, Kind, range], ...] = (
 )
 """Each bug, the kind of simulation that shows it, and the seeds of which one must find it.
 
-Two more bugs need scripted scenarios (`test_simulation_identity.py`). Hardly any seed shows
-`a_cluster_is_bootstrapped_in_one_round`, and `a_log_may_go_back` is hidden by the epochs, which
-also reveal the copies that seeds put back.
+Three more bugs need scripted scenarios (`test_simulation_identity.py`). Hardly any seed shows
+`a_cluster_is_bootstrapped_in_one_round` or `every_directory_counts`. `a_log_may_go_back` is hidden
+by the epochs, which also reveal the copies that seeds put back.
 """

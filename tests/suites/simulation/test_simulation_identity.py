@@ -6,7 +6,12 @@ from dataclasses import replace
 
 import pytest
 from by_hand import QUIET, cluster, followers, isolate, write
-from identity_bugs import ACCIDENTS, a_cluster_is_bootstrapped_in_one_round, a_log_may_go_back
+from identity_bugs import (
+    ACCIDENTS,
+    a_cluster_is_bootstrapped_in_one_round,
+    a_log_may_go_back,
+    every_directory_counts,
+)
 
 from chaos.simulation.world import World
 
@@ -115,6 +120,38 @@ def test_a_log_that_may_go_back_is_found_when_it_is_planted(
         assert [found.invariant for found in world.judge.violations] == [
             "every node accepts writes after the faults"
         ]
+        world.judge.violations.clear()
+
+
+def _a_replaced_directory_returns(world: World) -> None:
+    """A member's former directory starts again, and an election needs that member's vote."""
+    world.advance(1.0)
+    leader, follower = world.leader(), followers(world)[0]
+    copy = follower.copy_directory()
+    world.faults.operator.empty_directories([follower])
+    world.advance(10.0)
+    assert world.judge.electorate.is_settled()
+    leader.kill(power=False)
+    follower.kill(power=False)
+    follower.put_back(copy)
+    follower.start()
+    world.advance(10.0)
+
+
+def test_the_vote_of_a_replaced_directory_elects_nobody() -> None:
+    with cluster(ends_well=False) as world:
+        _a_replaced_directory_returns(world)
+        assert not any(host.is_leader for host in world.hosts)
+
+
+def test_a_vote_of_any_directory_is_found_when_it_is_planted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    every_directory_counts(monkeypatch)
+    with cluster(ends_well=False) as world:
+        _a_replaced_directory_returns(world)
+        broken = [found.invariant for found in world.judge.violations]
+        assert "a new data directory votes only after it was admitted" in broken
         world.judge.violations.clear()
 
 
