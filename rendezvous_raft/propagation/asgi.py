@@ -81,6 +81,7 @@ def _describe(scope: Scope) -> CallDetails:
     cookies = _joined(scope, b"cookie", b";")
     tokens = _joined(scope, TOKEN_HEADER.encode(), b",")
     path = scope.get("path", "")
+    # A rule may name the path with or without the application's prefix.
     paths = path, path.removeprefix(scope.get("root_path", ""))
     size = _size_of(scope, cookies)
     return CallDetails(scope["headers"], paths, _addresses(scope), cookies, tokens, size)

@@ -54,6 +54,8 @@ class NestableMiddleware(Generic[ApplicationT]):
 
     def _receive(self, request: Mapping[str, Any], details: CallDetails) -> IncomingCall | None:
         """Returns the call, or None if the middleware of an outer application serves it."""
+        # `absorb` joins the calls and applies `_admission`, this middleware's `[[receive]]` rules.
+        # It refuses an inner call that brings another context, cookie or token.
         if (outer := enclosing_call(request)) and outer.absorb(details, self._admission):
             return None
         return IncomingCall(

@@ -13,7 +13,8 @@ The interface uses these terms:
 - The *horizon* is a time that writers store before they delete older markers. A server that shows
   the horizon has the writes of those markers.
 - A `Session` is what this process knows about one request. Its `changes` is a number that grows
-  whenever the request's reads may need more writes.
+  whenever the request's reads may need more writes. Its `fresh_block` is set within a block of code
+  whose reads must see all commits from before that block.
 """
 
 from __future__ import annotations
@@ -67,7 +68,10 @@ class RuleSettings(Protocol):
 
 
 def policy_of(rule: RuleSettings, *, request_proceeds: bool = False) -> Policy:
-    """Returns the settings of a rule that decide a read."""
+    """Returns the settings of a rule that decide a read.
+
+    `request_proceeds` makes the read fail open, whatever the rule says.
+    """
     return Policy(
         rule_proceeds=rule.on_timeout == "proceed",
         request_proceeds=request_proceeds,
@@ -143,8 +147,8 @@ class AbsenceReason(Enum):
 class SeenMarkers:
     """The markers that one connection has seen, so that later reads need not check for them.
 
-    Evidence belongs to a connection and never to an address, which can lead to another server after
-    a failover. A service is *settled* once a read has had all its evidence. For example, a page's
+    Evidence belongs to a connection, because its address can lead to another server after a
+    failover. A service is *settled* once a read has had all its evidence. For example, a page's
     first query finds the cookie's marker. Its other queries then skip the wait, until the request
     writes again or learns of another write.
 
@@ -267,4 +271,4 @@ class Source:
     upstream: Callable[[], CheckpointWriter] | None = None
     """Returns the checkpoint writer for the read's server. None: no checkpoint is possible."""
     is_replica: Callable[[], bool | Awaitable[bool]] = bool
-    """Returns whether the server is known to be a replica. Never raises."""
+    """Returns whether the server is known to be a replica. Never raises. The default says False."""

@@ -56,7 +56,7 @@ class WaitBeforeRead:
         check_policy("on_missing", self.on_missing)
 
     def wait(self, client: Client, timeout_s: float) -> WaitResult | None:
-        """Blocks until the writes are visible in the client's region.
+        """Blocks until the writes are visible in `region`.
 
         Returns the result, or None if the caller may read without one.
 
@@ -82,7 +82,7 @@ class WaitBeforeRead:
     ) -> WaitResult | None:
         """Waits without applying `on_timeout`, for callers that can find evidence elsewhere.
 
-        Returns None if the request has no writes to wait for and the cluster does not know it.
+        Returns None if the request is unused, or has expired without open writes.
         `continues` tells the node's metrics that the caller keeps waiting if this call times out.
 
         Raises:
@@ -139,6 +139,8 @@ def _accepting_absence() -> Generator[None]:
         yield
     except (RequestNotFound, RequestExpired) as error:
         # An older node says "not found" also for a request that it dropped with open branches.
+        # So a request counts as unused only if it has seen no state of the cluster
+        # (`min_revision`).
         is_unused = isinstance(error, RequestNotFound) and not (session and session.min_revision)
         is_settled = is_unused or error.details.get("settled") == "true"
         if names_writes or not is_settled:

@@ -1,7 +1,7 @@
 """Says which calls of pymongo read or write, and which collections.
 
-The instrumentor needs that to decide whether a call waits for markers, gets a marker, or neither. A
-command that the tables lack counts as a read and a write of its whole database. The functions
+The instrumentor needs that to decide whether a call waits for markers, gets a marker, or neither.
+An unknown command counts as a read and a write of its whole database. The functions
 accept wrong arguments too, so that the application gets pymongo's own error.
 """
 
@@ -140,6 +140,7 @@ def _of_pipeline(place: Namespace, pipeline: object) -> CallEffects:
 
 
 def _name(value: object) -> str | None:
+    # `str()` would turn a member of a `(str, Enum)` class into its name instead of its value.
     return str.__str__(value) if isinstance(value, str) else getattr(value, "name", None)
 
 

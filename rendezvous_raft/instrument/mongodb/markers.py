@@ -108,6 +108,7 @@ class MarkerCollection:
         """Returns the identity of the member's data, given the ids of its notes."""
         servers = [self.origin_text().partition("/")[0]]
         ids = horizon.origin_ids(notes)
+        # The letter "d" tells MongoDB from the other kinds of datastore.
         return DatabaseIdentity(kind="d", servers=servers, database=self.database, ids=ids)
 
     async def find_markers(self, _: object, branch_ids: Sequence[str]) -> set[str]:
@@ -129,7 +130,11 @@ class MarkerCollection:
         return self.origin(notes).explain(missing, horizon.latest(notes))
 
     async def insert(self, ids: Sequence[str], connection: Any = None) -> None:
-        """Writes markers or notes. Only markers have a date, after which MongoDB deletes them."""
+        """Writes markers or notes.
+
+        Only markers store when they were written. `tidy` and the collection's TTL index, if it has
+        one, use that date to delete old markers.
+        """
         documents = [
             {"_id": one}
             if one.startswith(horizon.NOTE)

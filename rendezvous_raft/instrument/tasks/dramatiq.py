@@ -91,7 +91,10 @@ def _end_of(message: Any) -> Any:
 def _store(
     _: object, original: Hook, backend: Any, message: Any, *rest: Any, **options: Any
 ) -> Any:
-    """Stores the end context before the result, so that a reader of the result finds both."""
+    """Stores the end context before the result, so that a reader of the result finds both.
+
+    If storing the end context fails, the task waits briefly until the cluster knows its writes.
+    """
     with jobs.bookkeeping():
         if not _is_nested.get():
             token = _is_nested.set(True)
@@ -145,6 +148,7 @@ def _wait_at_barrier(_: object, original: Hook, barrier: Any, **options: Any) ->
     with jobs.bookkeeping():
         is_left = _leave_end(barrier, key)
         has_passed = original(barrier, **options)
+        # Only the last task passes the barrier. None tells it that the end contexts are unknown.
         for text in (_ends_at(barrier, key) if is_left else [None]) if has_passed else ():
             jobs.learn_end(key, text)
     return has_passed

@@ -129,6 +129,7 @@ def _request_of_all(batches: Sequence[_Batch]) -> Session | None:
     found = [one for batch in batches for one in batch.sessions.values() if one]
     if not found:
         return None
+    # If one message has no context, the batch's writes are not all known either.
     kind = ContextlessSession if any(one.unprotected for one in found) else Session
     session = kind.private(new_request_id())
     session.follow(found)

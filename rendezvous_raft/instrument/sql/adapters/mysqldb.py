@@ -5,6 +5,7 @@ unread. So the hooks record both.
 
 The instrumentor (`owner`) installs the hooks once the application has imported the driver.
 `outermost` surrounds a call of the driver: it waits before a read, and adds the marker to a write.
+Its flag `is_lazy` says that the application fetches the rows after the call.
 
 A `Link` gives all drivers one interface. Rendezvous uses it to send its own *internal statements*,
 such as the INSERT of a marker, and to open *primary connections*, on which reads run while their
@@ -91,6 +92,7 @@ class MysqldbLink(MysqlLink):
         count, has_conditions = one.affected_rows(), bool(one.warning_count())
         if not one.field_count():
             return LastResult(count, has_conditions)
+        # The driver reports an unknown count as -1, which may arrive as an unsigned number.
         return LastResult(-1, has_conditions, count if 0 <= count < 2**63 else None)
 
     async def run(self, text: str) -> Rows:
@@ -122,7 +124,7 @@ class MysqldbLink(MysqlLink):
         return clone
 
     def startup(self) -> Hashable:
-        """Returns the driver, the encoding, the client flags and the `init_command`."""
+        """Returns the login options that readers must have in common to share a connection."""
         given = _settings[self.connection].keywords if self.connection in _settings else {}
         return self.options(), *map(given.get, ("client_flag", "multi_statements", "init_command"))
 
@@ -210,6 +212,7 @@ def _next_result(owner: SqlInstrumentor, original: Hook, connection: Any) -> Any
     with outermost(owner, link, None):
         _unread.discard(connection)
         # If another result follows (0), its diagnostics belong to the latest statement.
+        # `unseen` names the statement whose diagnostics are not recorded yet.
         known.unseen = known.latest
         if (answer := original(connection)) == 0:
             _unread.add(connection)

@@ -2,7 +2,7 @@
 
 The rules need not say which server is a replica's primary, and a failover can change that. So every
 server that the application has configured or connected to is a candidate. The invariant is that a
-server's role is trusted for a few seconds at most, and is then checked again.
+server is trusted to be a primary for a few seconds at most, and is then checked again.
 
 For example, a Django project has the databases `default` and `replica`. `KnownPrimaries.targets`
 lists both, each with the factory that can log in there. `checkpoint_writer.py` finds that `default`
@@ -37,9 +37,11 @@ SERVERS_MAX = 1_000
 """The servers that a process remembers. This bounds the memory."""
 SAMPLE_S = 60.0
 SAMPLES_MAX = 60
-"""A process remembers one of its markers for each `SAMPLE_S`, for as long as markers are kept. If
-the servers hide their replication, a replica that has one of them can fall back, even if it has
-been stuck for most of an hour."""
+"""A process remembers one of its markers for each `SAMPLE_S`, for as long as markers are kept.
+
+These samples serve the replication proof if the servers hide their replication. A replica that has
+a sample has received data from that primary. Old samples cover a replica that lags far behind.
+"""
 
 
 @dataclass(slots=True)
@@ -102,7 +104,7 @@ class KnownPrimaries:
             for one in factory.addresses() if factory.is_mysql == is_mysql else ():
                 # In MySQL, any connection can select the reader's database. In PostgreSQL, the
                 # factory's name for the database stays if it is known, because it can be a pooler's
-                # alias.
+                # alias. An opaque factory, such as an engine with a `creator`, may lack that name.
                 takes_own = is_mysql or (factory.is_opaque and not one.database)
                 yield Target(one._replace(database=own.database) if takes_own else one, factory)
 

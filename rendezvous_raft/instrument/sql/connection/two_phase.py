@@ -18,7 +18,8 @@ receiver of the message stops waiting.
 
 A `Session` is the state of one request in this process, and a `Write` holds the request's branches
 in one transaction. A marker is *due* if the request must wait for it, although it may not have been
-inserted yet.
+inserted yet. `marker_is_due(is_committed=False)` does not mean a rollback. It means that reads must
+not assume that the writer's server has the data.
 """
 
 from __future__ import annotations
@@ -84,6 +85,8 @@ async def catch_up(session: Session | None, *, is_async: bool) -> None:
 
 class PreparedTransaction:
     """A transaction after PREPARE TRANSACTION or XA END, whose writes have not ended yet.
+
+    MySQL accepts no write after XA END, so the tracking starts there and not at XA PREPARE.
 
     Args:
         link: Its connection.

@@ -2,8 +2,8 @@
 
 The adapters for both libraries create a `FallbackRead` before a query that may have to wait, and
 call `run`. The invariant is that a fallback read differs from the replica's read only in its
-server. It uses no connection of the application, so it can neither gain a writer's privileges nor
-touch a writer's transaction.
+server. On the primary, it uses no connection of the application, so it can neither gain a writer's
+privileges nor touch a writer's transaction.
 
 For example, a page reads an order whose marker has not reached the replica. `tracking/reads.py`
 decides to fall back, and calls `FallbackRead._choose`. Any other server of the application may be
@@ -15,9 +15,9 @@ the primary, so the read tries the `Route` to each one, the most likely first:
 3. It proves that the replica follows this server (`connection/replication_proof.py`).
 4. It checks for the request's markers there, and fetches the whole result (`cursor.py`).
 
-A request pays for these steps once. The connection keeps its settings, the process shares the
-proof, and the request remembers both servers' answers. So the page's next read sends only its
-query.
+Later reads skip most of these steps. The connection keeps its settings, the process shares the
+proof, and the request remembers both servers' answers. The proof and the replica's answers last
+about a second. Within that time, the page's next read normally sends only its query.
 
 If a step fails or the time runs out, the read returns to its replica, and waits there. The query
 itself may take as long as the primary works on it (`slow_query_checks.py`). The application sees an
@@ -272,6 +272,7 @@ class FallbackRead:
                 primary.is_unwanted = True
             return QueryResult(error=error)
         finally:
+            # The marker check may have begun a transaction, to keep a pooler on one server.
             if marker_check.is_wrapped:
                 self._note_transaction(primary)
 
@@ -377,6 +378,8 @@ class FallbackRead:
         }
 
         def rank(one: Address) -> tuple[float, bool, bool, bool]:
+            # Prefer the most recently chosen server, then the reader's database name, then a known
+            # writer, and then a host and port other than the reader's.
             is_other = one.database != own.database
             return -routes[one].chosen_s, is_other, one[:2] not in places, one[:2] == own[:2]
 
@@ -547,6 +550,7 @@ class FallbackRead:
         link, own = self._link, self._tracked.address
         theirs = self._factories.get(address.server, ())
         theirs = [one for one in theirs if one.is_usable and one.is_async == link.is_async]
+        # The mappers are the Django databases and the SQLAlchemy engines.
         mappers = [one for one in theirs if not isinstance(one, RepeatedCall)]
         alike = [one for one in mappers if one.user in {"", own.user}]
         is_unknown = not address.host and any(one.is_opaque for one in theirs)
@@ -584,6 +588,7 @@ class FallbackRead:
         if primary.transaction is None:
             tracked.state.observe(Status.IDLE)
         if primary.state != state:
+            # A connection may keep prepared statements only while it has its first settings.
             if isinstance(primary.state, tuple) and primary.state[0] != settings:
                 link.may_prepare = False
             await settings.apply(primary)
@@ -687,6 +692,7 @@ def _is_of_query(error: Exception) -> bool:
     """Returns whether the replica would answer the query with the same error."""
     code = error_code(error)
     if isinstance(code, int):
+        # MySQL's codes from 2000 to 2999 are errors of the client, such as a lost connection.
         return code not in _MYSQL_SERVER_ERRORS and not 2000 <= code < 3000
     return code is not None and bool(_QUERY_ERRORS(code))
 

@@ -95,7 +95,7 @@ async def _is_opaque(internal: InternalStatements, definition: str, depth: int) 
 async def _look_up(internal: InternalStatements, schema: str, words: Collection[str]) -> list[str]:
     """Returns the definitions of a schema's tables with these names.
 
-    With an empty `schema`, it returns the databases with these names instead.
+    `schema` is an SQL expression. If it is empty, the result is the databases with these names.
     """
     known = _answers.get(internal.catalog)
     if known is None or len(known) > NAMES_MAX:
@@ -116,4 +116,5 @@ def _hex(name: str) -> str:
 
 
 def _text(hexadecimal: str) -> str:
+    """Returns the SQL string literal for a name that is given in hexadecimal."""
     return f"_utf8mb4 X{literals([hexadecimal])}"

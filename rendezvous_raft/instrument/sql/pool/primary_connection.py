@@ -4,7 +4,7 @@ The connection either runs the reads of a lagging replica, or commits *checkpoin
 data that show when a replica has caught up. A *factory* of the application opens it, such as a
 Django database or a SQLAlchemy engine, and `primary_pool.py` keeps it between reads.
 
-The methods are coroutines. With a synchronous driver they never suspend, so `run_now` can run them
+With a synchronous driver, the coroutines of this module never suspend, so `run_now` can run them
 without an event loop. `suppress()` makes the instrumentation ignore the calls in a block.
 
 A dead primary must not hang a read that its replica could answer. But drivers have no common way to
@@ -82,6 +82,9 @@ class PrimaryConnection(policy.Slot):
 
     For fallback reads, it has the user and the settings of the replica's connection, so a query
     returns the same rows on both.
+
+    The pool's fields come from `policy.Slot`. `kind` says which reads may share the connection, and
+    `budget` tracks how full the server is. `is_admitted` means that the server had room for it.
     """
 
     address: Address = field(repr=False)
