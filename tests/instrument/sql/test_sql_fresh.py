@@ -9,6 +9,7 @@ import os
 import subprocess
 import sys
 import time
+from importlib import import_module
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -96,6 +97,19 @@ def test_a_user_who_may_only_read_sees_the_writes_of_other_clients(rig, costs):
     with request():
         assert is_held(reader)
     assert not costs.counted
+
+
+@using(["mysqlclient"], always="mysqlclient")
+def test_a_login_with_positional_arguments_also_reaches_the_primary(rig, costs):
+    rig.instrument(
+        standalone=True, fresh=True, primary=rig.servers.pair[0], on_timeout="proceed", timeout=0.05
+    )
+    url, connect = sqlalchemy.make_url(rig.servers.urls["us"]), import_module("MySQLdb").connect
+    login = (url.host, url.username, url.password or "", url.database, url.port)
+    with connect(*login) as reader, request():
+        reader.cursor().execute(READ)
+    assert "no_checkpoint" not in costs.counted
+    assert len(rig.servers.markers()) == 1
 
 
 @using(["mysql+pymysql"])

@@ -54,8 +54,10 @@ from rendezvous_raft.tracking.sync_async import run_now
 LOST = {2006, 2013}
 """The errors of a connection that has ended."""
 
-_settings: WeakKeyDictionary[Any, partial[Any]] = WeakKeyDictionary()
-"""The call that has opened each connection."""
+_POSITIONAL = ("host", "user", "password", "database", "port", "unix_socket")
+"""The arguments that `connect` also accepts without their names."""
+_settings: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
+"""The arguments that have opened each connection, by name."""
 _unread: WeakSet[Any] = WeakSet()
 """The connections that may have outstanding results."""
 _SAVED_METHODS = ("insert_id", "affected_rows", "warning_count", "info")
@@ -69,7 +71,7 @@ class MysqldbLink(MysqlLink):
     def address(self) -> Address:
         """Returns the address, as far as the driver and the recorded arguments show it."""
         one = self.connection
-        given = _settings[one].keywords if one in _settings else {}
+        given = _settings.get(one, {})
         host = given.get("unix_socket") or one.get_host_info().partition(" ")[0].lower()
         database = given.get("database") or given.get("db") or getattr(one, "database", "")
         return Address(host, one.port, database or "", given.get("user", ""))
@@ -115,17 +117,17 @@ class MysqldbLink(MysqlLink):
         async def clone(address: Address | None) -> AsyncGenerator[Link]:
             if given is None:
                 raise RuntimeError("the connection is older than the instrumentation")
-            options = given.keywords
+            options = given
             if address is not None:
                 options = redirected_mysql(options, address) | {"connect_timeout": CONNECT_S_MAX}
-            with closing(Connection(*given.args, **options)) as connection:
+            with closing(Connection(**options)) as connection:
                 yield MysqldbLink(connection)
 
         return clone
 
     def startup(self) -> Hashable:
         """Returns the login options that readers must have in common to share a connection."""
-        given = _settings[self.connection].keywords if self.connection in _settings else {}
+        given = _settings.get(self.connection, {})
         return self.options(), *map(given.get, ("client_flag", "multi_statements", "init_command"))
 
     async def copy_conversions(self, primary: Link) -> None:
@@ -163,8 +165,8 @@ def _connect(
 
     `log_in` retries if Rendezvous's own connections may have filled the server.
     """
-    _settings[connection] = partial(Connection, *arguments, **options)
-    servers = named_in(lambda: {"host": arguments[:1]} | options, is_mysql=True)
+    _settings[connection] = given = dict(zip(_POSITIONAL, arguments, strict=False)) | options
+    servers = named_in(lambda: given, is_mysql=True)
     run_now(log_in(owner, partial(original, connection, *arguments, **options), servers))
     owner.primaries.note(MysqldbLink(connection))
 
