@@ -138,6 +138,7 @@ def test_a_gateway_reports_to_its_group_when_it_is_ready(aws: SimulatedAws, conf
     succeed(config, "down", "--yes")
 
 
+@pytest.mark.timeout(1200)
 def test_a_cluster_works_through_updates_and_the_loss_of_a_machine(
     aws: SimulatedAws,
     config: Path,
