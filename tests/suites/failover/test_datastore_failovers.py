@@ -126,6 +126,7 @@ def test_protection_returns_after_each_failover_of_sentinel(processes):
     for change in (group.switch_over, group.kill_primary):
         fail_over(change, shops)
         for shop in shops:
+            shop.visit("reconnect")  # Its connection for reads may lead to the new primary.
             shop.assert_protected(group)
 
 
