@@ -135,6 +135,10 @@ class _NoMarkers(NoCheckpoint):
     """The server lacks the database or the marker table."""
 
 
+class _ServerFull(NoCheckpoint):
+    """The server has no connection to spare."""
+
+
 class SqlCheckpointWriter:
     """Commits checkpoints for one read. `KnownPrimaries` keeps the findings for later reads.
 
@@ -342,6 +346,11 @@ class SqlCheckpointWriter:
             silent = {one.address[:2] for one in failures if failures[one].is_silent}
             if target in failures or target.address[:2] in silent:
                 continue
+            # A full primary is no sign of a failover. Searching its replicas would take their
+            # connections just when the application needs the most.
+            is_overloaded = any(isinstance(one, _ServerFull) for one in failures.values())
+            if is_overloaded and replication_proof.is_named_as_replica(rule, target.address):
+                continue
             try:
                 rank = await self._rank(rule, replica, target)
             except NoCheckpoint as error:
@@ -450,7 +459,7 @@ class SqlCheckpointWriter:
         try:
             primary = await shared_pool.acquire(wanted, timeout_s)
         except BudgetExhausted as error:
-            raise NoCheckpoint(f"{address.server}: {error}") from None
+            raise _as_failure(target, error) from None
         if primary is None:
             self._tried.add(login)
             raise NoCheckpoint(f"{address.server}: all our connections to it are busy")
@@ -585,6 +594,8 @@ def _as_failure(target: Target, error: Exception) -> NoCheckpoint:
     cause = "it has not answered in time" if is_silent else str(error).partition("\n")[0]
     if isinstance(target.factory, RepeatedCall) and _is_bad_login(str(error)):
         cause += f". {_OLD_LOGIN}"
+    if is_full(error):
+        return _ServerFull(f"{target.address.server}: {cause}")
     kind = _NoMarkers if error_code(error) in _NO_DATABASE | MISSING_TABLES else NoCheckpoint
     return kind(f"{target.address.server}: {cause}", is_silent=is_silent)
 

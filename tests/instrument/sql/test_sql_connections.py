@@ -17,7 +17,7 @@ import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -171,6 +171,59 @@ def test_another_process_frees_its_connections_too(rig, account, patient, monkey
             other.send_signal(signal.SIGCONT)
 
 
+class FreshReader:
+    """Reads a lagging replica, and counts the logins of Rendezvous to either server."""
+
+    def __init__(self, rig, account, monkeypatch):
+        self._proxies = [rig.enter_context(Proxy(at)) for at in (account.primary, account.replica)]
+        self.primary, replica = (one.url for one in self._proxies)
+        pair = [address_of(self.primary), address_of(replica)]
+        instrument(rig, pairs=[pair], primary=pair[0], servers=pair)
+        app = rig.enter_context(Application(rig, monkeypatch))
+        self._unused, self._reader = app.add(self.primary), app.add(replica)
+        self._reader(READ)
+        fix_backoffs(monkeypatch, 0)
+
+    def read(self):
+        before = sum(one.connections for one in self._proxies)
+        with request() as counts, fresh():
+            self._reader(READ)
+        return counts, sum(one.connections for one in self._proxies) - before
+
+
+@pytest.mark.parametrize("free", [1, 0], ids=["took the last connection", "was refused"])
+@using(MAPPERS)
+def test_a_process_leaves_a_full_primary_to_the_retries_of_other_processes(
+    rig, account, patient, monkeypatch, free
+):
+    first, *others = account.connect(LIMIT - free)
+    reader = FreshReader(rig, account, monkeypatch)
+    assert reader.read() == ({"guessed": 1}, 1)
+    first.close()
+    assert reader.read() == ({"guessed": 1}, 0)
+
+    for one in others:
+        one.close()
+    monkeypatch.setattr(pool_policy, "LOGIN_WAIT_S", 0.5)
+    until_sync(lambda: reader.read()[0] == {"moved": 1})
+
+
+@using(["postgresql+psycopg", "mysql+pymysql"])
+def test_no_read_takes_the_connection_that_a_refused_login_waits_for(
+    rig, account, patient, monkeypatch
+):
+    def read_during_the_pause(_seconds):
+        others.pop().close()
+        until_sync(lambda: account.connections() < LIMIT)
+        reads.append(Context().run(reader.read))
+
+    others, reads = account.connect(LIMIT), []
+    reader = FreshReader(rig, account, monkeypatch)
+    monkeypatch.setattr(refused_logins, "time", SimpleNamespace(sleep=read_during_the_pause))
+    assert rig.connect(url=reader.primary).execute(READ) == ROWS
+    assert reads == [({"guessed": 1}, 0)]
+
+
 @using([DJANGO])
 def test_a_slow_fallback_gives_its_connection_to_a_login(rig, account, patient, monkeypatch):
     instrument(rig)
@@ -261,6 +314,7 @@ def test_a_read_waits_while_the_primary_is_full_and_falls_back_afterwards(
     until_sync(lambda: account.connections() == LIMIT - 1)
     for one in others:
         one.close()
+    monkeypatch.setattr(pool_policy, "LOGIN_WAIT_S", 0.5)
     until_sync(lambda: visit() == {"moved": 1})
 
 

@@ -12,6 +12,7 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import Address
 from rendezvous_raft.instrument.sql.pool import policy
 from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted, ConnectionBudget
 from rendezvous_raft.instrument.sql.pool.policy import PoolChoice, Slot
+from rendezvous_raft.instrument.sql.pool.primary_connection import CHECKPOINTS
 from rendezvous_raft.instrument.sql.pool.primary_pool import SWEEP_S, PrimaryPool, Wanted
 
 NOW_S = 100.0
@@ -161,6 +162,27 @@ def test_another_process_frees_its_idle_connection_before_the_last_retry(used, b
     assert policy.is_check_due(budget, noticed_s)
     budget.note_usage(f"{used + burst}/{used + burst}", noticed_s)
     assert policy.surplus(budget, [one]) == [one]
+
+
+@given(st.integers(1, 1_000), st.integers(0, 2), st.booleans())
+def test_a_process_stays_away_from_a_full_server_until_the_last_retry(used, free, is_pooled):
+    budget = server(used, used + free, is_pooled=is_pooled)
+    facts = {"has_released": False, "others_may_hold": True, "blocks_loop": False}
+    retry_s = NOW_S + policy.retry_pause_s(1, 0.0, **facts)
+    assert policy.must_stay_away(budget, retry_s) == (not free and not is_pooled)
+    assert not policy.must_stay_away(budget, NOW_S + 0.5)
+
+
+def test_a_full_database_pauses_its_checkpoints_and_fallbacks_but_no_other_database(monkeypatch):
+    monkeypatch.setattr(policy, "LOGIN_WAIT_S", 600.0)
+    pool, full = PrimaryPool(), Address("a", 5432, "shop", "")
+    connection = pool.take(Wanted(full))
+    connection.budget.note_usage("20/97 10/10", connection.created_s)
+    pool.discard(connection)
+    for role in ("", CHECKPOINTS):
+        with pytest.raises(BudgetExhausted):
+            pool.take(Wanted(full._replace(role=role)))
+    assert pool.take(Wanted(full._replace(database="blog")))
 
 
 @given(st.floats(0, 1), st.booleans(), st.booleans(), st.booleans())

@@ -50,6 +50,8 @@ class ConnectionBudget:
     """The lowest of the limits of the server, the database and the user."""
     checked_s: float = -math.inf
     """When the process has last asked for the usage."""
+    full_s: float = -math.inf
+    """When the process has last found no connection left, by the usage or by a refusal."""
     is_hidden: bool = False
     """Whether the server has refused to show its connections."""
     is_pooled: bool = False
@@ -75,6 +77,8 @@ class ConnectionBudget:
         self.share = max((used / limit for used, limit in pairs), default=0.0)
         self.limit = min((limit for _, limit in pairs), default=math.inf)
         self.checked_s, self.is_hidden = now_s, False
+        if self.share >= 1:
+            self.full_s = now_s
 
 
 def mysql_usage(*, is_mariadb: bool) -> str:

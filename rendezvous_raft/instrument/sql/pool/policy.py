@@ -12,10 +12,11 @@ asks the server how full it is (`connection_budget.py`), and follows the same ru
 3. An idle connection closes after `IDLE_S`, or `GAP_S` on a nearly full server (`must_close`).
 4. If the server refuses a login of the application, the process closes its connections there. It
    repeats the login for at most `LOGIN_WAIT_S`, if Rendezvous may be the cause (`retry_pause_s`).
+   Every process that finds the server full opens nothing there for that long (`must_stay_away`).
 
 The invariant is that rule 3 is faster than rule 4. For example, process A has an idle connection to
 a small server, and a burst of requests in process B fills that server. A asks the server within
-`QUICK_CHECK_S`, finds it full, and closes the connection. B's last attempt then succeeds.
+`QUICK_CHECK_S`, finds it full, closes the connection, and stays away. B's last attempt succeeds.
 
 `primary_pool.py` and `refused_logins.py` carry the decisions out.
 """
@@ -156,7 +157,7 @@ def choose(
         slots: All connections of the process to that server.
         now_s: The time.
         waited_s: How long the read has been waiting for a connection.
-        is_paused: Whether the server has refused a connection a moment ago.
+        is_paused: Whether the server was full, or has refused a connection, a moment ago.
     """
     alike = [one for one in slots if one.is_like(new)]
     if is_paused:
@@ -219,6 +220,14 @@ def retry_pause_s(
     if blocks_loop:
         return 0.0 if has_released else None
     return max(RETRIES_AT_S[retries] - waited_s, 0.0) if has_released or others_may_hold else None
+
+
+def must_stay_away(budget: ConnectionBudget, now_s: float) -> bool:
+    """Returns whether another process may be about to repeat a login that the server has refused.
+
+    Even a connection that only asks for the usage could then take that login's place.
+    """
+    return not budget.is_pooled and now_s < budget.full_s + LOGIN_WAIT_S
 
 
 def may_fill(budget: ConnectionBudget) -> bool:

@@ -38,7 +38,11 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import Address, 
 from rendezvous_raft.instrument.sql.connection.login_factories import Factory, Target
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.pool import policy
-from rendezvous_raft.instrument.sql.pool.connection_budget import POSTGRES_USAGE, mysql_usage
+from rendezvous_raft.instrument.sql.pool.connection_budget import (
+    POSTGRES_USAGE,
+    is_full,
+    mysql_usage,
+)
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import primary_liveness
 from rendezvous_raft.tracking.blocks import suppress
@@ -177,7 +181,12 @@ class PrimaryConnection(policy.Slot):
                 login.cancel()
             login.add_done_callback(end)
             raise
-        login.result()
+        try:
+            login.result()
+        except Exception as error:
+            if is_full(error):
+                self.budget.full_s = clock.monotonic()
+            raise
         self.link, self.reopen, self.factory = new.link, new.reopen, new.factory
         self._stack = new._stack
 

@@ -76,6 +76,8 @@ class PrimaryPool:
         self._tasks: set[asyncio.Task[None]] = set()
         self._budgets: dict[tuple[Address, Hashable], ConnectionBudget] = {}
         self._vacated_until_s: dict[str, float] = {}
+        """By `Address.place`: until when connections that `vacate` closed may explain a refusal."""
+        self._paused_until_s: dict[str, float] = {}
         """By `Address.place`: until when the pool opens nothing, so the application can log in."""
 
     async def acquire(self, wanted: Wanted, timeout_s: float) -> PrimaryConnection | None:
@@ -119,7 +121,7 @@ class PrimaryPool:
             if best is None or (is_reserved(best) and policy.is_ample(budget, now_s)):
                 new = PrimaryConnection(address, loop, kind=kind, budget=budget)
                 refusals = budget.refusals.get(self._has_others(new))
-                is_paused = self._is_vacated(address.place) or bool(refusals and refusals.is_active)
+                is_paused = self._is_paused(address) or bool(refusals and refusals.is_active)
                 choice, replaced = policy.choose(
                     new, there, now_s=now_s, waited_s=waited_s, is_paused=is_paused
                 )
@@ -167,7 +169,7 @@ class PrimaryPool:
         """Keeps a connection whose login has outlasted its read. The next read must admit it."""
         with self._lock:
             has_idle = any(one.budget is primary.budget and one.is_idle for one in self._all)
-            primary.is_unwanted = has_idle or self._is_vacated(primary.address.place)
+            primary.is_unwanted = has_idle or self._is_paused(primary.address)
             self._all.append(primary)
         self._make_idle(primary, clock.monotonic())
 
@@ -230,6 +232,10 @@ class PrimaryPool:
         self._close(there.__contains__)
         return any(map(self._is_vacated, places))
 
+    def pause(self, places: Collection[str]) -> None:
+        """Opens no connection to full servers while the application repeats a login there."""
+        self._paused_until_s |= dict.fromkeys(places, clock.monotonic() + policy.LOGIN_WAIT_S)
+
     def discard(self, primary: PrimaryConnection) -> None:
         """Closes a connection that the caller has taken."""
         with self._lock, ignore(ValueError):
@@ -244,7 +250,7 @@ class PrimaryPool:
         self._close(lambda one: address in (None, one.address))
         if address is not None:
             return
-        self._vacated_until_s = {}
+        self._vacated_until_s, self._paused_until_s = {}, {}
         with self._lock:
             used = {one.budget for one in self._all}
             self._budgets = {key: budget for key, budget in self._budgets.items() if budget in used}
@@ -266,6 +272,17 @@ class PrimaryPool:
 
     def _is_vacated(self, place: str) -> bool:
         return clock.monotonic() < self._vacated_until_s.get(place, -math.inf)
+
+    def _is_paused(self, address: Address) -> bool:
+        """Returns whether a login of the application, in any process, may be waiting to retry."""
+        place, now_s = address.place, clock.monotonic()
+        if self._is_vacated(place) or now_s < self._paused_until_s.get(place, -math.inf):
+            return True
+        # Checkpoints and fallbacks have separate budgets. Another database may have its own limit.
+        return any(
+            policy.must_stay_away(budget, now_s) and other.server == address.server
+            for (other, _), budget in self._budgets.items()
+        )
 
     def _make_idle(self, primary: PrimaryConnection, idle_since_s: float) -> None:
         """Makes a connection available, or closes one that cannot serve again."""

@@ -113,6 +113,7 @@ def _vacate(
         blocks_loop=blocks_loop,
     )
     if pause_s is not None:
+        shared_pool.pause(places)
         _warn_once(places)
     elif overload.is_active or (retries and not blocks_loop):
         # Other clients keep the server full, so begin or extend the time without retries.
