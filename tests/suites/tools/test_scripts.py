@@ -152,7 +152,7 @@ def test_the_arguments_choose_what_is_installed_and_tested(
 
 @pytest.mark.parametrize(
     "failing",
-    ["", "test --seed", "test --slow", "check", "test_sdk", "dashboards", "--scenario ci"],
+    ["", "test --seed", "test --slow", "-n 0", "check", "test_sdk", "dashboards", "--scenario ci"],
 )
 def test_ci_runs_every_stage_and_fails_if_one_does(checkout: Path, failing: str) -> None:
     """The scripts and git are stand-ins."""
@@ -165,7 +165,7 @@ def test_ci_runs_every_stage_and_fails_if_one_does(checkout: Path, failing: str)
     path = f"{checkout / 'bin'}:{os.environ['PATH']}"
     done = run(checkout, ".ci/run", PATH=path, FAILING=failing or "nothing")
     stages = re.findall(r"== (\w+) +\d+ s  (.*)", done.stdout.partition(".ci/run took")[2])
-    assert len(stages) == 7
+    assert len(stages) == 8
     failures = [command for result, command in stages if result != "ok"]
     assert done.returncode == len(failures) == bool(failing)
     assert failing in "".join(failures)
