@@ -452,10 +452,10 @@ class SqlCheckpointWriter:
         """
         (address, factory), timeout_s = target, self._timeout_s
         # The role `CHECKPOINTS` keeps these connections apart from those for fallback reads.
-        # `account` gives each factory its own record of the connection limits, and `state` prefers
-        # a connection that is already set up for this timeout.
+        # `state` prefers a connection that is already set up for this timeout.
         login, apart = (address.server, factory.user), address._replace(role=CHECKPOINTS)
-        wanted = Wanted(apart, factory, factory.is_async, account=factory, state=timeout_s)
+        account = factory.user or factory  # An unknown user may have its own connection limit.
+        wanted = Wanted(apart, factory, factory.is_async, account=account, state=timeout_s)
         try:
             primary = await shared_pool.acquire(wanted, timeout_s)
         except BudgetExhausted as error:

@@ -173,7 +173,7 @@ def test_a_process_stays_away_from_a_full_server_until_the_last_retry(used, free
     assert not policy.must_stay_away(budget, NOW_S + 0.5)
 
 
-def test_a_full_database_pauses_its_checkpoints_and_fallbacks_but_no_other_database(monkeypatch):
+def test_a_full_limit_pauses_checkpoints_and_fallbacks_but_no_other_database_or_user(monkeypatch):
     monkeypatch.setattr(policy, "LOGIN_WAIT_S", 600.0)
     pool, full = PrimaryPool(), Address("a", 5432, "shop", "")
     connection = pool.take(Wanted(full))
@@ -183,6 +183,7 @@ def test_a_full_database_pauses_its_checkpoints_and_fallbacks_but_no_other_datab
         with pytest.raises(BudgetExhausted):
             pool.take(Wanted(full._replace(role=role)))
     assert pool.take(Wanted(full._replace(database="blog")))
+    assert pool.take(Wanted(full, account="reports"))
 
 
 @given(st.floats(0, 1), st.booleans(), st.booleans(), st.booleans())

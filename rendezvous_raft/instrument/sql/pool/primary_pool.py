@@ -121,7 +121,7 @@ class PrimaryPool:
             if best is None or (is_reserved(best) and policy.is_ample(budget, now_s)):
                 new = PrimaryConnection(address, loop, kind=kind, budget=budget)
                 refusals = budget.refusals.get(self._has_others(new))
-                is_paused = self._is_paused(address) or bool(refusals and refusals.is_active)
+                is_paused = self._is_paused(wanted) or bool(refusals and refusals.is_active)
                 choice, replaced = policy.choose(
                     new, there, now_s=now_s, waited_s=waited_s, is_paused=is_paused
                 )
@@ -169,7 +169,7 @@ class PrimaryPool:
         """Keeps a connection whose login has outlasted its read. The next read must admit it."""
         with self._lock:
             has_idle = any(one.budget is primary.budget and one.is_idle for one in self._all)
-            primary.is_unwanted = has_idle or self._is_paused(primary.address)
+            primary.is_unwanted = has_idle or self._is_vacated(primary.address.place)
             self._all.append(primary)
         self._make_idle(primary, clock.monotonic())
 
@@ -273,15 +273,16 @@ class PrimaryPool:
     def _is_vacated(self, place: str) -> bool:
         return clock.monotonic() < self._vacated_until_s.get(place, -math.inf)
 
-    def _is_paused(self, address: Address) -> bool:
+    def _is_paused(self, wanted: Wanted) -> bool:
         """Returns whether a login of the application, in any process, may be waiting to retry."""
-        place, now_s = address.place, clock.monotonic()
+        place, now_s = wanted.address.place, clock.monotonic()
         if self._is_vacated(place) or now_s < self._paused_until_s.get(place, -math.inf):
             return True
-        # Checkpoints and fallbacks have separate budgets. Another database may have its own limit.
+        # Checkpoints and fallbacks have separate budgets. Another database or user may have room.
         return any(
-            policy.must_stay_away(budget, now_s) and other.server == address.server
-            for (other, _), budget in self._budgets.items()
+            (address.server, account) == (wanted.address.server, wanted.account)
+            for (address, account), budget in self._budgets.items()
+            if policy.must_stay_away(budget, now_s)
         )
 
     def _make_idle(self, primary: PrimaryConnection, idle_since_s: float) -> None:

@@ -147,6 +147,7 @@ def _overload_of(_places: frozenset[str]) -> Backoff:
 def _warn_once(places: frozenset[str]) -> None:
     _log.warning(
         "%s has no connection left for the application. Rendezvous closes its own connections"
-        " there, and repeats the login for up to 0.5 s. Raise the server's connection limit",
+        " there, and repeats the login for up to 0.5 s. Raise the connection limit of the server,"
+        " the database or the user",
         ", ".join(sorted(places)) or "A SQL server",
     )
