@@ -454,8 +454,9 @@ class SqlCheckpointWriter:
         # The role `CHECKPOINTS` keeps these connections apart from those for fallback reads.
         # `state` prefers a connection that is already set up for this timeout.
         login, apart = (address.server, factory.user), address._replace(role=CHECKPOINTS)
-        account = factory.user or factory  # An unknown user may have its own connection limit.
-        wanted = Wanted(apart, factory, factory.is_async, account=account, state=timeout_s)
+        wanted = Wanted(
+            apart, factory, factory.is_async, account=factory.user, state=timeout_s, factory=factory
+        )
         try:
             primary = await shared_pool.acquire(wanted, timeout_s)
         except BudgetExhausted as error:

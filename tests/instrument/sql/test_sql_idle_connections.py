@@ -39,6 +39,14 @@ def test_only_a_tight_server_gets_its_idle_connection_back_at_once(pool):
     assert pool.take(Wanted(tight.address)) is not tight
 
 
+def test_a_connection_is_reused_after_its_login_has_revealed_the_user(pool):
+    connection = pool.take(Wanted(PRIMARY, factory="a connector"))
+    connection.link = SimpleNamespace(status=lambda: Status.IDLE)  # stands in for a driver
+    pool.give_back(connection)
+
+    assert pool.take(Wanted(PRIMARY, account="app", factory="a connector")) is connection
+
+
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_a_primary_connection_waits_for_its_request_only_while_that_runs(pool, has_ended):
     request = new_request()

@@ -179,9 +179,9 @@ def test_a_full_limit_pauses_checkpoints_and_fallbacks_but_no_other_database_or_
     connection = pool.take(Wanted(full))
     connection.budget.note_usage("20/97 10/10", connection.created_s)
     pool.discard(connection)
-    for role in ("", CHECKPOINTS):
+    for role, factory in (("", None), (CHECKPOINTS, "an engine")):
         with pytest.raises(BudgetExhausted):
-            pool.take(Wanted(full._replace(role=role)))
+            pool.take(Wanted(full._replace(role=role), factory=factory))
     assert pool.take(Wanted(full._replace(database="blog")))
     assert pool.take(Wanted(full, account="reports"))
 

@@ -43,6 +43,8 @@ class BudgetExhausted(Exception):
 class ConnectionBudget:
     """What a process knows about the limits for one user and one database of a server."""
 
+    account: str = ""
+    """The database user. Empty: not known."""
     share: float = 0.0
     """The fraction of the allowed connections that is in use, for the limit that is closest to
     full."""

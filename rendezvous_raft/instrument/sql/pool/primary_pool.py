@@ -57,12 +57,15 @@ class Wanted(NamedTuple):
     kind: Hashable = None
     """What the connection must have in common with the caller, such as the driver."""
     is_async: bool = False
-    account: Hashable = ""
-    """A key for the database user. Each user gets a budget, because it may have its own limit."""
+    account: str = ""
+    """The database user, if known. Each user gets a budget, because it may have its own limit."""
     state: Hashable = None
     """The `PrimaryConnection.state` that would spare the caller the set-up."""
     user: object = None
     """Identifies the application's connection for which the read runs. This is no database user."""
+    factory: Hashable | None = None
+    """The factory that logs in, if the caller has chosen one. It then identifies the budget,
+    because `account` can change: a cloud connector reveals its user only with its first login."""
 
 
 class PrimaryPool:
@@ -99,7 +102,7 @@ class PrimaryPool:
             BudgetExhausted: The server was full a moment ago, and the process has no connection
                 that is worth waiting for.
         """
-        address, kind, is_async, account, state, user = wanted
+        address, kind, is_async, account, state, user, factory = wanted
         loop, now_s = asyncio.get_running_loop() if is_async else None, clock.monotonic()
 
         def is_reserved(one: PrimaryConnection) -> bool:
@@ -112,8 +115,10 @@ class PrimaryPool:
         with self._lock:
             if len(self._budgets) >= BUDGETS_MAX:
                 self._budgets = {}
-            key, kind, there = (address, account), (loop, kind), self._at({address.place})
+            key = address, factory or account
             budget = self._budgets.get(key) or self._budgets.setdefault(key, ConnectionBudget())
+            budget.account = account
+            kind, there = (loop, kind), self._at({address.place})
             idle = (
                 one for one in there if one.is_idle and one.budget is budget and one.kind == kind
             )
@@ -280,8 +285,8 @@ class PrimaryPool:
             return True
         # Checkpoints and fallbacks have separate budgets. Another database or user may have room.
         return any(
-            (address.server, account) == (wanted.address.server, wanted.account)
-            for (address, account), budget in self._budgets.items()
+            (address.server, budget.account) == (wanted.address.server, wanted.account)
+            for (address, _), budget in self._budgets.items()
             if policy.must_stay_away(budget, now_s)
         )
 
