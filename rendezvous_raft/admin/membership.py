@@ -38,6 +38,9 @@ INIT_TIMEOUT_S = 10.0
 """Time for a new cluster to be bootstrapped."""
 UNREACHED_S_MAX = 60.0
 """How long `cluster add` waits for a member that the leader cannot reach."""
+OLD_REFUSAL_S = 5.0
+"""How long the leader may still report its refusal of a node that has restarted with correct
+settings. It reports its last handshake, and pauses up to 2 s before the next one."""
 
 
 async def silent_members(target: Target, address: str) -> tuple[str, ...]:
@@ -191,11 +194,13 @@ async def wait_for_standing(target: Target, name: str, wanted: Standing, note: N
     """Notes how far the member is behind, until it has the wanted standing.
 
     Raises:
-        OperationFailed: It was removed, or the leader could not reach it for `UNREACHED_S_MAX`.
+        OperationFailed: It was removed, the leader refuses its settings, or the leader could not
+            reach it for `UNREACHED_S_MAX`.
     """
     printed, started_s = "", time.monotonic()
     reached_s, problem = started_s, ""
     while True:
+        is_current = time.monotonic() - started_s >= OLD_REFUSAL_S
         leader = leader_of(await ask_as_allowed(target))
         member = _find(leader, name)
         if leader is not None and leader.status is not None:
@@ -209,9 +214,9 @@ async def wait_for_standing(target: Target, name: str, wanted: Standing, note: N
                 seconds = time.monotonic() - started_s
                 note(f"{name} is a {wanted.value} after {seconds:.1f} s")
                 return
-            if WEAKER in member.problem:
+            if is_current and WEAKER in member.problem:
                 raise _weaker(member.problem, f"{name} is listed, but gets no log or vote")
-            if TOO_SMALL in member.problem:
+            if is_current and TOO_SMALL in member.problem:
                 raise _too_small(member.problem, f"{name} is listed, but gets no log or vote")
             behind = max(0, leader.status.commit_index - member.match_index)
             state = f"{behind} entries behind"

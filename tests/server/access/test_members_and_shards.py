@@ -20,6 +20,7 @@ from rendezvous_raft.client import MemberSpec
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.shard_map import request_id_in
+from rendezvous_raft.replication.raft.links.connections import Outbound
 from rendezvous_raft.server.access.status import NO_LIST
 from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.tls.authority import CertificateSpec
@@ -117,7 +118,11 @@ def test_a_node_is_refused_if_it_is_weaker_than_every_member(change, setting):
 
 
 @pytest.mark.slow
-async def test_a_weaker_member_is_refused_whenever_it_starts(secured):
+async def test_a_weaker_member_is_refused_whenever_it_starts(secured, monkeypatch):
+    async def dial_slowly(*arguments, dial=Outbound.dial, **options):
+        await asyncio.sleep(0.7)  # tidy: allow sleeping-tests: a stand-in for distance
+        return await dial(*arguments, **options)
+
     nodes = Nodes(secured, "n1", "n2")
     await nodes.start("n1", ["n1"])
     await nodes.ready("n1")
@@ -134,15 +139,20 @@ async def test_a_weaker_member_is_refused_whenever_it_starts(secured):
     async with AsyncClient(address, credentials=credentials) as operator:
         await operator.add_member(MemberSpec(**nodes.members["n2"]))  # as if it started later
     await until(lambda: "authorization is audit" in (nodes.seen("n2", by="n1").problem or ""))
-    assert (await nodes.add("n2")).exit_code == 1
+    refused = await nodes.add("n2")
+    assert (refused.exit_code, "gets no log or vote" in refused.output) == (1, True)
     assert (nodes.seen("n2", by="n1").standing, weak.node.status().revision) == (
         Standing.JOINING,
         0,
     )
 
-    await weak.close(drain_timeout_s=0)
-    strong = await nodes.start("n2", ["n1", "n2"], join=True)
-    assert (await nodes.add("n2")).exit_code == 0
+    # The operator corrects the node, and is quicker than the leader's next handshake.
+    with monkeypatch.context() as patch:
+        patch.setattr(Outbound, "dial", dial_slowly)
+        await weak.close(drain_timeout_s=0)
+        strong = await nodes.start("n2", ["n1", "n2"], join=True)
+        added = await nodes.add("n2")
+    assert added.exit_code == 0, added.output
     assert (await nodes.command("check", "health", "--strict", "--wait", "60s")).exit_code == 0
 
     # A member may change its settings, and the check says so.
