@@ -278,5 +278,5 @@ class FeedContract:
                     reads = (store.read(far, keys[branch_id]) for branch_id in branch_ids)
                     assert set(await asyncio.gather(*reads)) <= {b"data"}
                     reported += branch_ids
-            assert writing.done()
+            await writing  # The replica can show a write before its writer has the answer.
         assert sorted(reported) == sorted(keys)
