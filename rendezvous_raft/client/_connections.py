@@ -17,7 +17,7 @@ import time
 import weakref
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, TypeAlias, cast
+from typing import TYPE_CHECKING, Generic, TypeAlias, cast
 
 import grpc
 from google.protobuf.message import Message
@@ -28,7 +28,7 @@ from rendezvous_raft.client._messages import EXECUTE_PATH, AnswerT, Method, Resu
 from rendezvous_raft.client._pipeline import Pipeline, StreamCall, timer
 from rendezvous_raft.client.background import Scheduler
 from rendezvous_raft.errors import Unavailable
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, start_daemon
 
 if TYPE_CHECKING:
     from rendezvous_raft.client._calls import Routes
@@ -72,6 +72,23 @@ class RealTimeout(float):
         return (clock.time() if is_time else other) + float(self)
 
 
+class _StreamParser(Generic[AnswerT]):
+    """Parses the messages of a stream, and keeps its call alive while gRPC's threads serve it.
+
+    At the exit, Python may stop such a thread while it has the call's lock. The call's destructor
+    would wait for that lock forever. The stopped thread still refers to its parser, so Python never
+    destroys the call. A unary call needs no such help: its callback refers to it.
+    """
+
+    call: StreamCall[AnswerT]
+
+    def __init__(self, answer: type[AnswerT]) -> None:
+        self._answer = answer
+
+    def __call__(self, data: bytes) -> AnswerT:
+        return self._answer.FromString(data)
+
+
 class Connection:
     """One gRPC channel, and whether it still answers. It is the `Link` of its pipeline.
 
@@ -105,10 +122,12 @@ class Connection:
         self, method: Method[AnswerT, ResultT], request: Message
     ) -> StreamCall[AnswerT]:
         """Opens a subscription or watch."""
-        open_call = self.channel.unary_stream(method.path, _serialize, method.answer.FromString)
+        parser = _StreamParser(method.answer)
+        open_call = self.channel.unary_stream(method.path, _serialize, parser)
         timeout = RealTimeout(STREAM_S_MAX)
         call = open_call(request, timeout=timeout, metadata=self._owner.metadata or None)
-        return cast("StreamCall[AnswerT]", call)
+        parser.call = cast("StreamCall[AnswerT]", call)
+        return parser.call
 
     def open_execute(
         self, batches: Iterator[pb.ExecuteRequest], timeout_s: float
@@ -119,14 +138,14 @@ class Connection:
                 raise ValueError("the connection is closed")
             self.uses += 1
         try:
-            stub = self.channel.stream_stream(
-                EXECUTE_PATH, _serialize, pb.ExecuteResponse.FromString
-            )
+            parser = _StreamParser(pb.ExecuteResponse)
+            stub = self.channel.stream_stream(EXECUTE_PATH, _serialize, parser)
             call = stub(batches, timeout=RealTimeout(timeout_s), metadata=self._owner.metadata)
-            return cast("StreamCall[pb.ExecuteResponse]", call)
         except BaseException:
             self.release()
             raise
+        parser.call = cast("StreamCall[pb.ExecuteResponse]", call)
+        return parser.call
 
     def release(self) -> None:
         """Ends one use of the connection. The last one closes it."""
@@ -138,7 +157,7 @@ class Connection:
         # Closing waits for gRPC's threads, and this may be one of them: the garbage collector ends
         # an abandoned stream in any thread.
         with suppress(RuntimeError):  # the process is about to exit
-            threading.Thread(target=self.channel.close, daemon=True).start()
+            start_daemon(threading.Thread(target=self.channel.close))
 
     @contextmanager
     def while_current(self, stream: StreamCall[Message]) -> Generator[None]:

@@ -34,7 +34,7 @@ from rendezvous_raft.client import evidence
 from rendezvous_raft.context import Session, entered_session
 from rendezvous_raft.context.session import hurry_hooks
 from rendezvous_raft.errors import Overloaded
-from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.system import Logger, clock, start_daemon
 
 RUNNING_MAX = 1_000
 """Threads of `run_in_thread`."""
@@ -98,7 +98,7 @@ class Scheduler:
             # gevent may have patched the queue alone, and its queue does not work between threads.
             make = queue.SimpleQueue if are_threads_patched() else _queue.SimpleQueue
             new: queue.SimpleQueue[_Due] = make()  # calls in progress are limited
-            threading.Thread(target=self._run, args=(new,), name=self._name, daemon=True).start()
+            start_daemon(threading.Thread(target=self._run, args=(new,), name=self._name))
             inbox = self._inboxes.setdefault(pid, new)
         return inbox
 
@@ -171,7 +171,7 @@ def can_start_threads() -> bool:
     """Returns False if the process exits, and Python starts no more threads."""
     if is_exiting():
         try:
-            threading.Thread(daemon=True).start()
+            start_daemon(threading.Thread())
         except RuntimeError:
             return False
     return True
@@ -285,7 +285,7 @@ def run_in_thread(client: object, call: Callable[[], object]) -> Future[Any]:
     _threads[done] = client
     done.add_done_callback(lambda _: _threads.pop(done, None))
     try:  # Since Python 3.14, a thread may inherit the context variables of its starter.
-        Context().run(threading.Thread(target=run, name="rendezvous-worker", daemon=True).start)
+        Context().run(start_daemon, threading.Thread(target=run, name="rendezvous-worker"))
     except RuntimeError as error:  # The process has reached its limit of threads.
         done.set_exception(Overloaded(f"not sent: {error}"))
     return done

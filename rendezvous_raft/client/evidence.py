@@ -18,7 +18,7 @@ from typing import Protocol
 
 from rendezvous_raft.client.arguments import OnTimeout
 from rendezvous_raft.errors import LimitExceeded, RendezvousError, RequestExpired, VisibilityUnknown
-from rendezvous_raft.system import Logger
+from rendezvous_raft.system import Logger, start_daemon
 
 TOTALS_S = 60.0
 """How often an instrumented process logs its totals, if they have changed without a warning."""
@@ -82,9 +82,9 @@ class _Totals:
                 return
             self._is_due = True
         timer = threading.Timer(TOTALS_S, self.log)
-        timer.name, timer.daemon = "rendezvous-totals", True
+        timer.name = "rendezvous-totals"
         with suppress(RuntimeError):  # Without a thread, the exit logs them.
-            Context().run(timer.start)
+            Context().run(start_daemon, timer)
 
     def log(self) -> None:
         """Logs the totals if they are due."""

@@ -71,7 +71,7 @@ from rendezvous_raft.errors import (
     Unavailable,
 )
 from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, start_daemon
 from rendezvous_raft.types import value
 
 if TYPE_CHECKING:
@@ -374,7 +374,8 @@ class Transport:
                     )
                 raise error from failure
             finally:
-                call.cancel()
+                if not sys.is_finalizing():  # a stopped thread of gRPC may have the call's lock
+                    call.cancel()
 
     def excuse_refusal(self, error: RendezvousError, sent_at: float) -> None:
         """Makes an error retryable if it refuses a certificate that the client has replaced."""
@@ -414,6 +415,8 @@ class Transport:
         if threading.current_thread() is threading.main_thread():
             self._closed_by_main_at = clock.monotonic()
         self.closed = True
+        if sys.is_finalizing():
+            return  # a destructor calls, and closing would wait for threads that Python has stopped
         # Not those from before a monkey patch, which may have broken the threads that serve them.
         connections = self._by_process.pop((os.getpid(), has_green_threads()), None)
         if connections is not None:
@@ -463,6 +466,7 @@ class AsyncTransport(Transport):
         Raises:
             RendezvousError: The stream broke, or reached `STREAM_S_MAX`.
         """
+        _refuse_stream_at_exit()
         loop, room = asyncio.get_running_loop(), threading.Semaphore(READ_AHEAD)
         arrived: asyncio.Queue[AnswerT | grpc.RpcError | None]
         arrived = asyncio.Queue(READ_AHEAD + 2)  # one more message, and the end
@@ -470,7 +474,7 @@ class AsyncTransport(Transport):
             stack.callback(room.release)  # ends the thread, after the call was cancelled
             call = stack.enter_context(self._streaming(endpoint, method, request))
             read = partial(_read, call, loop, arrived.put_nowait, room)
-            threading.Thread(target=read, name="rendezvous-stream", daemon=True).start()
+            start_daemon(threading.Thread(target=read, name="rendezvous-stream"))
             while (message := await arrived.get()) is not None:
                 room.release()
                 if isinstance(message, grpc.RpcError):
@@ -549,8 +553,11 @@ class SyncTransport(Transport):
         Raises:
             RendezvousError: The stream broke, or reached `STREAM_S_MAX`.
         """
+        _refuse_stream_at_exit()
         with self._streaming(endpoint, method, request) as messages:
-            yield from messages
+            for message in messages:
+                yield message
+                _refuse_stream_at_exit()
 
     def pause(self, seconds: float) -> None:
         """Waits before the next attempt of a call. Closing the client ends the wait."""
@@ -612,6 +619,12 @@ def _cancel_unary_health_checks() -> None:
 
 
 os.register_at_fork(before=_cancel_unary_health_checks, after_in_child=_health_checks.clear)
+
+
+def _refuse_stream_at_exit() -> None:
+    """Raises `RuntimeError` in a destructor at the exit, where reading would block forever."""
+    if sys.is_finalizing():
+        raise RuntimeError("a stream needs gRPC's threads, and the exit has stopped them")
 
 
 def _finish(done: asyncio.Future[None]) -> None:

@@ -1,11 +1,14 @@
 """Small services of the operating system and of the Python installation.
 
-`Logger` is defined here, because a separate module would add an import to every start of the SDK.
+`Logger` and `start_daemon` are defined here, because a separate module would add an import to every
+start of the SDK.
 """
 
 from __future__ import annotations
 
 import logging
+from sys import is_finalizing
+from threading import Thread
 
 
 class Logger(logging.LoggerAdapter[logging.Logger]):
@@ -27,3 +30,15 @@ class Logger(logging.LoggerAdapter[logging.Logger]):
         if self._canary.disabled:
             self._canary.disabled = self.logger.disabled = False
         return self.logger.isEnabledFor(level)
+
+
+def start_daemon(thread: Thread) -> None:
+    """Starts a thread that does not delay the exit. Raises `RuntimeError` if it could not run.
+
+    Destructors run at the exit after Python has stopped all other threads. In such a destructor,
+    `Thread.start` of Python 3.11 would block forever.
+    """
+    if is_finalizing():
+        raise RuntimeError("no thread can start, because the process is exiting")
+    thread.daemon = True
+    thread.start()

@@ -23,7 +23,7 @@ from contextvars import Context
 
 from rendezvous_raft.client.evidence import count_dropped
 from rendezvous_raft.client.queue_budget import FULL, budget
-from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.system import Logger, clock, start_daemon
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.missing_evidence import reported
@@ -108,11 +108,9 @@ class MarkerRetries:
             return
         try:  # Nothing waits for this thread: a missing privilege would delay every exit.
             worker = threading.Thread(
-                target=lambda: run_now(self._work(key, time.sleep)),
-                name="rendezvous-markers",
-                daemon=True,
+                target=lambda: run_now(self._work(key, time.sleep)), name="rendezvous-markers"
             )
-            Context().run(worker.start)
+            Context().run(start_daemon, worker)
         except RuntimeError:
             abandon(None)
 

@@ -19,7 +19,8 @@ def threads(world, monkeypatch):
     """The threads that have started. A test calls their targets itself."""
 
     def thread(**options):
-        return SimpleNamespace(start=lambda: started.append(SimpleNamespace(**options)))
+        new = SimpleNamespace(start=lambda: started.append(new), **options)
+        return new
 
     started = []
     monkeypatch.setattr(marker_retries, "threading", SimpleNamespace(Thread=thread, RLock=RLock))

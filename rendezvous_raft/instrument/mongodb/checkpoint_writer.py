@@ -36,6 +36,7 @@ from pymongo.topology_description import TOPOLOGY_TYPE
 from rendezvous_raft.instrument.mongodb.markers import DatabaseNotes, MarkerCollection
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.ids import branch_prefix
+from rendezvous_raft.system import start_daemon
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.checkpoints import note_answer, note_primary
 from rendezvous_raft.tracking.primary_liveness import EXTENSION_S_MAX, wait_for_login
@@ -197,7 +198,7 @@ async def _in_background(
     else:
         result, target = Future(), partial(copy_context().run, run)
         try:
-            threading.Thread(target=target, name="rendezvous-connect", daemon=True).start()
+            start_daemon(threading.Thread(target=target, name="rendezvous-connect"))
         except RuntimeError:  # The process is exiting, or has too many threads.
             with timeout(timeout_s):
                 return await work

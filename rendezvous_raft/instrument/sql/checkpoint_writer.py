@@ -60,7 +60,7 @@ from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import MARKER_TABLE
 from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
-from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.system import Logger, clock, start_daemon
 from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.read_source import AbsenceReason, NoCheckpoint, SeenMarkers
 from rendezvous_raft.tracking.sync_async import run_now
@@ -202,7 +202,7 @@ class SqlCheckpointWriter:
                 asyncio.run_coroutine_threadsafe(attempt, asyncio.get_running_loop())
             else:
                 run = partial(copy_context().run, run_now, attempt)
-                threading.Thread(target=run, name="rendezvous-connect", daemon=True).start()
+                start_daemon(threading.Thread(target=run, name="rendezvous-connect"))
         return False
 
     async def _ask_named(self, rule: Rule, named: NamedPrimary, targets: list[Target]) -> None:
@@ -615,7 +615,7 @@ def _warn_of_promotion(server: str) -> None:
 def _own_loop(_pid: int) -> asyncio.AbstractEventLoop:
     """Returns the event loop on which synchronous readers use a factory for asyncio."""
     loop = asyncio.new_event_loop()
-    threading.Thread(target=loop.run_forever, name="rendezvous-checkpoints", daemon=True).start()
+    start_daemon(threading.Thread(target=loop.run_forever, name="rendezvous-checkpoints"))
     return loop
 
 

@@ -43,7 +43,7 @@ from rendezvous_raft.instrument.sql.pool.connection_budget import (
     is_full,
     mysql_usage,
 )
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, start_daemon
 from rendezvous_raft.tracking import primary_liveness
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.primary_liveness import wait_for_login
@@ -217,9 +217,11 @@ class PrimaryConnection(policy.Slot):
             return self.loop.create_task(in_task())
         login: Future[None] = Future()
         login.set_running_or_notify_cancel()
-        threading.Thread(
-            target=copy_context().run, args=(in_thread,), name="rendezvous-connect", daemon=True
-        ).start()
+        start_daemon(
+            threading.Thread(
+                target=copy_context().run, args=(in_thread,), name="rendezvous-connect"
+            )
+        )
         return login
 
     def note_backend(self, backend: str) -> None:
