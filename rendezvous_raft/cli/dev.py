@@ -25,6 +25,7 @@ from rendezvous_raft.cli.session import (
     output_options,
     session_of,
 )
+from rendezvous_raft.devcluster.announcements import wait_until_announced
 from rendezvous_raft.devcluster.cluster import (
     CLIENT_NAMES,
     MONITOR,
@@ -285,6 +286,7 @@ async def _serve(
 
     async def start() -> dict[str, DevCluster]:
         await cluster.start()
+        await wait_until_announced(cluster)
         return await further.enter_async_context(running_shards(cluster, count, report=report))
 
     with stop_event() as stop:

@@ -369,13 +369,17 @@ class DevCluster:
             )
         for process in self._processes.values():
             await process.start()
-        await self._wait_until_ready(time.monotonic() + settings.ready_timeout_s)
+        # A monitor needs the shards of an earlier run, which `running_shards` starts afterwards.
+        await self.wait_until_ready(nodes_only=(settings.data_dir / "shards").exists())
 
-    async def _wait_until_ready(self, deadline_s: float) -> None:
+    async def wait_until_ready(self, *, nodes_only: bool = False) -> None:
+        """Blocks until the nodes and monitors are ready. Raises `NodeFailed` if one is not."""
+        deadline_s = time.monotonic() + self._settings.ready_timeout_s
+        names = [node.name for node in self._nodes] if nodes_only else list(self._processes)
         try:
             async with asyncio.TaskGroup() as waits:
-                for process in self._processes.values():
-                    waits.create_task(process.wait_until_ready(deadline_s))
+                for name in names:
+                    waits.create_task(self._processes[name].wait_until_ready(deadline_s))
         except ExceptionGroup as failures:
             # The first failure cancels the other waits, so there is rarely a second one.
             raise failures.exceptions[0] from None

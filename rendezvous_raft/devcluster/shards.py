@@ -59,6 +59,7 @@ async def running_shards(
         for name, shard in shards.items():  # also those of the map: their ports may be new
             if states.get(name) is not ShardState.RETIRING and (name != HOME or states):
                 await admin.add(name, shard.endpoints)
+        await home.wait_until_ready()
         yield shards
 
 

@@ -77,6 +77,26 @@ def test_the_first_programs_work(program: str) -> None:
         ]
 
 
+def test_every_node_knows_the_monitored_service_when_dev_is_ready() -> None:
+    with dev("--json") as process:
+        for node in json.loads(process.stdout.readline())["nodes"]:
+            with Client(node["grpc"]) as client:
+                client.register_request("r")
+                right = client.wait_request("r", service="post-storage", region="us")
+                wrong = client.wait_request("r", service="post-store", region="us")
+            assert not right.unannounced
+            assert [name.nearest for name in wrong.unannounced] == ["post-storage"]
+
+
+def test_dev_starts_again_with_its_shards_and_its_monitor(tmp_path: Path) -> None:
+    for is_restart in (False, True):
+        with dev("--json", "--nodes", "1", "--shards", "2", "--data-dir", str(tmp_path)) as process:
+            (node,) = json.loads(process.stdout.readline())["nodes"]
+            with Client(node["grpc"]) as client:
+                branch = client.register_branch("post-storage", request_id="r", branch_id="b")
+            assert branch.already_existed == is_restart
+
+
 def test_the_cluster_tutorial_prints_what_it_shows() -> None:
     page = (ROOT / "docs" / "cluster-tutorial.md").read_text(encoding="utf-8")
     (_, start), *blocks = re.findall(r"```(sh|text)\n(.*?)```", page, re.DOTALL)
