@@ -36,7 +36,8 @@ def command_versions_of(version):
 
 def unpack(archive, directory):
     with tarfile.open(archive) as files:
-        files.extractall(directory, filter="data")
+        files.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4 on
+        files.extractall(directory)  # noqa: S202 - the archives are part of this repository
 
 
 def pack(archive, *directories):
