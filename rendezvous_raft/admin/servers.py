@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import replace
-from urllib.parse import parse_qsl, quote, unquote, urlsplit
+from urllib.parse import parse_qsl, quote, unquote
 
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.settings.datastores import DATASTORES, DEFAULT_PORTS, Server
-from rendezvous_raft.settings.urls import normalize_url
+from rendezvous_raft.settings.urls import normalize_url, split_url
 
 __all__ = [
     "DEFAULT_REGION",
@@ -72,7 +72,7 @@ def members_of(server: Server) -> list[Server]:
     """Returns a server for each host of a multi-host PostgreSQL URL, or else the server itself."""
     if not is_multi_host(server):
         return [server]
-    parts = urlsplit(server.url)
+    parts = split_url(server.url)
     login = "".join(parts.netloc.rpartition("@")[:2])
     options = (one for one in parts.query.split("&") if one.partition("=")[0] not in _HOST_OPTIONS)
     parts, members = parts._replace(query="&".join(options)), []
@@ -105,7 +105,7 @@ def _route(server: Server) -> tuple[str, ...]:
 
 
 def _option(server: Server, name: str) -> str:
-    return dict(parse_qsl(urlsplit(server.url).query)).get(name, "")
+    return dict(parse_qsl(split_url(server.url).query)).get(name, "")
 
 
 def _respelled(kind: str, rest: str) -> str:

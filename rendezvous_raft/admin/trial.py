@@ -6,7 +6,7 @@ import time
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 
 from rendezvous_raft.admin.failures import AGAIN, OperationFailed
 from rendezvous_raft.admin.findings import Finding, explain, lacks_table
@@ -18,6 +18,7 @@ from rendezvous_raft.monitor.publications import WouldStopSubscribers
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.markers import DOCTOR_PREFIX, MARKER_TABLE
 from rendezvous_raft.settings.datastores import Server
+from rendezvous_raft.settings.urls import split_url
 
 POLL_INTERVAL_S = 0.05
 PAIR_TIMEOUT_S = 10.0
@@ -37,7 +38,7 @@ def behind_alias(server: Server) -> Server | None:
         # A `Trial` explains a failure.
         with suppress(ProbeError), connected(server) as database:
             if (name := database.real_name()) != server.database:
-                url = urlsplit(server.url)._replace(path=f"/{quote(name, safe='')}")
+                url = split_url(server.url)._replace(path=f"/{quote(name, safe='')}")
                 return replace(server, url=url.geturl())
     return None
 

@@ -29,7 +29,6 @@ from dataclasses import dataclass
 from fnmatch import translate
 from inspect import signature
 from typing import Any
-from urllib.parse import urlsplit
 
 from rendezvous_raft.context import use_context
 from rendezvous_raft.errors import InvalidArgument
@@ -41,6 +40,7 @@ from rendezvous_raft.instrument.rule import check_switches
 from rendezvous_raft.instrument.transports import http_clients, kafka, threads
 from rendezvous_raft.propagation import context_fields, context_headers, message_attributes
 from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async
+from rendezvous_raft.settings.urls import split_url
 
 Pattern = re.Pattern[str]
 HTTP_CLIENTS = frozenset(http_clients.SENDERS)
@@ -208,8 +208,12 @@ def _match_target(trusted: Pattern, arguments: Mapping[str, Any]) -> re.Match[st
 
     # Targets are `posts:50051`, `dns:posts:50051` or `dns://8.8.8.8/posts:50051`.
     address = re.sub(r"^(dns|ipv4|ipv6|xds):(//[^/]*/)?", "", arguments["target"])
+    try:
+        host = split_url(f"//{address}").hostname or ""
+    except ValueError:  # gRPC accepts any target, and reports a wrong one at the first call.
+        host = ""
     is_for_rendezvous = arguments.get("options") is CHANNEL_OPTIONS
-    return None if is_for_rendezvous else trusted.match(urlsplit(f"//{address}").hostname or "")
+    return None if is_for_rendezvous else trusted.match(host)
 
 
 CLIENTS: dict[str, Hooks] = {

@@ -11,9 +11,10 @@ import re
 import ssl
 from pkgutil import resolve_name
 from typing import Any
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import parse_qsl, unquote
 
 from rendezvous_raft.settings.datastores import Server
+from rendezvous_raft.settings.urls import split_url
 
 _OF_FRAMEWORKS = (
     "conn_max_age|conn_health_checks|atomic_requests"  # Django
@@ -94,7 +95,10 @@ def _asyncpg_arguments(server: Server, timeout_s: float) -> dict[str, Any]:
     # The instrumentation finds the servers of an engine in these arguments, and not in `dsn`.
     hosts, ports = map(list, zip(*server.addresses, strict=True))
     if all(hosts):
-        arguments |= {"host": hosts, "port": ports}
+        # asyncpg still passes `dsn` to `urlsplit`, which refuses some lists of hosts.
+        listed = split_url(place).netloc
+        dsn = arguments["dsn"].replace(listed, re.sub(",[^@]*$", "", listed), 1)
+        arguments |= {"dsn": dsn, "host": hosts, "port": ports}
     return arguments | {
         "user": server.user or None,
         "database": dict(parse_qsl(query)).get("dbname") or server.database,
@@ -105,7 +109,7 @@ def _asyncpg_arguments(server: Server, timeout_s: float) -> dict[str, Any]:
 
 
 def _mysql_arguments(server: Server, driver: str, timeout_s: float) -> dict[str, Any]:
-    parts, (host, port) = urlsplit(server.url), server.addresses[0]
+    parts, (host, port) = split_url(server.url), server.addresses[0]
     password = unquote(parts.password or "")
     files: dict[str, str] = {}
     modes: list[str] = []

@@ -19,7 +19,6 @@ from datetime import UTC, datetime
 from importlib import import_module
 from pkgutil import resolve_name
 from typing import Any, ClassVar
-from urllib.parse import urlsplit
 
 from rendezvous_raft.monitor import publications, standbys
 from rendezvous_raft.monitor.driver_options import connect_arguments
@@ -27,7 +26,7 @@ from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.protocol import markers
 from rendezvous_raft.protocol.markers import MARKER_TABLE, Layout
 from rendezvous_raft.settings.datastores import DATASTORES, Server
-from rendezvous_raft.settings.urls import hide_passwords, redis_error_text
+from rendezvous_raft.settings.urls import hide_passwords, redis_error_text, split_url
 
 TIMEOUT_S = 10
 """For connecting, and for each answer."""
@@ -512,7 +511,7 @@ def one_line(error: Exception) -> str:
 
 def is_replica_set(url: str) -> bool:
     """Returns whether a URL of MongoDB stands for all members, and not for one of them."""
-    parts = urlsplit(url)
+    parts = split_url(url)
     return "+" in parts.scheme or "," in parts.netloc or "replicaset" in parts.query.lower()
 
 

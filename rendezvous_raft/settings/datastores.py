@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 from itertools import cycle
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from rendezvous_raft.settings.urls import split_url
+
 DEFAULT_PORTS = {"redis": 6379, "postgres": 5432, "mysql": 3306, "mongodb": 27017}
 """The kinds of datastores whose replicas apply changes in order."""
 PROBE_GROUP = "rendezvous_probe"
@@ -115,7 +117,7 @@ class Server:
     @property
     def database(self) -> str:
         """The database that the URL names. Empty if it names none."""
-        parts = urlsplit(self.url)
+        parts = split_url(self.url)
         path = unquote(parts.path.strip("/"))
         if self.kind == "redis":
             return dict(parse_qsl(parts.query)).get("db") or path or "0"
@@ -126,13 +128,13 @@ class Server:
     @property
     def user(self) -> str:
         """The user that the URL names. Empty if it names none."""
-        parts = urlsplit(self.url)
+        parts = split_url(self.url)
         return dict(parse_qsl(parts.query)).get("user") or unquote(parts.username or "")
 
     @property
     def addresses(self) -> list[tuple[str, int]]:
         """Each host or Unix socket, with its port. An empty host is the driver's default."""
-        parts = urlsplit(self.url)
+        parts = split_url(self.url)
         listed = [urlsplit(f"//{one}") for one in parts.netloc.rpartition("@")[2].split(",")]
         hosts = [unquote(one.hostname or "") for one in listed]
         ports = [one.port or DEFAULT_PORTS[self.kind] for one in listed]

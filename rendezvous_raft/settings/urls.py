@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable
-from urllib.parse import quote, unquote_plus
+from urllib.parse import SplitResult, quote, unquote_plus, urlsplit
 
 MASK = "********"
 
@@ -101,6 +101,22 @@ def unreadable_files(url: str) -> str:
 
     replace_files(url, try_to_read)
     return "".join(faults)
+
+
+def split_url(url: str) -> SplitResult:
+    """Splits a URL that may list several hosts.
+
+    Recent versions of `urlsplit` refuse some lists with IPv6 addresses, such as `a:1,[::1]:2`.
+
+    Raises:
+        ValueError: A host is malformed.
+    """
+    found = re.match(r"([^/?#]*//)([^/?#]*)", url)
+    if found is None or "," not in found[2]:
+        return urlsplit(url)
+    for host in found[2].rpartition("@")[2].split(","):
+        urlsplit(f"//{host}")
+    return urlsplit(found[1] + url[found.end() :])._replace(netloc=found[2])
 
 
 def normalize_url(text: str) -> str:

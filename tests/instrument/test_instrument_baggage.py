@@ -164,6 +164,16 @@ def test_opentelemetry_forwards_no_older_context(get, url, is_patched_first, opt
         assert sent("", "own=1") == {"own": "1", **added}
 
 
+@pytest.mark.parametrize("target", ["ipv6:[::1],[::1]", "unix:shop[1].sock", "[::1"])
+async def test_a_channel_of_grpc_accepts_a_target_that_is_no_url(target):
+    async with grpc.aio.insecure_channel(target) as plain:
+        state = plain.get_state()
+    with propagating(), grpc.insecure_channel(target) as channel:
+        assert isinstance(channel, grpc.Channel)
+        async with grpc.aio.insecure_channel(target) as other:
+            assert other.get_state() == state
+
+
 @pytest.mark.parametrize("is_async", [False, True])
 def test_calls_of_grpc_have_baggage(is_async):
     def echo(_, call):

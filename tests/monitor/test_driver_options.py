@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ssl
 from types import SimpleNamespace
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -61,6 +62,12 @@ def test_an_unclear_demand_is_refused(query):
 )
 def test_libpq_gets_only_its_own_options(query, kept):
     assert postgres_url(f"postgres:///shop?{query}") == f"postgres:///shop?{kept}"
+
+
+def test_asyncpg_gets_all_hosts_and_a_url_that_it_can_parse():
+    found = connect_arguments(parse_server("postgres://app:Z,q@a:1,[::1]:2/shop"), "asyncpg", 1)
+    assert (found["host"], found["port"]) == (["a", "::1"], [1, 2])
+    assert urlsplit(found["dsn"]).password == "Z%2Cq"  # noqa: S105
 
 
 def test_asyncpg_verifies_the_server_in_place_of_channel_binding():

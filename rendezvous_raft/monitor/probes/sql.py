@@ -32,6 +32,7 @@ from rendezvous_raft.monitor.probes.intersection import intersect
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import MARKER_TABLE
+from rendezvous_raft.settings.urls import split_url
 from rendezvous_raft.types import BranchId, Service
 
 ANSWER_TIMEOUT_S = 2.0
@@ -368,7 +369,7 @@ def _host(url: str) -> str:
 def _parse(url: str, schemes: tuple[str, ...], default_port: int) -> str:
     """Returns `host:port` of a URL, without the password."""
     try:
-        parts = urlsplit(url)
+        parts = split_url(url)
         if "," in parts.netloc:
             raise ValueError("give each replica its own URL")
         if parts.scheme not in schemes or not parts.hostname:
