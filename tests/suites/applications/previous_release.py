@@ -20,7 +20,7 @@ from chaos.costs import ADDED_STATEMENTS_MAX
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(4 * PATIENCE_S)]
 
-EDITS = 8
+EDITS = 20
 """The cheapest one counts, because new connections and timers add statements to some of them."""
 
 
@@ -68,6 +68,7 @@ def test_only_more_protection_may_cost_more_statements(stale_before, healthy, st
     assert [replica for _, replica in worse_phases(old, outcomes(healthy, stuck))] == worse
 
 
+@pytest.mark.xdist_group("previous-release")  # On a busy machine, every edit meets a timer.
 @pytest.mark.parametrize("application", [*APPLICATIONS, MLflow()], ids=lambda one: one.name)
 async def test_nothing_is_worse(application, postgres, released, tmp_path):
     manual = (ROOT / "docs" / "upgrading.md").read_text(encoding="utf-8")
@@ -95,6 +96,8 @@ async def phases(crowd, postgres):
             for replica, change in replicas.items():
                 await asyncio.to_thread(change)
                 crowd.stale_pages.clear()
+                # The first edit is not comparable: a replica that just got stuck serves part of it.
+                await crowd.edit(edits=1)
                 costs = [await crowd.edit(edits=1) for _ in range(EDITS)]
                 on_primary = min(one.statements for one in costs)
                 on_both = min(one.statements + one.replica_statements for one in costs)
