@@ -1,6 +1,7 @@
 """One small application for each datastore. It writes to the primary, and reads the replica.
 
 `read` has to wait for a lagging replica, and `read_or_fall_back` may use the primary instead.
+With `pool_timeout_s`, all reads share one connection, and fail if it stays busy for that long.
 """
 
 from __future__ import annotations
@@ -24,17 +25,19 @@ class _Sql(ExitStack):
     drop_errors = (psycopg.OperationalError, pymysql.OperationalError, pymysql.InterfaceError)
     stall_errors = ()
 
-    def __init__(self, *urls):
+    def __init__(self, *urls, pool_timeout_s=None):
         super().__init__()
-        self._primary, self._replica = engines = [self.engine(url) for url in urls]
+        pool = {"pool_size": 1, "max_overflow": 0, "pool_timeout": pool_timeout_s}
+        engines = [self.engine(url, **pool if pool_timeout_s else {}) for url in urls]
+        self._primary, self._replica = engines
         for engine in engines:
             self.callback(engine.dispose)
             engine.connect().close()
 
     @classmethod
-    def engine(cls, url):
+    def engine(cls, url, **pool):
         url = url.replace(":", f"+{cls.driver}:", 1)
-        return sqlalchemy.create_engine(url, isolation_level="READ COMMITTED")
+        return sqlalchemy.create_engine(url, isolation_level="READ COMMITTED", **pool)
 
     def write(self, key):
         with self._primary.begin() as connection:
@@ -65,9 +68,14 @@ class Redis(ExitStack):
     stall_errors = (redis.TimeoutError,)  # redis-py has a timeout by default
     read_or_fall_back = None
 
-    def __init__(self, *urls):
+    def __init__(self, *urls, pool_timeout_s=None):
         super().__init__()
-        self._primary, self._replica = clients = [redis.Redis.from_url(url) for url in urls]
+        kind, options = redis.ConnectionPool, {}
+        if pool_timeout_s:
+            kind = redis.BlockingConnectionPool
+            options = {"max_connections": 1, "timeout": pool_timeout_s}
+        clients = [redis.Redis.from_pool(kind.from_url(url, **options)) for url in urls]
+        self._primary, self._replica = clients
         for client in clients:
             self.enter_context(client).ping()
 
@@ -82,11 +90,14 @@ class MongoDb(ExitStack):
     instrumentor, name_of = MongoDbInstrumentor, staticmethod(name_of_bson)
     drop_errors = stall_errors = ()  # pymongo retries once
 
-    def __init__(self, _primary, replica):
+    def __init__(self, _primary, replica, *, pool_timeout_s=None):
         super().__init__()
+        direct = {"directConnection": True}
+        if pool_timeout_s:
+            direct |= {"maxPoolSize": 1, "waitQueueTimeoutMS": 1_000 * pool_timeout_s}
         self._of_set, self._direct = (
             self.enter_context(pymongo.MongoClient(replica, readPreference="secondary", **one)).blog
-            for one in ({"replicaSet": "rendezvous"}, {"directConnection": True})
+            for one in ({"replicaSet": "rendezvous"}, direct)
         )
         self._of_set.command("ping")
         self.read(""), self.read_or_fall_back("")

@@ -6,21 +6,28 @@ import asyncio
 import logging
 import os
 import socket
+import threading
 import time
 import tomllib
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
+import flask
+import httpx
 from fault_applications import APPLICATIONS
-from fault_proxy import STALL, Proxies, pause_until
+from fault_proxy import LOOPBACK, STALL, Proxies, pause_until
+from werkzeug.serving import make_server
 
 from rendezvous_raft.admin.rules import plan_rules
 from rendezvous_raft.admin.servers import parse_server
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.instrument import fresh, suppress
+from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagation
+from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.monitor import prober
 from rendezvous_raft.monitor.monitor import Monitor
@@ -35,6 +42,8 @@ PATIENCE_S = 45.0
 """The limit for what must happen at all, however slow the machine is."""
 POLLS_MIN = 4
 """A read that sends one request so often has waited for its replica."""
+POOL_TIMEOUT_S = 2.0
+"""How long the bystander waits for a connection. That is less than a read's generated timeout."""
 
 
 class Datastore(NamedTuple):
@@ -48,6 +57,9 @@ class Datastore(NamedTuple):
 
 
 class _Scenario(ExitStack):
+    is_stuck = False
+    """Whether the scenario needs a replica that receives nothing."""
+
     def __init__(self, datastore, point, *, is_strict):
         super().__init__()
         self._kind = APPLICATIONS[datastore.kind]
@@ -55,23 +67,29 @@ class _Scenario(ExitStack):
         self.proxies = Proxies(self._kind.name_of, point)
         self.violations, self.trips = [], []
 
+    @staticmethod
+    def is_fault_point(_trip):
+        return True
+
     def run(self):
         with self:
             self._play()
         self._await(lambda: not self.proxies.open_connections, "a connection has leaked")
 
-    def _start_application(self, urls, changes, **clients):
-        """Instruments the process with the rule that `rendezvous init` writes."""
+    def _start_application(self, urls, changes, pool_timeout_s=None, **clients):
+        """Instruments the driver with the rule of `rendezvous init`, and returns all its rules."""
         servers = [parse_server(one) for one in urls]
         plan = plan_rules(Path(os.devnull), servers, standalone=True)
         if self._datastore.kind in {"postgres", "mysql"}:
             plan = plan.with_pairs([[one.address for one in servers]], ())
-        (fields,) = tomllib.loads(plan.addition)[self._datastore.kind]
+        rules = tomllib.loads(plan.addition)
+        (fields,) = rules[self._datastore.kind]
         kind = self._kind.instrumentor
         instrumentor = kind([kind.rule_type(**fields | changes)], **clients)
         self.callback(instrumentor.instrument().uninstrument)
         with suppress():
-            self._application = self.enter_context(self._kind(*urls))
+            self._application = self.enter_context(self._kind(*urls, pool_timeout_s=pool_timeout_s))
+        return rules
 
     def _through_proxy(self, server, url):
         return _with_port(url, self.proxies.listen(server, urlsplit(url).port))
@@ -171,6 +189,77 @@ class Reads(_Scenario):
             logging.getLogger(__name__).warning("The application's call has failed: %s", error)
             self._permitted = ()
             return _FAILED
+
+
+class Neighbours(_Scenario):
+    """A called service reads a stuck replica, and cannot fall back. Who else suffers?
+
+    The *caller* has written, and uses httpx with its default timeout. The *bystander* has written
+    nothing, and needs the service's only connection while a caller's read may be waiting on it.
+    """
+
+    is_stuck = True
+
+    @staticmethod
+    def is_fault_point(trip):
+        """Selects the faults that a call does not meet without Rendezvous."""
+        return trip.server == "primary" and trip.step.endswith("call")
+
+    def _play(self):
+        urls = list(map(self._through_proxy, ("primary", "replica"), self._datastore.urls))
+        rules = self._start_application(
+            self._use_members(urls), {}, pool_timeout_s=POOL_TIMEOUT_S, standalone=True
+        )
+        self._start_service(rules)
+        self._threads = self.enter_context(ThreadPoolExecutor())
+        first, second = self._write(), self._write()
+        self._call("first call", *first)
+        self._call_beside_bystander("second call", *second)
+        if self._recover():
+            self._call_beside_bystander("later", *self._write())
+
+    def _start_service(self, rules):
+        (receive,), (propagate,) = rules["receive"], rules["propagate"]
+        for instrumentor in (
+            ReceiverInstrumentor([Reception(**receive, libraries=["flask"])]),
+            ContextInstrumentor([Propagation(**propagate | {"clients": ["httpx"]})]),
+        ):
+            self.callback(instrumentor.instrument().uninstrument)
+        service = flask.Flask(__name__)
+        service.get("/<key>")(lambda key: list(map(str, self._application.read(key))))
+        server = make_server(LOOPBACK, 0, service, threaded=True)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        url = f"http://{LOOPBACK}:{server.port}"
+        self._http = self.enter_context(httpx.Client(base_url=url, verify=False))  # noqa: S501
+
+    def _write(self):
+        self.proxies.step = "write"
+        with use_session(session := new_request()):
+            self._application.write(key := _new_key())
+        return key, session.context
+
+    def _call(self, step, key, context):
+        self.proxies.step, before = step, reads_without_evidence()
+        with use_session(Session(context)):
+            try:
+                rows = self._http.get(key).raise_for_status().json()
+            except httpx.TimeoutException:
+                self._expect(False, "the caller gives up")
+                return
+        self._expect(rows or reads_without_evidence() != before, "a stale read is not counted")
+
+    def _call_beside_bystander(self, step, key, context):
+        def requests_to_replica():
+            trips = list(self.proxies.trips.items())
+            return sum(n for trip, n in trips if (trip.step, trip.server) == (step, "replica"))
+
+        call = self._threads.submit(self._call, step, key, context)
+        self._await(lambda: call.done() or requests_to_replica() >= POLLS_MIN, "the call hangs")
+        answer = self._http.get("other")
+        call.result()
+        # Only the primary can prove that the replica is stuck, so a fault there excuses a wait.
+        is_excused = self.proxies.fault_ends_s is not None and step != "later"
+        self._expect(answer.is_success or is_excused, "the bystander gets no connection")
 
 
 class Probes(_Scenario):

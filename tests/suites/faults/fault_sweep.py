@@ -64,7 +64,7 @@ def sweep(scenario, datastore, directory, *, seed, count=None, only=""):
     _import_drivers(datastore)
     runs = run_all([None]) + run_all([None])  # The first one also sets the database up.
     points = sorted(Point(fault, trip) for trip in runs[1].trips for fault in FAULTS)
-    points = [one for one in points if only in str(one)]
+    points = [one for one in points if only in str(one) and scenario.is_fault_point(one.trip)]
     Random(seed).shuffle(points)
     first = run_all(points[:count])
     missed = [] if count else [run for run in first if not (run.is_reached or run.violations)]

@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 import pytest
-from fault_scenarios import Datastore, Probes, Reads
+from fault_scenarios import Datastore, Neighbours, Probes, Reads
 from fault_sweep import side_by_side, sweep
 from pymongo import AsyncMongoClient
 from support import ordinary_stores
@@ -67,12 +67,12 @@ async def test_a_sample_of_the_fault_points(tmp_path_factory, seed):
 @pytest.mark.long
 @pytest.mark.timeout(1_800)
 @pytest.mark.xdist_group("fault-sweep")
-@pytest.mark.parametrize("scenario", [Reads, Probes])
+@pytest.mark.parametrize("scenario", [Reads, Neighbours, Probes])
 @pytest.mark.parametrize("name", STORES)
 async def test_every_fault_point(name, scenario, tmp_path, seed):
     require(name)
     only = os.environ.get("FAULT_POINTS", "")
-    async with lagging(name, tmp_path) as datastore:
+    async with lagging(name, tmp_path, is_stuck=scenario.is_stuck) as datastore:
         runs = await apart(sweep, scenario, datastore, tmp_path, seed=seed, only=only)
     check(runs, reached_share_min=0.7)
 
@@ -96,7 +96,7 @@ def check(runs, *, reached_share_min):
 
 
 @asynccontextmanager
-async def lagging(name, directory):
+async def lagging(name, directory, *, is_stuck=False):
     async with STORES[name](directory, one_way_s=0) as store:
         urls, ports = (store.url("eu"), store.url("us")), ()
         if name == "mongodb":
@@ -106,6 +106,8 @@ async def lagging(name, directory):
             ports = store.link.port, int(hello["me"].rpartition(":")[2])
         # A secondary of MongoDB asks for each batch, so it crosses the link twice.
         store.link.one_way_s = LAG_S / 2 if ports else LAG_S
+        if is_stuck:
+            store.link.cut()
         yield Datastore(store.name, urls, store.probe_settings("us"), ports)
 
 
