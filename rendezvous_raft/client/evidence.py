@@ -18,7 +18,7 @@ from typing import Protocol
 
 from rendezvous_raft.client.arguments import OnTimeout
 from rendezvous_raft.errors import LimitExceeded, RendezvousError, RequestExpired, VisibilityUnknown
-from rendezvous_raft.system import Logger, start_daemon
+from rendezvous_raft.system import Logger, once, start_daemon
 
 TOTALS_S = 60.0
 """How often an instrumented process logs its totals, if they have changed without a warning."""
@@ -160,7 +160,7 @@ def count_use_without_request() -> None:
         "a call or a message without a readable context uses an instrumented datastore. To refuse"
         ' that, use `receiving(message)`, or on_missing = "raise" in [[receive]]'
     )
-    count(Reason.NO_REQUEST, "" if Reason.NO_REQUEST.value in _counts else warning)
+    count(Reason.NO_REQUEST, warning if once.is_first(warning) else "")
 
 
 def is_temporary(error: BaseException) -> bool:

@@ -15,12 +15,11 @@ from rendezvous_raft.client.evidence import Counter, optional_counter
 from rendezvous_raft.client.results import (
     RegisterBranchesResult,
     RegisterBranchResult,
-    UnannouncedName,
     WaitResult,
 )
 from rendezvous_raft.errors import UnknownName
 from rendezvous_raft.protocol.limits import CLOCK_SKEW_MS_MAX
-from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.system import Logger, clock, once
 
 NAMES_MAX = 1_000
 """Names with a warning and a count. All further ones are counted as `OTHERS`."""
@@ -50,8 +49,6 @@ class Mistakes:
     def __init__(self, *, strict_names: bool, now_s: Callable[[], float] = clock.time) -> None:
         self._strict_names = strict_names
         self._now_s = now_s
-        self._warned: set[str] = set()
-        self._is_clock_reported = False
 
     def check(self, result: object) -> None:
         """Logs and counts what an answer reports.
@@ -70,7 +67,9 @@ class Mistakes:
         if not (names := result.unannounced):
             return
         for name in names:
-            if self._count(name):
+            key = f"{name.service}/{name.region}" if name.region else name.service
+            _count(key)
+            if once.is_first(effect, key, causes_max=NAMES_MAX):
                 _log.warning("Rendezvous: %s. %s. %s", name, effect, _ADVICE)
         if self._strict_names:
             name = names[0]
@@ -80,30 +79,24 @@ class Mistakes:
             error.definite = not isinstance(result, _REGISTERED)
             raise error
 
-    def _count(self, name: UnannouncedName) -> bool:
-        """Counts a name. Returns whether this client meets it for the first time."""
-        key = f"{name.service}/{name.region}" if name.region else name.service
-        with _lock:
-            counted = key if key in _counts or len(_counts) < NAMES_MAX else OTHERS
-            _counts[counted] = _counts.get(counted, 0) + 1
-            is_new = key not in self._warned and len(self._warned) < NAMES_MAX
-            if is_new:
-                self._warned.add(key)
-            increment = _increment(counted)
-        if increment is not None:
-            increment()
-        return is_new
-
     def _check_clock(self, node_s: float) -> None:
         behind_s = node_s - self._now_s()
-        if abs(behind_s) > CLOCK_SKEW_MS_MAX / 1000 and not self._is_clock_reported:
-            self._is_clock_reported = True
+        if abs(behind_s) > CLOCK_SKEW_MS_MAX / 1000 and once.is_first("clock"):
             _log.warning(
                 "The clock of this machine is %.0f minutes %s that of Rendezvous. Correct it:"
                 " readers can miss the writes of a clock that is far off",
                 abs(behind_s) / 60,
                 "behind" if behind_s > 0 else "ahead of",
             )
+
+
+def _count(name: str) -> None:
+    with _lock:
+        counted = name if name in _counts or len(_counts) < NAMES_MAX else OTHERS
+        _counts[counted] = _counts.get(counted, 0) + 1
+        increment = _increment(counted)
+    if increment is not None:
+        increment()
 
 
 @cache

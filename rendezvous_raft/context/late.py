@@ -8,7 +8,7 @@ which request a task serves, so the warning names the place in its code.
 
 from __future__ import annotations
 
-from rendezvous_raft.system import Logger
+from rendezvous_raft.system import Logger, once
 from rendezvous_raft.system.callers import place_in_application
 
 PLACES_MAX = 100
@@ -20,11 +20,9 @@ LATE_WRITE = (
 )
 
 _log = Logger(__name__)
-_reported: set[str] = set()
 
 
 def report_late_write(request_id: str) -> None:
     """Warns once of each place in the application that makes such a write."""
-    if len(_reported) < PLACES_MAX and (place := place_in_application()) not in _reported:
-        _reported.add(place)
+    if once.is_first(LATE_WRITE, place := place_in_application(), causes_max=PLACES_MAX):
         _log.warning(LATE_WRITE, place, request_id)

@@ -184,14 +184,14 @@ def _instrument_once(file: Path, name: str, entries: Any) -> Callable[[], None]:
         try:
             patcher_type, rules = _load_table(file, name, entries, os.environ)
         except _Unloadable as error:
-            versions.warn_once(_DRIVERS[name], error.args[0])
+            versions.warn_not_instrumented(_DRIVERS[name], error.args[0])
             return
         patcher = patcher_type(rules)
         try:
             patcher.instrument()
         except Exception as error:  # noqa: BLE001 - it would fail an import of the application
             patcher.uninstrument()
-            versions.warn_once(_DRIVERS.get(name, name), error)
+            versions.warn_not_instrumented(_DRIVERS.get(name, name), error)
 
     return instrument
 

@@ -21,7 +21,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 from boto3.dynamodb.types import TypeSerializer
@@ -112,7 +112,6 @@ class DynamoDbInstrumentor(Instrumentor):
         """The result of DescribeTable by endpoint and table name, or {} if access was denied.
         Without this cache, each put would cost one more request."""
         self._pruner = Pruner(self._client)
-        self._warn_once = cache(_log.warning)
 
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
         """Yields the one function of boto3 through which all requests pass, with its hook."""
@@ -237,7 +236,7 @@ class DynamoDbInstrumentor(Instrumentor):
                 raise
         for place, (_, _, own) in items.items():
             if not locators[place]:
-                self._warn_once(NO_LOCATOR, own["TableName"])
+                _log.warn_once(NO_LOCATOR, own["TableName"])
         return answer
 
     def _write_batch(self, call: Call, put: Call, store: Any, options: Options) -> Any:
@@ -332,7 +331,7 @@ class DynamoDbInstrumentor(Instrumentor):
             if index:
                 local = self._describe(store, table).get("LocalSecondaryIndexes", ())
                 if all(one["IndexName"] != index for one in local):
-                    self._warn_once(NOT_CONSISTENT, f"{table}.{index}")
+                    _log.warn_once(NOT_CONSISTENT, f"{table}.{index}")
                     # If the request may have writes (it is not `is_blank`), the read increments
                     # `rendezvous_reads_without_evidence_total`.
                     if (session := entered_session()) is not None and not session.is_blank:

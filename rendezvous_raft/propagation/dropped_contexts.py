@@ -56,20 +56,15 @@ def counting_drops(carrier: str, on_dropped: DropHook | None) -> DropHook:
 def report_drop(carrier: str, reason: str) -> None:
     """Counts a context that could not be read or sent, and warns of the first of each kind."""
     count_drop(carrier)
-    _warn_once(carrier, reason)
+    _log.warn_once(
+        "A context was dropped (%s, %s), so readers cannot wait for its writes."
+        " rendezvous_context_dropped_total counts further ones",
+        carrier,
+        reason,
+    )
 
 
 def count_drop(carrier: str, count: int = 1) -> None:
     """Increments the metric without a warning, for a loss that need not cause a stale read."""
     if (counter := dropped_contexts()) is not None:
         counter.labels(carrier).inc(count)
-
-
-@cache
-def _warn_once(carrier: str, reason: str) -> None:
-    _log.warning(
-        "A context was dropped (%s, %s), so readers cannot wait for its writes."
-        " rendezvous_context_dropped_total counts further ones",
-        carrier,
-        reason,
-    )

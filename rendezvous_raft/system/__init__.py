@@ -7,8 +7,11 @@ start of the SDK.
 from __future__ import annotations
 
 import logging
+from collections.abc import Hashable
 from sys import is_finalizing
 from threading import Thread
+
+from rendezvous_raft.system.once import is_first
 
 
 class Logger(logging.LoggerAdapter[logging.Logger]):
@@ -30,6 +33,11 @@ class Logger(logging.LoggerAdapter[logging.Logger]):
         if self._canary.disabled:
             self._canary.disabled = self.logger.disabled = False
         return self.logger.isEnabledFor(level)
+
+    def warn_once(self, message: str, *arguments: Hashable) -> None:
+        """Logs a warning, unless this process has logged it with the same arguments."""
+        if is_first(message, *arguments):
+            self.warning(message, *arguments, stacklevel=2)
 
 
 def start_daemon(thread: Thread) -> None:

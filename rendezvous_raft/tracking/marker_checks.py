@@ -23,8 +23,7 @@ from contextlib import suppress as ignore
 from rendezvous_raft.context import Session
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import MARKER_TTL_S_MIN
-from rendezvous_raft.system import Logger, clock
-from rendezvous_raft.tracking import missing_evidence
+from rendezvous_raft.system import Logger, clock, once
 from rendezvous_raft.tracking.blocks import suppress, suppressed
 from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.read_source import (
@@ -204,5 +203,5 @@ def _compare(origin: str, here: str) -> AbsenceReason:
 
 
 def _warn_once(server: str, error: Exception) -> None:
-    if missing_evidence.reported.add((EvidenceGap.CHECK_FAILED, server)):
+    if once.is_first(EvidenceGap.CHECK_FAILED, server, hourly=True):
         _log.warning("Cannot check for markers on %s: %s", server, error)

@@ -23,10 +23,9 @@ from contextvars import Context
 
 from rendezvous_raft.client.evidence import count_dropped
 from rendezvous_raft.client.queue_budget import FULL, budget
-from rendezvous_raft.system import Logger, clock, start_daemon
+from rendezvous_raft.system import Logger, clock, once, start_daemon
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.missing_evidence import reported
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 RETRY_BYTES = 8_000
@@ -144,7 +143,7 @@ def _report_loss(server: str, branch_id: str, error: BaseException | str) -> Non
     Only the first such marker for each server and kind of error is logged.
     """
     count_dropped("marker", 1)
-    if reported.add((MARKER_LOST, server, type(error))):
+    if once.is_first(MARKER_LOST, server, type(error), hourly=True):
         _log.error(MARKER_LOST, branch_id, error)
 
 

@@ -1,8 +1,8 @@
 """The errors that say why a read has no evidence, and the remedies that go with them.
 
 `reads.py` raises such an error if the read fails closed, and logs it if the read fails open. Some
-causes, such as a missing marker table, affect every request until an operator acts. `reported` lets
-a process log such a cause once an hour, with its entry of `REMEDIES`.
+causes, such as a missing marker table, affect every request until an operator acts. A process logs
+such a cause once an hour, with its entry of `REMEDIES`.
 
 *Evidence* is proof that the server of a read has the writes that the read needs. A *checkpoint* is
 a marker without data on the primary. A replica that shows a checkpoint has all earlier commits.
@@ -22,7 +22,7 @@ from rendezvous_raft.tracking.read_source import StaleSnapshot
 REMEMBERED_MAX = 1_000
 """The most keys in an `ExpiringSet`, which bounds its memory. A full set forgets all keys."""
 REMEMBERED_S = 3_600.0
-"""After this time, a cause that still exists is reported again."""
+"""How long an `ExpiringSet` keeps a key."""
 
 UNWATCHED = "The monitors have found it. If the server is a replica, add it to their endpoints"
 _LOST = (
@@ -85,10 +85,6 @@ class ExpiringSet:
     def clear(self) -> None:
         """Forgets all keys."""
         self._until_s = {}
-
-
-reported = ExpiringSet()
-"""The causes that this process has logged, each with its service or server."""
 
 
 def missing(server: str, branch_id: str, detail: str) -> RendezvousError:

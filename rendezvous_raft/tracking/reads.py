@@ -46,7 +46,7 @@ from rendezvous_raft.context import UNCONFIRMED, Session, current_session
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, once
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import missing_evidence, observations, startup_reads, unprotected
 from rendezvous_raft.tracking.blocks import suppress
@@ -449,7 +449,7 @@ class _Read:
         is_first = not self._shared.has_warned
         if remedy := missing_evidence.REMEDIES.get(gap):
             warning += f". {remedy}. Further such reads are only counted"
-            is_first = missing_evidence.reported.add((gap, self._rule.service))
+            is_first = once.is_first(gap, self._rule.service, hourly=True)
         warning = f"at {place_in_application()}, {warning}" if is_first else ""
         reason = Reason.COOKIE if self._is_cookie(required) else evidence.reason_of(error)
         reason = Reason.NO_REQUEST if _is_optional(required) else reason

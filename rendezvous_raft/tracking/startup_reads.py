@@ -25,8 +25,8 @@ from contextvars import ContextVar
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
-from rendezvous_raft.system import Logger, clock
-from rendezvous_raft.tracking import missing_evidence, unprotected
+from rendezvous_raft.system import Logger, clock, once
+from rendezvous_raft.tracking import unprotected
 from rendezvous_raft.tracking.read_source import RuleSettings, Source
 from rendezvous_raft.tracking.required_checkpoints import CheckpointCause, RequiredCheckpoint
 from rendezvous_raft.tracking.script_budget import ScriptBudget
@@ -140,10 +140,10 @@ class StartupRead:
             # A healthy server must start without a warning, however much it reads. That includes
             # a migration on Galera, whose reads follow a write and so may have an old snapshot.
             evidence._increment(reason)  # noqa: SLF001 - counts without logging the totals
-            if missing_evidence.reported.add(("startup", server)):
+            if once.is_first("startup", server, hourly=True):
                 _log.info("some startup reads of %s get no checkpoint, and may be stale", server)
         elif reason is Reason.NO_REQUEST:
             unprotected.count(reason, service)  # Warns once for each line of the application.
         else:
-            is_first = missing_evidence.reported.add((reason, server))
+            is_first = once.is_first(reason, server, hourly=True)
             evidence.count(reason, _BUSY % server if is_first else "")

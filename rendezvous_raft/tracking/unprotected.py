@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session, claim_missing_context, current_session
+from rendezvous_raft.system import once
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.read_source import RuleSettings
@@ -35,8 +36,6 @@ _CAUSES = {
 _UNKNOWN = "Rendezvous does not know which writes it needs"
 _PAGE = "outside-requests.md"
 _PAGES = {Reason.OWN_TRANSACTION: "own-database.md"}
-
-_reported: set[str] = set()
 
 
 class ContextlessSession(Session):
@@ -76,8 +75,7 @@ def note_read(rules: Sequence[RuleSettings], *, is_replica: bool, has_source: bo
 def count(reason: Reason, service: str, detail: str = "") -> None:
     """Counts a read, and warns if it is the first one at its place in the application."""
     warning = ""
-    if len(_reported) < PLACES_MAX and (place := place_in_application()) not in _reported:
-        _reported.add(place)
+    if once.is_first(__name__, place := place_in_application(), causes_max=PLACES_MAX):
         warning = (
             f"the code at {place} reads {service!r} {_CAUSES[reason]}, and {detail or _UNKNOWN}."
             f" Further reads there are only counted; see docs/{_PAGES.get(reason, _PAGE)}"

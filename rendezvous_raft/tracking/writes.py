@@ -44,8 +44,7 @@ from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.limits import LOCATOR_BYTES_MAX
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.protocol.shard_map import with_hint
-from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import missing_evidence
+from rendezvous_raft.system import clock, once
 from rendezvous_raft.tracking.blocks import is_confirming, suppress
 from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.marker_retries import retries
@@ -302,7 +301,7 @@ class Write:
             loop = asyncio.get_running_loop() if self.is_async else None
         # `retries` logs the missing table. Mark it as reported, so that reads do not log it again.
         if isinstance(error, MissingTable):
-            missing_evidence.reported.add((EvidenceGap.NO_TABLE, self.markers[0][0].service))
+            once.is_first(EvidenceGap.NO_TABLE, self.markers[0][0].service, hourly=True)
         retries.add((self.server, loop), self.markers[0][1], error, retry)
 
     def confirm(self) -> None:

@@ -9,13 +9,8 @@ from wsgiref.util import setup_testing_defaults
 import pytest
 
 from rendezvous_raft import RendezvousContext, bind_context
-from rendezvous_raft.context import Session, current_session, late, serving
+from rendezvous_raft.context import Session, current_session, serving
 from rendezvous_raft.propagation import asgi, wsgi
-
-
-@pytest.fixture(autouse=True)
-def _nothing_reported(monkeypatch):
-    monkeypatch.setattr(late, "_reported", set())
 
 
 def write():

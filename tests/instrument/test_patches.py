@@ -64,7 +64,6 @@ def load(tmp_path, monkeypatch):
         import_module(f"mailer_{letter}")
         return sys.modules.pop(f"mailer_{letter}")
 
-    monkeypatch.setattr(versions, "_reported", set())
     mailer = Mailer(()).instrument()
     yield write_and_import
     mailer.uninstrument()

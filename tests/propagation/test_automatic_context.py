@@ -371,7 +371,6 @@ def test_an_old_library_is_left_alone(
     receive: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(versions, "installed_version", lambda name: "1.1.4")
-    monkeypatch.setattr(versions, "_reported", set())
     receive(libraries=["flask"])
     assert not hasattr(Flask.__call__, "__wrapped__")
     assert "does not instrument flask: version 1.1.4 is too old. Install 2.2" in caplog.text

@@ -9,8 +9,8 @@ from pathlib import Path
 from rendezvous_raft.admin.rules import plan_rules
 from rendezvous_raft.admin.servers import parse_server
 from rendezvous_raft.client.evidence import reads_without_evidence
-from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import backoff, missing_evidence, reads
+from rendezvous_raft.system import clock, once
+from rendezvous_raft.tracking import backoff, reads
 
 
 def generated():
@@ -40,7 +40,7 @@ class Costs:
             return pause(*arguments)
 
         monkeypatch.setattr(reads._Read, "_pause", count)
-        missing_evidence.reported.clear()
+        once.forget()
 
     @property
     def counted(self):

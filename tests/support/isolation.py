@@ -22,6 +22,7 @@ import structlog
 
 from rendezvous_raft.instrument.instrumentor import Patcher
 from rendezvous_raft.instrument.patching import imports
+from rendezvous_raft.system import once
 
 
 class _LogStream:
@@ -38,6 +39,7 @@ def pytest_configure() -> None:
 
 @pytest.fixture(autouse=True)
 def _the_test_leaves_nothing() -> Iterator[None]:
+    once.forget()
     with restored():
         yield
 

@@ -14,13 +14,6 @@ def forget(module, *kinds):
             value.clear()
 
 
-def forget_warnings(module):
-    """Empties the bounded function caches with which a module logs each warning only once."""
-    for value in vars(module).values():
-        if hasattr(value, "cache_info") and value.cache_info().maxsize:
-            value.cache_clear()
-
-
 def replace_constant(patch, module, part, value):
     """Replaces the one constant of a module that contains `part`, such as a word of a query."""
     (name,) = [

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 from support.generated_rules import Costs, generated
-from support.process_state import forget
 
 from rendezvous_raft import InvalidArgument, RendezvousContext, use_context
 from rendezvous_raft.client import evidence
@@ -244,7 +243,6 @@ def test_the_edge_repairs_an_unreadable_context_only_for_its_own_callers(replica
 
 @pytest.fixture
 def costs(monkeypatch, caplog):
-    forget(unprotected, set)
     return Costs(monkeypatch, caplog)
 
 

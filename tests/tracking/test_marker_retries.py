@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from rendezvous_raft.client import evidence, queue_budget
-from rendezvous_raft.tracking import marker_retries, missing_evidence
+from rendezvous_raft.tracking import marker_retries
 
 
 @pytest.fixture
@@ -25,7 +25,6 @@ def threads(world, monkeypatch):
     started = []
     monkeypatch.setattr(marker_retries, "threading", SimpleNamespace(Thread=thread, RLock=RLock))
     monkeypatch.setattr(marker_retries, "time", world)
-    monkeypatch.setattr(marker_retries, "reported", missing_evidence.ExpiringSet())
     monkeypatch.setattr(marker_retries, "budget", queue_budget.QueueBudget())
     return started
 

@@ -15,8 +15,8 @@ from rendezvous_raft.client import evidence, queue_budget
 from rendezvous_raft.context import Session
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BESIDE
-from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import marker_retries, missing_evidence, registrar, writes
+from rendezvous_raft.system import clock, once
+from rendezvous_raft.tracking import marker_retries, registrar, writes
 from rendezvous_raft.tracking.blocks import confirm_writes, is_suppressed
 from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX, MissingTable, SeenMarkers
@@ -191,9 +191,7 @@ async def test_a_failed_marker_is_counted_and_retried_in_its_loop(world, retried
     write.marker_failed(error, bool)
     assert counts() == [one + bool(error) for one in before]
     assert retried == [(("db:1", asyncio.get_running_loop()), marker, error, bool)]
-    assert ((EvidenceGap.NO_TABLE, "shop") in missing_evidence.reported) == isinstance(
-        error, MissingTable
-    )
+    assert once.is_first(EvidenceGap.NO_TABLE, "shop") != isinstance(error, MissingTable)
 
 
 def test_an_open_transaction_concerns_its_own_request_and_service():
@@ -369,7 +367,6 @@ async def test_a_retry_backs_off_and_lets_other_markers_pass(
 
     monkeypatch.setattr(clock, "sleep_async", pause)
     monkeypatch.setattr(marker_retries, "RETRY_S", 10)
-    monkeypatch.setattr(marker_retries, "reported", missing_evidence.ExpiringSet())
     monkeypatch.setattr(marker_retries, "budget", budget := queue_budget.QueueBudget())
     queue, place, pauses, written = (
         marker_retries.MarkerRetries(),

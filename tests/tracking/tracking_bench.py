@@ -9,7 +9,6 @@ from collections import Counter
 from types import SimpleNamespace
 
 import pytest
-from support.process_state import forget
 
 from rendezvous_raft import RendezvousContext
 from rendezvous_raft.client.evidence import reads_without_evidence
@@ -18,8 +17,8 @@ from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.errors import DeadlineExceeded, RendezvousError
 from rendezvous_raft.instrument import Rule
 from rendezvous_raft.protocol import horizon
-from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import missing_evidence, reads, unprotected, writes
+from rendezvous_raft.system import clock, once
+from rendezvous_raft.tracking import reads, writes
 from rendezvous_raft.tracking.checkpoints import note_primary
 from rendezvous_raft.tracking.read_source import SeenMarkers, Source
 from rendezvous_raft.tracking.sync_async import run_now
@@ -47,8 +46,7 @@ class World:
         monkeypatch.setattr(reads, "time", None if is_async else self)  # nothing may block a loop
         if is_async:
             monkeypatch.setattr(clock, "sleep_async", self.sync_or_async(self.sleep))
-        monkeypatch.setattr(missing_evidence, "reported", missing_evidence.ExpiringSet())
-        forget(unprotected, set)
+        once.forget()
 
     def sleep(self, seconds):
         assert seconds >= 0

@@ -138,7 +138,7 @@ class Patcher(ABC):
             add(adapter)
         except Exception as error:  # noqa: BLE001 - it would fail an import of the application
             adapter.has_failed = True
-            versions.warn_once(library, error)
+            versions.warn_not_instrumented(library, error)
         # The failure may also have happened in a nested call, for a module that `add` has imported.
         if adapter.has_failed:
             self._restore(adapter)

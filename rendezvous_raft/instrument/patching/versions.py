@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from importlib.metadata import distributions
 
-from rendezvous_raft.system import Logger
+from rendezvous_raft.system import Logger, once
 
 OLDEST = {
     "aio-pika": "9.5",
@@ -48,7 +48,6 @@ OLDEST = {
 """The oldest version of each library, by its name on PyPI. docs/instrumentation.md shows them."""
 
 _log = Logger("rendezvous_raft.instrument.patcher")  # users configure this name
-_reported: set[str] = set()
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,10 +86,9 @@ def check_version(library: str, oldest: str = "") -> None:
         raise RuntimeError(f"version {installed} is too old. Install {oldest} or later")
 
 
-def warn_once(library: str, error: Exception) -> None:
-    """Says that the application runs without the adapter of a library."""
-    if library not in _reported:
-        _reported.add(library)
+def warn_not_instrumented(library: str, error: Exception) -> None:
+    """Says once that the application runs without the adapter of a library."""
+    if once.is_first(__name__, library):
         _log.warning(
             "Rendezvous does not instrument %s: %s. The application runs, but reads may be stale",
             library,

@@ -81,12 +81,11 @@ from rendezvous_raft.protocol.markers import (
     NO_CLUSTER,
     check_marker_ttl,
 )
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, once
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
-from rendezvous_raft.tracking.missing_evidence import reported
 from rendezvous_raft.tracking.read_source import AbsenceReason, SeenMarkers, policy_of
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.writes import UNREPLACED_MAX, ServerClock, find_earlier_markers
@@ -519,7 +518,7 @@ class RedisInstrumentor(OrderedInstrumentor):
             finding = observations.Finding.UNTRACKED
             observations.note(finding, rule.service, place_in_application(), NO_CLUSTER)
         else:
-            is_news = reported.add((NO_CLUSTER, rule.service))
+            is_news = once.is_first(NO_CLUSTER, rule.service, hourly=True)
             evidence.count(evidence.Reason.CANNOT_KNOW, _LEAVE_CLUSTER if is_news else "")
 
 

@@ -23,8 +23,7 @@ from rendezvous_raft.client import evidence
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.redis.commands import Command, effects_of, keys_of
-from rendezvous_raft.system import Logger
-from rendezvous_raft.tracking.missing_evidence import reported
+from rendezvous_raft.system import Logger, once
 
 _UNCOVERED = (
     "Sentinel has chosen %s for %r, but no rule covers that server, so reads may be stale. To cover"
@@ -53,7 +52,7 @@ class SentinelCoverage:
             covered.add(group)
         elif group in covered or (not pool.is_master and self._reads_rule_data(commands, database)):
             evidence.count(evidence.Reason.UNWATCHED_SERVER)
-            if reported.add((_UNCOVERED, server)):
+            if once.is_first(_UNCOVERED, server, hourly=True):
                 _log.warning(_UNCOVERED, server, pool.service_name, database)
 
     def _reads_rule_data(self, commands: Sequence[Command], database: int) -> bool:

@@ -27,7 +27,7 @@ from rendezvous_raft.context.session import EarlierRequests
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.instrument.request import cluster_client
 from rendezvous_raft.instrument.rule import is_name_list
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, once
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.blocks import is_tracked
 from rendezvous_raft.tracking.sync_async import run_now
@@ -134,8 +134,7 @@ class Hold:
         --observe`.
         """
         if (session := self._session) is None:
-            is_first = evidence.Reason.HOLD not in evidence.reads_without_evidence()
-            evidence.count(evidence.Reason.HOLD, NO_REQUEST if is_first else "")
+            evidence.count(evidence.Reason.HOLD, NO_REQUEST if once.is_first(NO_REQUEST) else "")
             return False
         is_blank = session.is_blank and session.earlier is None
         is_idle = not session.has_writes if self._is_response else is_blank

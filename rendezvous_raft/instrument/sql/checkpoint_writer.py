@@ -38,7 +38,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Itera
 from contextlib import asynccontextmanager
 from contextlib import suppress as ignore
 from contextvars import copy_context
-from functools import cache, lru_cache, partial
+from functools import cache, partial
 from typing import NamedTuple, TypeVar
 
 from rendezvous_raft.instrument.rule import Rule
@@ -128,6 +128,11 @@ _SEVERAL_PRIMARIES = (
     "Group Replication has several primaries, and a checkpoint on one does not cover the others."
     " Set group_replication_consistency = BEFORE on all members"
 )
+_PROMOTED = (
+    "`pairs` names %s as a replica, but it is a primary, and its former primary takes no writes"
+    " from this process. So fresh reads there take no checkpoint. After a failover, correct `pairs`"
+)
+
 _log = Logger("rendezvous_raft.instrument.sql.upstream")  # users configure this name
 
 
@@ -175,7 +180,7 @@ class SqlCheckpointWriter:
         if is_named_replica and not self._tracked.peer.seen.is_primary:
             if await self._has_named_primary(rule):
                 return False
-            _warn_of_promotion(self.key.server)
+            _log.warn_once(_PROMOTED, self.key.server)
         return True
 
     async def _has_named_primary(self, rule: Rule) -> bool:
@@ -599,16 +604,6 @@ def _as_failure(target: Target, error: Exception) -> NoCheckpoint:
         return _ServerFull(f"{target.address.server}: {cause}")
     kind = _NoMarkers if error_code(error) in _NO_DATABASE | MISSING_TABLES else NoCheckpoint
     return kind(f"{target.address.server}: {cause}", is_silent=is_silent)
-
-
-@lru_cache(maxsize=1_000)
-def _warn_of_promotion(server: str) -> None:
-    _log.warning(
-        "`pairs` names %s as a replica, but it is a primary, and its former primary takes no writes"
-        " from this process. So fresh reads there take no checkpoint. After a failover, correct"
-        " `pairs`",
-        server,
-    )
 
 
 @cache

@@ -22,7 +22,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress as ignore
-from functools import lru_cache
 from typing import Any
 
 from rendezvous_raft.context import Session, current_session
@@ -50,6 +49,11 @@ from rendezvous_raft.tracking.writes import recent_writes
 LONG_WAIT_S = 1.0
 """After a wait this long, the log says that the isolation level has prevented a fallback. Shorter
 waits are normal on a healthy replica, and must not cause a warning."""
+
+_KEEPS_SNAPSHOT = (
+    "%s lags, and a read waits because it cannot fall back to the primary: its transaction keeps a"
+    " snapshot. Django and SQLAlchemy can fall back at READ COMMITTED"
+)
 
 _log = Logger("rendezvous_raft.instrument.sql.lookout")  # users configure this name
 
@@ -117,7 +121,7 @@ class SqlMarkerCheck:
             for rule in rules if snapshot and facts and facts.is_read_only else ():
                 is_long = clock.monotonic() - began_s >= min(rule.timeout, LONG_WAIT_S) > 0
                 if is_long and rule.when_late == "primary" and self._internal.may_be_fixed():
-                    _warn_of_snapshot(source.server)
+                    _log.warn_once(_KEEPS_SNAPSHOT, source.server)
 
     async def check_ahead(self, rules: Sequence[Rule], session: Session) -> None:
         """Checks once without waiting, because no check can run later in a psycopg pipeline."""
@@ -303,13 +307,3 @@ class SqlMarkerCheck:
                     source = SqlMarkerCheck.on(self._owner, other).source(None)
                     await reader.wait(rules, source, is_async=is_async, decides=False)
             self._tracked.state.note_snapshot()
-
-
-@lru_cache(maxsize=100)
-def _warn_of_snapshot(server: str) -> None:
-    """Warns once for each server. The size of the cache bounds the memory."""
-    _log.warning(
-        "%s lags, and a read waits because it cannot fall back to the primary: its transaction"
-        " keeps a snapshot. Django and SQLAlchemy can fall back at READ COMMITTED",
-        server,
-    )

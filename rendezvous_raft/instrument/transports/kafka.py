@@ -29,7 +29,7 @@ from rendezvous_raft.context import (
 from rendezvous_raft.instrument.patching.function_proxy import FunctionProxy
 from rendezvous_raft.instrument.patching.imports import after_import
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks
-from rendezvous_raft.instrument.patching.versions import check_version, warn_once
+from rendezvous_raft.instrument.patching.versions import check_version, warn_not_instrumented
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy, new_request_id
 from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async
 from rendezvous_raft.tracking.unprotected import ContextlessSession
@@ -58,7 +58,7 @@ def _derive_classes() -> None:
             members = {one: getattr(base, one) for one in (*methods, "__doc__", "__module__")}
             derived[name] = type(name, (base,), members)
     except (AttributeError, RuntimeError, TypeError) as error:
-        warn_once("confluent-kafka", error)
+        warn_not_instrumented("confluent-kafka", error)
         return
     for name, kind in derived.items():
         for module in (sys.modules[EXTENSION], sys.modules["confluent_kafka"]):

@@ -8,7 +8,7 @@ process. The names are kept apart from `tasks/`, which loads only when a process
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from functools import cache, partial
+from functools import partial
 from importlib.metadata import distributions
 
 from rendezvous_raft.instrument.patching.imports import after_import
@@ -86,10 +86,9 @@ def installed(names: Iterable[str]) -> list[str]:
     return [name for name in names if any(distributions(name=name))]
 
 
-@cache
 def warn_not_covered(what: str) -> None:
     """Says once that the tasks of a queue, or of one of its settings, get no context."""
-    _log.warning(
+    _log.warn_once(
         "Rendezvous does not cover %s, so its tasks do not wait for the writes of their senders."
         " Pass the context yourself; see docs/workers.md",
         what,
@@ -104,9 +103,8 @@ def _clients(entry: object) -> Iterable[object]:
     return ()
 
 
-@cache
 def _warn_of_missing_rule(name: str) -> None:
-    _log.warning(
+    _log.warn_once(
         "Rendezvous sends no context with the tasks of %s, so they do not wait for the writes of"
         ' their senders. Add "%s" to `clients` in [[propagate]]',
         name,

@@ -28,7 +28,6 @@ import pytest
 from sql_applications import DJANGO, ORIGIN, Application, request
 from sql_rig import BOTH, BUMP, INSERT, READ, ROWS, Proxy, address_of, long, using
 from support.generated_rules import fix_backoffs
-from support.process_state import forget_warnings
 from support.waiting import until_sync
 
 from rendezvous_raft.devcluster.delay_link import DelayLink
@@ -76,7 +75,6 @@ class Account:
 @pytest.fixture
 def account(rig, monkeypatch):
     Application(rig, monkeypatch)  # forgets the engines of earlier tests
-    forget_warnings(fallback_read), forget_warnings(refused_logins)
     return Account(rig)
 
 

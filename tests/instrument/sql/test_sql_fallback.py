@@ -28,7 +28,7 @@ from sql_rig import (
     using,
 )
 from support.generated_rules import fix_backoffs
-from support.process_state import forget_warnings, replace_constant
+from support.process_state import replace_constant
 from support.waiting import until_sync
 
 from rendezvous_raft.context import use_session
@@ -119,7 +119,6 @@ def application(rig, monkeypatch):
     rig.sql(ORIGIN, INSERT)
     rig.servers.replicate()
     monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 30.0)
-    forget_warnings(fallback_read)
     rule = {"when_late": "primary", "on_timeout": "proceed", "timeout": 0.3}
     rig.instrument(standalone=True, is_in_driver=True, **rule)
     return lambda: rig.enter_context(Application(rig, monkeypatch))

@@ -33,18 +33,19 @@ from sql_rig import (
 )
 from sqlalchemy.ext.asyncio import create_async_engine
 from support.generated_rules import fix_backoffs
-from support.process_state import forget_warnings, replace_constant
+from support.process_state import replace_constant
 from support.waiting import until_sync
 
 from rendezvous_raft.instrument import checkpoint, fresh
-from rendezvous_raft.instrument.sql import checkpoint_writer, marker_check
+from rendezvous_raft.instrument.sql import checkpoint_writer
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.instrument.sql.adapters.pymysql import PymysqlLink
 from rendezvous_raft.instrument.sql.connection import replication_proof
 from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.language import catalog
 from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
-from rendezvous_raft.tracking import checkpoints, missing_evidence
+from rendezvous_raft.system import once
+from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.read_source import NoCheckpoint
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
@@ -63,7 +64,6 @@ def start(rig, monkeypatch):
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
     monkeypatch.setattr(replication_proof, "SHARED_S", 0.0)
     monkeypatch.setattr(replication_proof, "PROOF_S", 0.0)
-    forget_warnings(fallback_read)
     rig.sql(ORIGIN, INSERT)
     rig.servers.replicate()
 
@@ -230,7 +230,6 @@ def test_reads_fall_back_although_the_primary_has_another_connection_limit(rig, 
 )
 @using([DJANGO])
 def test_a_read_that_cannot_fall_back_says_once_why(rig, start, caplog, setting, query, remedy):
-    forget_warnings(marker_check)
     reader = start(fresh=True, primary=rig.servers.pair[0], servers=rig.servers.pair[1:])(
         rig.servers.urls["us"]
     )
@@ -242,7 +241,6 @@ def test_a_read_that_cannot_fall_back_says_once_why(rig, start, caplog, setting,
 
 @using([DJANGO])
 def test_no_warning_recommends_the_isolation_level_that_a_read_already_has(rig, start, caplog):
-    forget_warnings(marker_check)
     writer, reader = map(start(), rig.servers.urls.values())
     with request() as counts:
         writer(BUMP)
@@ -254,7 +252,6 @@ def test_no_warning_recommends_the_isolation_level_that_a_read_already_has(rig, 
 @pytest.mark.parametrize("has_swapped", [False, True])
 @using([DJANGO])
 def test_a_named_replica_that_is_a_primary_causes_one_warning(rig, start, caplog, has_swapped):
-    forget_warnings(checkpoint_writer)
     pair = rig.servers.pair[::-1] if has_swapped else rig.servers.pair
     reader = start(fresh=True, pairs=[pair])(rig.servers.urls["eu"])
     for _ in range(2):
@@ -276,7 +273,6 @@ def test_a_promoted_replica_rarely_waits_for_a_former_primary_that_is_silent(
     fix_backoffs(monkeypatch, 0)
     monkeypatch.setattr(checkpoint_writer.SqlCheckpointWriter, "_on", unreachable)
     own, apart = threading.get_ident(), []
-    forget_warnings(checkpoint_writer)
     pair, asked, rounds = rig.servers.pair[::-1], [], []
     reader = start(fresh=True, pairs=[pair], primary=pair[0])(rig.servers.urls["eu"])
     for _ in range(3):
@@ -402,7 +398,7 @@ def test_an_expired_token_of_a_bare_driver_is_counted_and_named_once(
             reader.execute(READ)
         return counts
 
-    missing_evidence.reported.clear()
+    once.forget()
     fix_backoffs(monkeypatch, 0)
     tokens, patches = Tokens(rig), rig.instrument(standalone=True, on_timeout="proceed", timeout=60)
     monkeypatch.setattr(patches.primaries, "configured", tuple)

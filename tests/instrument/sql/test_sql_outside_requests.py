@@ -44,7 +44,6 @@ WITH_FALLBACK = ["postgresql+psycopg"]
 
 @pytest.fixture
 def costs(monkeypatch, caplog):
-    monkeypatch.setattr(unprotected, "_reported", set())
     return Costs(monkeypatch, caplog)
 
 

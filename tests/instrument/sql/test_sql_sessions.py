@@ -20,8 +20,8 @@ from rendezvous_raft.context import use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import checkpoint_async
 from rendezvous_raft.instrument.request.incoming import new_request
-from rendezvous_raft.instrument.sql.adapters import sqlalchemy_unflushed
 from rendezvous_raft.shims.sql import AsyncSqlShim, SqlShim
+from rendezvous_raft.system import once
 from rendezvous_raft.tracking.writes import recent_writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -447,7 +447,7 @@ def test_a_context_that_leaves_before_the_flush_is_reported(rig, is_in_driver, c
 
     def is_reported(*steps):
         rig.sql("DELETE FROM items", INSERT)
-        sqlalchemy_unflushed._warn_once.cache_clear()
+        once.forget()
         caplog.clear()
         with rig.client.request(), Session(engine) as session:
             for step in (*steps, Session.commit):

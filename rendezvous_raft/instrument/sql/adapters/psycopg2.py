@@ -18,7 +18,7 @@ from __future__ import annotations
 import threading
 from collections.abc import AsyncGenerator, Hashable, Iterable
 from contextlib import asynccontextmanager, closing, suppress
-from functools import cache, partial
+from functools import partial
 from inspect import isfunction
 from typing import Any
 from weakref import WeakValueDictionary
@@ -277,15 +277,11 @@ def _convert(made: Any, mixin: type) -> Any:
         try:
             made.__class__ = _extend(type(made), mixin)
         except TypeError:
-            _report(type(made).__name__)
+            _log.warn_once(
+                "Rendezvous does not instrument a %s of psycopg2: pass a class as its factory",
+                type(made).__name__,
+            )
     return made
-
-
-@cache
-def _report(kind: str) -> None:
-    _log.warning(
-        "Rendezvous does not instrument a %s of psycopg2: pass a class as its factory", kind
-    )
 
 
 def _connect(

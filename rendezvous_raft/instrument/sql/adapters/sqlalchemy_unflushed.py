@@ -13,7 +13,6 @@ takes its locks.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import lru_cache
 from typing import Any
 
 from sqlalchemy.orm import InstanceState, Session
@@ -67,11 +66,5 @@ def _flush(_: object, original: Hook, session: Any, /, *arguments: Any, **option
     # If the flush adds no marker, no warning is needed: either the context already listed the
     # marker of this transaction, or no rule covers the data.
     if not named.issuperset(request.markers):
-        _warn_once(model)
+        _log.warn_once(NOT_FLUSHED, model)
     return result
-
-
-@lru_cache(maxsize=1_000)
-def _warn_once(model: str) -> None:
-    """Warns once for each model. The size of the cache bounds the memory."""
-    _log.warning(NOT_FLUSHED, model)

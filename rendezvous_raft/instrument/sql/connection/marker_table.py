@@ -20,7 +20,6 @@ calls `explain` and `detached` when a marker is missing. All statements run thro
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
 
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
@@ -107,7 +106,7 @@ async def tidy(internal: InternalStatements, rule: Rule) -> None:
             catalog.tidy.discard(schema)
     except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
         if internal.fatal is None:
-            _warn_once(internal.dialect.table(schema), str(error))
+            _log.warn_once(NOT_TIDY, internal.dialect.table(schema), str(error))
         else:  # A lost connection says nothing about privileges.
             catalog.tidy.discard(schema)
 
@@ -161,9 +160,3 @@ async def _origin(
         # the database counts as a copy, because its name may be a pooler's alias.
         is_copy=facts.is_subscriber or not (is_mysql or server),
     )
-
-
-@lru_cache(maxsize=100)
-def _warn_once(table: str, error: str) -> None:
-    """Warns once for each table and error. The size of the cache bounds the memory."""
-    _log.warning(NOT_TIDY, table, error)

@@ -34,7 +34,6 @@ import re
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from contextlib import suppress as ignore
 from dataclasses import dataclass
-from functools import lru_cache
 from weakref import WeakKeyDictionary, ref
 
 from rendezvous_raft.context import Session, current_session
@@ -244,7 +243,7 @@ class FallbackRead:
                 break
         # The failed fallback uses up a part of the time for which the request may wait.
         self._owner.reader.charge(began_s)
-        _warn_once(self._tracked.address.server, route.cause)
+        _warn_of_wait(self._tracked.address.server, route.cause)
         return None
 
     async def _read(self, primary: PrimaryConnection, send: Send) -> QueryResult:
@@ -336,7 +335,7 @@ class FallbackRead:
         if self._obstacle and left_s <= 0:
             facts = await self._internal.facts()
             if facts.is_read_only or facts.is_subscriber:
-                _warn_once(self._tracked.address.server, self._obstacle)
+                _warn_of_wait(self._tracked.address.server, self._obstacle)
         return False
 
     async def _choose_among(self, routes: dict[Address, Route], rule: Rule, left_s: float) -> bool:
@@ -354,7 +353,7 @@ class FallbackRead:
                 if route.is_open(_request()) and now_s < route.chosen_s + replication_proof.PROOF_S:
                     break  # This is the primary, and its connections are only busy.
         if left_s <= 0 or not open_routes:
-            _warn_once(server, "; ".join(filter(None, (one.cause for one in routes.values()))))
+            _warn_of_wait(server, "; ".join(filter(None, (one.cause for one in routes.values()))))
         return False
 
     def _routes(self, rule: Rule) -> dict[Address, Route]:
@@ -418,7 +417,7 @@ class FallbackRead:
                 self._check = await known.settings.check_for(self._internal, self._statement)
                 return True
         except ResultMayDiffer as error:
-            _warn_once(self._tracked.address.server, str(error))
+            _warn_of_wait(self._tracked.address.server, str(error))
         return False
 
     async def _ask_replica(self, rule: Rule) -> Replica | None:
@@ -638,7 +637,7 @@ class FallbackRead:
 
     def _note_exhausted(self, address: Address, route: Route) -> None:
         route.cause = f"{address.server}: {BudgetExhausted()}"
-        _warn_once(self._tracked.address.server, route.cause)
+        _warn_of_wait(self._tracked.address.server, route.cause)
 
     def _note_failure(self, primary: PrimaryConnection, route: Route, error: Exception) -> None:
         """Keeps the cause for the warning. After a timeout, the request avoids the server."""
@@ -705,10 +704,9 @@ def _without_data(error: Exception) -> Exception:
     return ResultMayDiffer(f"the query has failed there with {summary}")
 
 
-@lru_cache(maxsize=100)
-def _warn_once(server: str, cause: str) -> None:
+def _warn_of_wait(server: str, cause: str) -> None:
     if cause:
-        _log.warning(
+        _log.warn_once(
             "%s lags, and a read waits because it cannot fall back to the primary: %s",
             server,
             cause,

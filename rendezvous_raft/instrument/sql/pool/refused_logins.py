@@ -37,6 +37,12 @@ from rendezvous_raft.tracking.sync_async import resolved
 Servers = Callable[[], Iterable[Address]]
 """Returns the addresses of a login. It is a function, because most logins never need them."""
 
+_SERVER_FULL = (
+    "%s has no connection left for the application. Rendezvous closes its own connections there,"
+    " and repeats the login for up to 0.5 s. Raise the connection limit of the server, the database"
+    " or the user"
+)
+
 _log = Logger("rendezvous_raft.instrument.sql.logins")  # users configure this name
 
 
@@ -114,7 +120,7 @@ def _vacate(
     )
     if pause_s is not None:
         shared_pool.pause(places)
-        _warn_once(places)
+        _log.warn_once(_SERVER_FULL, ", ".join(sorted(places)) or "A SQL server")
     elif overload.is_active or (retries and not blocks_loop):
         # Other clients keep the server full, so begin or extend the time without retries.
         overload.note_timeout()
@@ -141,13 +147,3 @@ def _may_use(rule: Rule, servers: list[Address]) -> bool:
 def _overload_of(_places: frozenset[str]) -> Backoff:
     """Returns the back-off that is active while other clients keep these servers full."""
     return Backoff()
-
-
-@lru_cache(maxsize=BUDGETS_MAX)
-def _warn_once(places: frozenset[str]) -> None:
-    _log.warning(
-        "%s has no connection left for the application. Rendezvous closes its own connections"
-        " there, and repeats the login for up to 0.5 s. Raise the connection limit of the server,"
-        " the database or the user",
-        ", ".join(sorted(places)) or "A SQL server",
-    )
