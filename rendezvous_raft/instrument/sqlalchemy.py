@@ -23,7 +23,7 @@ from sqlalchemy.util import await_only
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.sql.adapters.mysql import MysqlLink
-from rendezvous_raft.instrument.sql.adapters.sqlalchemy_fallback import run_sync
+from rendezvous_raft.instrument.sql.adapters.sqlalchemy_engines import run_sync
 from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.connection.driver_interface import (
     Address,

@@ -30,7 +30,7 @@ from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument import moved_reads
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sql.adapters import django_fallback as django_adapter
-from rendezvous_raft.instrument.sql.adapters import sqlalchemy_fallback as sqlalchemy_adapter
+from rendezvous_raft.instrument.sql.adapters import sqlalchemy_engines
 from rendezvous_raft.lab.stores.sql import UNPRIVILEGED, _without_root, find_postgres
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.shims.sql_drivers import error_code
@@ -50,7 +50,7 @@ class Application(ExitStack):
             django.setup()
         self._rig, self._databases = rig, ConnectionHandler({})
         monkeypatch.setattr(django_adapter, "connections", self._databases)
-        forget(sqlalchemy_adapter, WeakKeyDictionary)  # the engines of earlier tests
+        forget(sqlalchemy_engines, WeakKeyDictionary)  # the engines of earlier tests
         self.engines = []
 
     def add(self, url, *, user="", options=None, autocommit=True):

@@ -37,7 +37,7 @@ from support.waiting import until_sync
 from rendezvous_raft import DeadlineExceeded
 from rendezvous_raft.instrument import suppress
 from rendezvous_raft.instrument.sql import MysqlInstrumentor, PostgresInstrumentor, SqlRule
-from rendezvous_raft.instrument.sql.instrumentors import adapter
+from rendezvous_raft.instrument.sql.adapters import sqlalchemy_engines
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sqlalchemy import SqlAlchemyInstrumentor
 from rendezvous_raft.lab.stores.geo import GeoStoreError
@@ -117,7 +117,7 @@ def importable_mysqlclient():
             yield
         finally:
             # Later tests would take the engines of this block for factories.
-            forget(adapter("sqlalchemy"), WeakKeyDictionary)
+            forget(sqlalchemy_engines, WeakKeyDictionary)
             for name in [one for one in sys.modules if one.partition(".")[0] == "MySQLdb"]:
                 _mysqlclient_modules[name] = sys.modules.pop(name)
 

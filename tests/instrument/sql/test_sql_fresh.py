@@ -12,6 +12,7 @@ import time
 from importlib import import_module
 from pathlib import Path
 from urllib.parse import urlsplit
+from weakref import WeakKeyDictionary
 
 import pytest
 import sqlalchemy
@@ -31,7 +32,7 @@ from sql_rig import (
     using,
 )
 from support.generated_rules import Costs, fix_backoffs, generated
-from support.process_state import replace_constant
+from support.process_state import forget, replace_constant
 from support.waiting import until_sync
 
 from rendezvous_raft import RendezvousContext, VisibilityUnknown, use_context
@@ -41,6 +42,7 @@ from rendezvous_raft.instrument import StaleSnapshot, fresh, receiving
 from rendezvous_raft.instrument.outside_requests import OutsideInstrumentor
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy, new_request
 from rendezvous_raft.instrument.sql import checkpoint_writer, instrumentors
+from rendezvous_raft.instrument.sql.adapters import sqlalchemy_engines
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.instrument.sql.connection import replication_proof
 from rendezvous_raft.instrument.sql.fallback import read as fallback_read
@@ -63,7 +65,7 @@ def costs(monkeypatch, caplog):
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
     monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 60.0)
     monkeypatch.setattr(instrumentors.adapter("django.db.backends.utils"), "connections", ())
-    instrumentors.adapter("sqlalchemy")._engines.clear()
+    forget(sqlalchemy_engines, WeakKeyDictionary)
     return Costs(monkeypatch, caplog)
 
 
