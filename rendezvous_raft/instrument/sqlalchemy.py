@@ -8,7 +8,7 @@ A `Call` is the block that waits before a read, and adds the marker to a write. 
 connection in the interface that all drivers share. The hooks are wrapped in `Always` so that they
 also run outside of requests, where a transaction may begin or end.
 """
-# ruff: noqa: SLF001 - the library has no public way to do this
+# ruff: noqa: SLF001 - the library has no public way to do this; `hooks` checks the names
 
 from __future__ import annotations
 
@@ -18,12 +18,14 @@ from functools import partial
 from typing import Any, NoReturn
 
 from sqlalchemy import Connection
+from sqlalchemy.engine.default import DefaultExecutionContext
 from sqlalchemy.util import await_only
 
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.sql.adapters.mysql import MysqlLink
 from rendezvous_raft.instrument.sql.adapters.sqlalchemy_engines import run_sync
+from rendezvous_raft.instrument.sql.adapters.sqlalchemy_private_names import optional, require
 from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.connection.driver_interface import (
     Address,
@@ -45,6 +47,8 @@ from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS
 from rendezvous_raft.tracking.blocks import suppress as uninstrumented
 from rendezvous_raft.tracking.sync_async import run_now
 
+_NO_PROTECTION = "the [[sqlalchemy]] rules protect no read"
+
 
 class SqlAlchemyInstrumentor(SqlInstrumentor):
     """Instruments SQLAlchemy. See `Instrumentor`.
@@ -57,6 +61,9 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
 
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
         """Yields hooks for the methods that execute a statement or end a transaction."""
+        names = "_handle_dbapi_exception", "_still_open_and_dbapi_connection_is_valid"
+        require(Connection, *names, loss=_NO_PROTECTION)
+        require(DefaultExecutionContext, "_is_server_side", loss=_NO_PROTECTION)
         yield Connection, "_exec_single_context", Always(self._execute)
         yield Connection, "_exec_insertmany_context", Always(self._execute)
         for name in _ENDS:
@@ -161,7 +168,7 @@ def _is_supported(connection: Connection) -> bool:
     # SQLAlchemy turns `_allow_autobegin` off on the connection with which it inspects a server.
     return (
         connection.dialect.name in SQLALCHEMY_DIALECTS
-        and connection._allow_autobegin
+        and optional(connection, "_allow_autobegin", loss=_NO_PROTECTION)
         and connection._still_open_and_dbapi_connection_is_valid
     )
 

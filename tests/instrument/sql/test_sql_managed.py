@@ -483,6 +483,24 @@ def test_a_creator_that_shares_one_connection_keeps_it(rig, start, was_used):
     assert (counts, rig.sql(READ), shared.execute(READ).fetchall()) == (FELL_BACK, ROWS, [(1, 1)])
 
 
+@using(["postgresql+asyncpg"])
+def test_a_creator_that_borrows_from_a_pool_leaves_the_pool_its_connections(rig, start):
+    async def open_pool():
+        return await asyncpg.create_pool(rig.servers.urls["eu"], min_size=1, max_size=1)
+
+    async def borrow():
+        borrowed.append(await pool.acquire())
+        return borrowed[-1]
+
+    reader, pool, borrowed = start()(rig.servers.urls["us"]), rig.done(open_pool()), []
+    _unused = engine_of(rig, borrow)
+    with request(), fresh():
+        assert reader(READ)[0] == ROWS
+    assert len(borrowed) == 1
+    assert rig.done(pool.fetchval("SHOW default_transaction_read_only")) == "off"
+    rig.done(pool.close())
+
+
 @pytest.mark.parametrize("is_option", [False, True])
 @using(["postgresql+psycopg"])
 def test_a_fallback_read_gains_nothing_from_the_factory_of_the_primary(rig, start, is_option):

@@ -1,10 +1,22 @@
-"""Turns each engine of SQLAlchemy into a factory for connections to primaries."""
-# ruff: noqa: SLF001 - the library has no public way to do this
+"""Opens Rendezvous's connections to primaries in the way in which an engine of SQLAlchemy does.
+
+Only the application's engine knows how to log in: it may fetch a token, or use a cloud connector.
+So the hooks here note each engine, and `factories` offers one `_EngineFactory` for each. See
+`connection/login_factories.py` for what a factory is.
+
+An engine gets its connections from a function, its *creator*. There are two kinds:
+
+- SQLAlchemy's default creator calls the driver with the arguments from the URL and `connect_args`.
+  The factory repeats that call, and can put another server's address into the arguments.
+- A custom creator (`create_engine(creator=...)`) is *opaque*. The factory can only call it, and so
+  reaches only the engine's own server.
+"""
+# ruff: noqa: SLF001 - the library has no public way to do this; `hooks` checks the names
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress as ignore
 from functools import partial
 from typing import Any
@@ -12,11 +24,16 @@ from weakref import WeakKeyDictionary, ref
 
 from sqlalchemy import log, util
 from sqlalchemy.engine import Engine
-from sqlalchemy.pool import Pool, StaticPool
-from sqlalchemy.pool.base import _ConnectionRecord
+from sqlalchemy.pool import NullPool, Pool, StaticPool
+from sqlalchemy.pool import base as pool_base
 
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters.mysql import redirected_mysql
+from rendezvous_raft.instrument.sql.adapters.sqlalchemy_private_names import (
+    NO_FALLBACK,
+    require,
+    warn_of_loss,
+)
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link, redirected
 from rendezvous_raft.instrument.sql.connection.login_factories import (
     DRIVERS,
@@ -30,26 +47,38 @@ from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.sync_async import ResultT, run_now
 
+_DRIVERS_WITH_ADAPTER = {name.lower() for name in DRIVERS}
+
 _engines: WeakKeyDictionary[Engine, None] = WeakKeyDictionary()
 """All engines of the application, the oldest first."""
-_factories: WeakKeyDictionary[Pool, _Creator] = WeakKeyDictionary()
-_WITH_ADAPTER = {name.lower() for name in DRIVERS}
+_factories: WeakKeyDictionary[Pool, _EngineFactory] = WeakKeyDictionary()
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
     """Yields hooks for new engines and new connections."""
+    require(util, "await_only", "greenlet_spawn", loss=NO_FALLBACK)
+    require(pool_base, "_ConnectionRecord", loss=NO_FALLBACK)
+    # Only instances have some of the names. This pool never connects.
+    pool = NullPool(lambda: None)  # type: ignore[arg-type, return-value]
+    require(pool, "_creator", "_dialect", "_invoke_creator", loss=NO_FALLBACK)
+    record = pool_base._ConnectionRecord(pool, connect=False)
+    require(record, "_ConnectionRecord__pool", "_ConnectionRecord__connect", loss=NO_FALLBACK)
+
     # Each new engine asks for its logger. The constructor itself must stay as it is, because
     # create_engine() reads the valid options from the constructor's code.
     yield log, "instance_logger", _note_engine
     yield Engine, "connect", _note_engine  # An engine may be older than the instrumentation.
-    yield _ConnectionRecord, "_ConnectionRecord__connect", _set_up
+    yield pool_base._ConnectionRecord, "_ConnectionRecord__connect", _log_in_for_application
 
 
 def factories() -> Iterator[MapperFactory]:
     """Yields a factory for each engine of PostgreSQL or MySQL, the oldest first."""
-    for engine in filter(None, [one() for one in _engines.keyrefs()]):
-        if engine.dialect.name in SQLALCHEMY_DIALECTS:
-            yield _factory_of(engine)
+    # `keyrefs` returns a copy, so other threads can create engines meanwhile.
+    for reference in _engines.keyrefs():
+        engine = reference()
+        if engine is not None and engine.dialect.name in SQLALCHEMY_DIALECTS:
+            pool = engine.pool
+            yield _factories.get(pool) or _factories.setdefault(pool, _EngineFactory(engine))
 
 
 async def run_sync(function: Callable[..., ResultT], *arguments: Any, is_async: bool) -> ResultT:
@@ -57,28 +86,28 @@ async def run_sync(function: Callable[..., ResultT], *arguments: Any, is_async: 
     return await util.greenlet_spawn(function, *arguments) if is_async else function(*arguments)
 
 
-class _Creator(MapperFactory):
-    """Opens connections as an engine's pool does: with its `creator`, or through `do_connect`."""
+class _EngineFactory(MapperFactory):
+    """Opens connections as an engine's pool does, but never puts them into that pool."""
 
     def __init__(self, engine: Any) -> None:
-        dialect, creator = engine.dialect, engine.pool._creator
+        dialect, creator, url = engine.dialect, engine.pool._creator, engine.url
         super().__init__(is_mysql=dialect.name != "postgresql", is_async=dialect.is_async)
         self._pool = ref(engine.pool)
-        # Only the closure of SQLAlchemy's own creator has the URL merged with `connect_args`.
-        is_own = getattr(creator, "__module__", "") == "sqlalchemy.engine.create"
-        known = inspect.getclosurevars(creator).nonlocals if is_own else {}
-        self._arguments = known.get("cargs_tup", known.get("cargs", ()))
-        url = engine.url  # Its password may be an object that fetches a secret when it is read.
-        named = {"host": url.host, "port": url.port, "database": url.database, "user": url.username}
-        self._options = known.get("cparams", named)
-        self.is_opaque = "cparams" not in known
-        """Whether the engine has a custom `creator`, whose arguments cannot be read or changed."""
-        names = getattr(getattr(creator, "__code__", None), "co_names", ())
-        # A creator that calls `getconn` borrows from a psycopg pool. Rendezvous must not keep a
-        # connection that the application also uses.
-        lends = "getconn" in (*names, getattr(creator, "__name__", ""))
-        is_shared = self.is_opaque and (lends or isinstance(engine.pool, StaticPool))
-        self.is_usable = dialect.driver in _WITH_ADAPTER and not is_shared
+        driver_call = _call_of_default_creator(creator)
+        self.is_opaque = driver_call is None
+        # The password is left out, because it may be an object that fetches a secret when read.
+        of_url = {
+            "host": url.host,
+            "port": url.port,
+            "database": url.database,
+            "user": url.username,
+        }
+        self._arguments, self._options = driver_call or ((), of_url)
+        # Rendezvous must not get a connection that the application also uses.
+        shares_connections = self.is_opaque and (
+            isinstance(engine.pool, StaticPool) or _calls_getconn(creator)
+        )
+        self.is_usable = dialect.driver in _DRIVERS_WITH_ADAPTER and not shares_connections
 
     def options(self) -> dict[str, Any]:
         return dict(self._options)
@@ -87,36 +116,46 @@ class _Creator(MapperFactory):
         return await run_sync(self._connect, address, is_async=self.is_async)
 
     def _connect(self, address: Address | None) -> Link | None:
-        """Opens a connection. If it belongs to a pool, gives it back and returns None."""
+        """Opens a connection. Returns None if the creator has only borrowed one from a pool."""
         pool: Any = self._pool()
         if pool is None:
             return None
-        dialect, record = pool._dialect, _ConnectionRecord(pool, connect=False)
+        # Creators and listeners expect the pool's record of the new connection.
+        record = pool_base._ConnectionRecord(pool, connect=False)
         if self.is_opaque:
-            made = pool._invoke_creator(record)
+            dbapi_connection = pool._invoke_creator(record)
         else:
-            arguments, driver = list(self._arguments), dialect.driver
-            options = self._redirected(time_limits(driver) | self.options(), driver, address)
-            for listener in dialect.dispatch.do_connect:
-                if (made := listener(dialect, record, arguments, options)) is not None:
-                    break
-            else:  # Redirect again, because a listener may have overwritten the address.
-                made = dialect.connect(*arguments, **self._redirected(options, driver, address))
-        connection = dialect.get_driver_connection(made)
+            dbapi_connection = self._call_driver(pool._dialect, record, address)
+        connection = pool._dialect.get_driver_connection(dbapi_connection)
         link = link_to(connection, DRIVERS)
-        if link is None:  # The creator has returned another pool's proxy object.
-            made.close()
-        elif link.connection is not unwrapped(connection):  # It belongs to asyncpg's pool.
-            util.await_only(connection._holder._pool.release(connection))
-        elif (lender := getattr(connection, "_pool", None)) is not None:
-            (util.await_only if self.is_async else bool)(lender.putconn(connection))
-        else:
-            return link
-        return None
 
-    def _redirected(
+        # Most pools lend a proxy of the connection, and get the connection back when it is closed.
+        if link is None or link.connection is not unwrapped(connection):
+            dbapi_connection.close()
+            return None
+        # psycopg_pool lends the connection itself, and marks it with this attribute.
+        if (lender := getattr(connection, "_pool", None)) is not None:
+            giving_back = lender.putconn(connection)
+            if self.is_async:
+                util.await_only(giving_back)
+            return None
+        return link
+
+    def _call_driver(self, dialect: Any, record: Any, address: Address | None) -> Any:
+        """Does what the default creator does, with time limits and with the given address."""
+        arguments, driver = list(self._arguments), dialect.driver
+        options = self._with_address(time_limits(driver) | self.options(), driver, address)
+        # A listener may change the options, for example to add a token, or may connect itself.
+        for listener in dialect.dispatch.do_connect:
+            if (connection := listener(dialect, record, arguments, options)) is not None:
+                return connection
+        # Set the address again, because a listener may have overwritten it.
+        return dialect.connect(*arguments, **self._with_address(options, driver, address))
+
+    def _with_address(
         self, options: dict[str, Any], driver: str, address: Address | None
     ) -> dict[str, Any]:
+        """Returns the options of the driver's `connect` for a server. None: the engine's own."""
         if address is None:
             return options
         if self.is_mysql:
@@ -124,46 +163,80 @@ class _Creator(MapperFactory):
         if driver == "asyncpg":
             place = {"host": address.host or None, "port": address.port}
             return options | place | {"database": address.database, "target_session_attrs": "any"}
-        options.pop("database", None)
+        options.pop("database", None)  # `redirected` sets its synonym `dbname`.
         return redirected(options, address)
 
 
-def _factory_of(engine: Any) -> _Creator:
-    return _factories.get(engine.pool) or _factories.setdefault(engine.pool, _Creator(engine))
+def _call_of_default_creator(creator: Any) -> tuple[Sequence[Any], Mapping[str, Any]] | None:
+    """Returns the arguments and options that SQLAlchemy's default creator passes to the driver.
+
+    Returns None for a custom creator. SQLAlchemy merges the URL with `connect_args` in
+    `create_engine()`, and keeps the result only in the closure of the default creator.
+    """
+    module = getattr(creator, "__module__", None) or ""
+    if not (module.startswith("sqlalchemy.engine.") and inspect.isfunction(creator)):
+        return None
+    variables = inspect.getclosurevars(creator).nonlocals
+    arguments = variables.get(
+        "cargs_tup", variables.get("cargs")
+    )  # The name depends on the version.
+    if arguments is None or "cparams" not in variables:
+        warn_of_loss(
+            "cargs_tup" if arguments is None else "cparams",
+            "Rendezvous can connect through an engine only to that engine's own server. Fallback"
+            " reads may fail to log in with a temporary password",
+        )
+        return None
+    return arguments, variables["cparams"]
+
+
+def _calls_getconn(creator: Any) -> bool:
+    """Returns whether a custom creator is, or calls, the `getconn` of a pool of psycopg.
+
+    Rendezvous then never calls the creator, which would block while that pool is exhausted. If
+    this check misses a pool, `_EngineFactory._connect` gives the borrowed connection back.
+    """
+    names_in_code = creator.__code__.co_names if hasattr(creator, "__code__") else ()
+    return getattr(creator, "__name__", "") == "getconn" or "getconn" in names_in_code
 
 
 def _note_engine(_: object, original: Hook, /, *arguments: Any, **options: Any) -> Any:
-    if arguments and isinstance(engine := getattr(arguments[0], "_proxied", arguments[0]), Engine):
-        _engines[engine] = None
+    """Hooks a function whose first argument may be an engine, and remembers that engine."""
+    if arguments and isinstance(engine := arguments[0], Engine):
+        # `execution_options()` returns a short-lived proxy. Without `_proxied`, the proxy serves.
+        _engines[getattr(engine, "_proxied", engine)] = None
     return original(*arguments, **options)
 
 
-def _set_up(
+def _log_in_for_application(
     owner: SqlInstrumentor, original: Hook, record: Any, /, *arguments: Any, **options: Any
 ) -> None:
-    """Hooks the login of a pool, and records which factory has made the new connection.
+    """Hooks each login of an engine's pool, and notes which factory belongs to the connection.
 
-    `log_in` retries if Rendezvous's own connections may have filled the server.
+    Unlike the hooks in the drivers, this one also sees logins through a custom creator, and through
+    drivers without an adapter.
     """
-    pool, connect = record._ConnectionRecord__pool, partial(original, record, *arguments, **options)
-
-    def servers() -> list[Address]:
-        # Iterating creates the missing entries of `_factories`.
-        list(factories())
-        return _factories[pool].addresses()
-
-    # This hook also sees logins through a custom `creator`, and through drivers without hooks.
-    with suppress():  # the queries that set a connection up neither wait nor fall back
-        if getattr(pool._dialect, "name", "") not in SQLALCHEMY_DIALECTS:
-            connect()
-        else:
+    pool = record._ConnectionRecord__pool
+    connect = partial(original, record, *arguments, **options)
+    # SQLAlchemy runs queries to set the connection up. They must neither wait nor fall back.
+    with suppress():
+        if getattr(pool._dialect, "name", "") in SQLALCHEMY_DIALECTS:
+            # `log_in` retries if Rendezvous's own connections may have filled the server.
             sleep = _sleep_in_greenlet if pool._dialect.is_async else None
-            run_now(log_in(owner, connect, servers, sleep=sleep))
+            run_now(log_in(owner, connect, lambda: _factory_of(pool).addresses(), sleep=sleep))
+        else:
+            connect()
     with ignore(Exception):  # tidy: allow swallowing: it must not fail the application's call
-        if pool not in _factories:
-            list(factories())
-        if pool in _factories and (link := link_to(record.driver_connection, DRIVERS)):
-            _factories[pool].note(link)
+        factory = _factory_of(pool)
+        if link := link_to(record.driver_connection, DRIVERS):
+            factory.note(link)
+
+
+def _factory_of(pool: Pool) -> _EngineFactory:
+    """Raises `KeyError` unless the pool belongs to an engine of PostgreSQL or MySQL."""
+    if pool not in _factories:
+        list(factories())  # This creates the factories of new engines.
+    return _factories[pool]
 
 
 def _sleep_in_greenlet(seconds: float) -> None:

@@ -19,6 +19,7 @@ from sqlalchemy.orm import InstanceState, Session
 
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.patching.patcher import Hook
+from rendezvous_raft.instrument.sql.adapters.sqlalchemy_private_names import NO_FALLBACK, require
 from rendezvous_raft.system import Logger
 
 NOT_FLUSHED = (
@@ -35,6 +36,7 @@ _log = Logger("rendezvous_raft.instrument.sql.adapters.sqlalchemy_orm")  # users
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
     """Yields hooks for the changes of a session, and for its flush."""
+    require(Session, "_is_clean", loss=f"no warning names unflushed changes, {NO_FALLBACK}")
     yield Session, "_before_attach", _attach
     yield InstanceState, "_modified_event", _modify
     yield Session, "_flush", _flush

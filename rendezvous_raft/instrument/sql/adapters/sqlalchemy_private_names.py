@@ -1,0 +1,50 @@
+"""Guards the private names of SQLAlchemy that Rendezvous uses. Any release may change them.
+
+An adapter calls `require` for the names without which it cannot work, before it yields a hook. The
+application then runs without that adapter, and the patcher logs why. If a name serves only one
+feature, the adapter does without that feature, after `optional` or `warn_of_loss` has warned.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+from rendezvous_raft.system import Logger
+
+NO_FALLBACK = (
+    "its queries do not fall back to the primary, and fresh reads cannot log in through its engines"
+)
+"""What an application loses without the adapters in this package. They load all or none."""
+
+_log = Logger("rendezvous_raft.instrument.patcher")  # users configure this name
+
+
+def require(owner: object, *names: str, loss: str) -> None:
+    """Raises `RuntimeError` unless a module, class or object of SQLAlchemy has all of the names.
+
+    `loss` completes the message, and says what the application loses.
+    """
+    for name in names:
+        if not hasattr(owner, name):
+            raise RuntimeError(f"this version lacks the private name {name}, so {loss}")
+
+
+def optional(owner: object, name: str, *, loss: str) -> Any:
+    """Returns an attribute of an object of SQLAlchemy. If it is missing, warns and returns None."""
+    try:
+        return getattr(owner, name)
+    except AttributeError:
+        warn_of_loss(name, loss)
+        return None
+
+
+@cache
+def warn_of_loss(name: str, loss: str) -> None:
+    """Warns once that SQLAlchemy lacks a name, and says what the application loses."""
+    _log.warning(
+        "This version of SQLAlchemy lacks the private name %s, so %s. Upgrade Rendezvous, or"
+        " install an earlier version of SQLAlchemy",
+        name,
+        loss,
+    )

@@ -1,0 +1,57 @@
+"""If SQLAlchemy renames a private name, the application works, and one warning names the loss."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from sql_applications import ORIGIN
+from sql_rig import INSERT, using
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+
+FRESH, STALE = "1", "0"
+"""The replica never gets the write, so a read is fresh only if it falls back to the primary."""
+NO_FALLBACK, NO_PROTECTION = "do not fall back to the primary", "rules protect no read"
+
+
+def long(*case):
+    return pytest.param(*case, marks=pytest.mark.long)
+
+
+@using(["postgresql+asyncpg"])
+@pytest.mark.parametrize(
+    ("name", "rule", "result", "loss"),
+    [
+        ("_invoke_creator", "postgres", STALE, NO_FALLBACK),
+        ("cparams", "postgres", FRESH, "only to that engine's own server"),
+        long("cargs_tup", "postgres", FRESH, "only to that engine's own server"),
+        long("_ConnectionRecord", "postgres", STALE, NO_FALLBACK),
+        long("__connect", "postgres", STALE, NO_FALLBACK),
+        long("__pool", "postgres", STALE, NO_FALLBACK),
+        long("_creator", "postgres", STALE, NO_FALLBACK),
+        long("_dialect", "postgres", STALE, NO_FALLBACK),
+        long("_is_server_side", "postgres", STALE, NO_FALLBACK),
+        long("_is_autocommit_isolation", "postgres", STALE, NO_FALLBACK),
+        long("_is_clean", "postgres", STALE, "unflushed changes"),
+        long("_prepared_statement_cache", "postgres", FRESH, "plans the query"),
+        long("_prepared_statement_name_func", "postgres", FRESH, "ignore the engine's"),
+        long("_allow_autobegin", "sqlalchemy", STALE, NO_PROTECTION),
+        long("_handle_dbapi_exception", "sqlalchemy", STALE, NO_PROTECTION),
+        long("_still_open_and_dbapi_connection_is_valid", "sqlalchemy", STALE, NO_PROTECTION),
+    ],
+)
+def test_an_application_works_after_a_rename(rig, name, rule, result, loss):
+    rig.sql(ORIGIN, INSERT)
+    rig.servers.replicate()
+    program = Path(__file__).with_name("changed_sqlalchemy.py")
+    command = [sys.executable, program, name, rule, *rig.servers.urls.values()]
+
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+
+    assert (done.returncode, done.stdout.strip()) == (0, result), done.stderr
+    (warning,) = [line for line in done.stderr.splitlines() if "private name" in line]
+    assert name in warning
+    assert loss in warning
