@@ -100,9 +100,9 @@ BUGS = {
     ),
     "sdk-keeps-revision": Bug(
         summary="a context keeps its first revision",
-        file="context/session.py",
-        right="if revision > progress.min_revision:",
-        wrong="if not progress.min_revision:",
+        file="context/progress.py",
+        right="if revision > self.min_revision:",
+        wrong="if not self.min_revision:",
         shows_as=("false release", "lost"),
         workload="api",
         faults=("slow-links", "isolate-region"),

@@ -14,7 +14,7 @@ from typing import Any
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.context import Session, use_session
-from rendezvous_raft.context.session import SUMMARY_SERVICE
+from rendezvous_raft.context.value import SUMMARY_SERVICE
 from rendezvous_raft.errors import RendezvousError, RequestNotFound
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX

@@ -21,7 +21,7 @@ from functools import lru_cache
 from itertools import chain, repeat
 from urllib.parse import quote, unquote
 
-from rendezvous_raft.protocol.limits import ID_ALPHABET, ID_BYTES_MAX
+from rendezvous_raft.protocol.limits import GENERATED_ID, ID_ALPHABET, ID_BYTES_MAX
 
 ANY_SERVICE = "*"
 """In `Lineage.unnamed`: writes of which not even the service is known."""
@@ -37,6 +37,8 @@ Marker = tuple[str, str]
 """The id of a branch, and the origin of the data. Each datastore has its own form of origins."""
 
 _is_id = re.compile(rf"{ID_ALPHABET}{{1,{ID_BYTES_MAX}}}").fullmatch
+_GENERATED_END = re.compile(GENERATED_ID)
+_GENERATED_END_LEN = 27
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +120,12 @@ class Lineage:
                 dict.fromkeys(request for one in lineages for request in one.earlier_requests)
             ),
         )
+
+
+def service_of(branch_id: str) -> str:
+    """Returns `<service>-` if the SDK has made the id, or else `ANY_SERVICE`."""
+    start = len(branch_id) - _GENERATED_END_LEN
+    return branch_id[: start + 1] if _GENERATED_END.match(branch_id, start) else ANY_SERVICE
 
 
 def _text(lineage: Lineage) -> str:

@@ -3,42 +3,42 @@
 from __future__ import annotations
 
 import dataclasses
-import re
-import threading
 from collections.abc import Callable, Iterable, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
 
-from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, UNREPORTED, Lineage, Marker
+from rendezvous_raft.context.lineage import (
+    ANY_SERVICE,
+    CUT_OFF,
+    UNREPORTED,
+    Lineage,
+    Marker,
+    service_of,
+)
+from rendezvous_raft.context.progress import REPLACED_MAX, Progress
 from rendezvous_raft.context.value import (
     FIRST_REVISION,
     LOST,
-    REVISION_MAX,
+    SUMMARY_SERVICE,  # noqa: F401 - releases have it in this module
     UNCONFIRMED,
     RendezvousContext,
     check_request,
+    foreign_branch,
+    is_placeholder,  # noqa: F401 - releases have it in this module
     too_much,
 )
 from rendezvous_raft.errors import LimitExceeded
 from rendezvous_raft.protocol.limits import (
-    GENERATED_ID,
     StateLimits,
 )
 from rendezvous_raft.system import clock
 
 EARLIER_PATIENCE_S = 2.0
 """How long a called service waits for the markers that its caller has taken from a cookie."""
-REPLACED_MAX = 16
-"""Replaced markers that a context lists."""
-SUMMARY_SERVICE = "rendezvous-summary"
-"""What the services of summaries begin with. They have no data and no monitor."""
 
 _UNACKNOWLEDGED_MAX = StateLimits().branches_per_request_max
-_GENERATED_END = re.compile(GENERATED_ID)
-_GENERATED_END_LEN = 27
-_NO_BRANCHES: frozenset[str] = frozenset()
 
 hurry_hooks: list[Callable[[], None]] = []
 """Call these before you wait for registrations in the background, which may be delayed."""
@@ -72,105 +72,6 @@ class FreshBlock:
     """Replaces `Session.reads`, so that each block of a long request has its own time limit."""
 
 
-class _Progress:
-    """What this process knows about a request. The lock protects the fields."""
-
-    __slots__ = (
-        "__weakref__",
-        "began_s",
-        "begun",
-        "callers_open",
-        "changes",
-        "cluster_identity",
-        "deferred",
-        "earlier",
-        "exports",
-        "has_ended",
-        "has_writes",
-        "is_damaged",
-        "is_down",
-        "is_new",
-        "is_private",
-        "lock",
-        "lost_s",
-        "markers",
-        "min_revision",
-        "open",
-        "others_open",
-        "others_revision",
-        "own",
-        "owner",
-        "paths",
-        "proceeds",
-        "reads",
-        "registrations",
-        "replaced",
-        "summarise",
-        "summarised",
-        "summary",
-        "task",
-        "unnamed",
-        "unneeded",
-        "unsent",
-        "weak_sessions",
-    )
-
-    def __init__(self, *, is_new: bool) -> None:
-        # Reentrant: the garbage collector may end an abandoned block while this thread has it.
-        self.lock = threading.RLock()
-        self.min_revision = 0
-        self.cluster_identity = ""
-        self.registrations: dict[str, int] = {}
-        """For each unacknowledged branch, the number of calls that may have registered it. The
-        branch does not exist only if all of them have definitely failed."""
-        self.is_new = is_new
-        """Whether the request begins here, so that the context names all of its writes."""
-        self.is_private = False
-        """Whether nobody else can know the id of the request."""
-        self.deferred: dict[str, Callable[[], None]] | None = None
-        """What registers each marker, as long as nobody can ask a cluster. See `Session.defer`."""
-        self.has_writes = self.has_ended = False
-        self.begun: dict[str, None] | None = {}
-        """All branches that this process has begun, in order. None: the request knows of more."""
-        self.own: dict[str, None] = {}
-        """The unacknowledged branches that this process registers."""
-        self.earlier: EarlierRequests | None = None
-        self.summarise: Callable[[Session, Sequence[str]], str] | None = None
-        self.summary = ""
-        """The latest branch that stands for others. See `client/_summary.py`."""
-        self.summarised = _NO_BRANCHES
-        """The branches for which it stands."""
-        self.markers: dict[str, str] = {}
-        """The origin of each marker that the request names. See `Lineage`."""
-        self.unnamed: dict[str, None] = {}
-        self.replaced: tuple[str, ...] = ()
-        self.unneeded: dict[str, None] = {}
-        """Markers that the request has dropped while their registration is still in flight."""
-        self.unsent: dict[str, None] = {}
-        """The markers that the request has named since its context was last taken."""
-        self.open: dict[str, None] = {}
-        """The markers of the request's open transactions in this process."""
-        self.callers_open: tuple[str, ...] = ()
-        self.others_open = False
-        self.is_down: Callable[[], bool] | None = None
-        self.others_revision = 0
-        """The highest revision that did not come from the registration of its own markers."""
-        self.exports = self.changes = 0
-        self.proceeds = False
-        self.paths: tuple[str, ...] = ()
-        self.task = ""
-        self.began_s = clock.monotonic()
-        self.lost_s: float | None = None
-        """When the request last received a context that was full or unreadable."""
-        self.is_damaged = False
-        self.reads: Any = None
-        self.owner: Callable[[], Any] | None = None
-        """A weak reference to the `CallOwner` of its HTTP request, for nested applications."""
-        self.weak_sessions: dict[str | None, Any] | None = None
-        """What stands for each zone in the queues of the background. See
-        `client/queue_budget.py`."""
-
-
 class Session:
     """The changing context of a request, shared by its tasks and threads. Thread-safe.
 
@@ -188,11 +89,11 @@ class Session:
         self.request_id: str = context.request_id
         self.zone: str | None = context.zone
         self.fresh_block: FreshBlock | None = None
-        self._progress = progress = _Progress(is_new=is_new)
+        self._progress = progress = Progress(is_new=is_new)
         progress.min_revision = progress.others_revision = context.min_revision
         progress.cluster_identity = context.cluster_identity
         progress.registrations = dict.fromkeys(context.unacknowledged, 1)
-        self._learn_markers(context)
+        self._progress.learn_markers(context)
         if context.lineage and (context.lineage.earlier or context.lineage.earlier_requests):
             lineage = Lineage(context.lineage.earlier, uncommitted=context.lineage.uncommitted)
             cookie = RendezvousContext(self.request_id, lineage=lineage)
@@ -230,7 +131,7 @@ class Session:
         check_request(request_id, zone)
         session = object.__new__(cls)
         session.request_id, session.zone, session.fresh_block = request_id, zone, None
-        session._progress = _Progress(is_new=is_new)
+        session._progress = Progress(is_new=is_new)
         return session
 
     @classmethod
@@ -485,16 +386,7 @@ class Session:
             branch_ids: Their ids. Those that the request does not name are ignored.
             keeps_branches: Whether explicit waits still need them, such as a wait for a tag.
         """
-        progress = self._progress
-        with progress.lock:
-            for branch_id in branch_ids:
-                progress.unsent.pop(branch_id, None)
-                if progress.deferred:
-                    progress.deferred.pop(branch_id, None)
-                if progress.markers.pop(branch_id, None) is not None and not keeps_branches:
-                    progress.registrations.pop(branch_id, None)
-                    if progress.own.pop(branch_id, False) is None:
-                        progress.unneeded[branch_id] = None
+        self._progress.drop_markers(branch_ids, keeps_branches=keeps_branches)
 
     def is_unsent(self, branch_id: str) -> bool:
         """Returns whether the request names a marker that no other context can name."""
@@ -623,7 +515,7 @@ class Session:
         means that the cluster is not known.
         """
         with self._progress.lock:
-            self._fold(revision, cluster_identity)
+            self._progress.fold(revision, cluster_identity)
 
     def begin(self, branch_ids: Iterable[str]) -> None:
         """Notes that a call which registers these branches is about to be sent.
@@ -649,7 +541,7 @@ class Session:
                 if branch_id not in registrations:
                     progress.own[branch_id] = None
                 registrations[branch_id] = registrations.get(branch_id, 0) + 1
-                progress.unnamed[_service_of(branch_id)] = None
+                progress.unnamed[service_of(branch_id)] = None
                 if begun is not None:
                     begun[branch_id] = None
             progress.changes += len(branch_ids)
@@ -700,7 +592,7 @@ class Session:
         # the revision that covers it.
         with progress.lock:
             before, are_markers = progress.others_revision, True
-            is_own = self._fold(revision, cluster_identity)
+            is_own = self._progress.fold(revision, cluster_identity)
             for branch_id in branch_ids:
                 is_unneeded = progress.unneeded.pop(branch_id, False) is None
                 are_markers &= is_unneeded or (
@@ -711,7 +603,7 @@ class Session:
             if are_markers:
                 progress.others_revision = before
             if not is_own:
-                progress.registrations.setdefault(_foreign_branch(cluster_identity), 1)
+                progress.registrations.setdefault(foreign_branch(cluster_identity), 1)
 
     def learn(self, answer: RendezvousContext) -> None:
         """Adds what another service has written, as the context in its response says.
@@ -724,10 +616,10 @@ class Session:
         with self._progress.lock:
             self._progress.has_writes = True
             self._progress.begun = None
-            self._learn_markers(answer)
+            self._progress.learn_markers(answer)
             self._progress.changes += 1
-            if not self._fold(answer.min_revision, answer.cluster_identity):
-                branch_ids += (_foreign_branch(answer.cluster_identity),)
+            if not self._progress.fold(answer.min_revision, answer.cluster_identity):
+                branch_ids += (foreign_branch(answer.cluster_identity),)
             registrations = self._progress.registrations
             if branch_ids and len(registrations) + len(branch_ids) > _UNACKNOWLEDGED_MAX:
                 branch_ids = (UNCONFIRMED,)
@@ -761,23 +653,7 @@ class Session:
             for one in reversed(progress.earlier.sessions):
                 earlier += one.markers.items()
                 others_open |= one.others_open
-        has_only_read = progress.min_revision > FIRST_REVISION and not progress.unnamed
-        has_no_sign = progress.min_revision <= FIRST_REVISION and not progress.registrations
-        is_hidden = UNREPORTED in progress.unnamed or (
-            has_no_sign and ANY_SERVICE in progress.unnamed
-        )
-        if not (progress.markers or earlier or requests or has_only_read or is_hidden):
-            return None
-        markers = tuple(progress.markers.items())
-        uncommitted = (*self.callers_open, *progress.open) if progress.open or others_open else None
-        return Lineage(
-            markers,
-            tuple(progress.unnamed),
-            tuple(earlier),
-            progress.replaced,
-            uncommitted,
-            requests,
-        )
+        return progress.lineage(earlier, requests, others_open=others_open)
 
     @staticmethod
     def _list_requests(earlier: EarlierRequests) -> tuple[str, ...]:
@@ -791,69 +667,8 @@ class Session:
         ]
         return (*requests, CUT_OFF) if earlier.is_cut else tuple(requests)
 
-    def _learn_markers(self, context: RendezvousContext) -> None:
-        progress, lineage = self._progress, context.lineage
-        if LOST in context.unacknowledged or (lineage and lineage.is_damaged):
-            progress.lost_s, progress.is_damaged = clock.monotonic(), True
-        elif lineage and CUT_OFF in lineage.unnamed:
-            progress.lost_s = clock.monotonic()
-        if lineage is None:
-            if context.min_revision > FIRST_REVISION:
-                progress.unnamed[ANY_SERVICE] = None
-        else:
-            progress.markers.update(lineage.markers)
-            if lineage.uncommitted is not None:
-                progress.others_open = True
-            if lineage.unnamed:
-                progress.unnamed.update(dict.fromkeys(lineage.unnamed))
-            if lineage.replaced:
-                self.drop_markers(lineage.replaced)
-                self.note_replaced(one for one in lineage.replaced if one not in progress.replaced)
-        for branch_id in context.unacknowledged:
-            if branch_id in progress.markers:
-                continue
-            if not is_placeholder(branch_id):
-                progress.unnamed[_service_of(branch_id)] = None
-            elif lineage is None:  # a lineage covers what a placeholder stands for
-                progress.unnamed[ANY_SERVICE] = None
-
-    def _fold(self, revision: int, cluster_identity: str) -> bool:
-        """Returns False if the revision belongs to another cluster than the context."""
-        progress = self._progress
-        if not progress.cluster_identity:
-            progress.cluster_identity = cluster_identity
-        elif cluster_identity not in ("", progress.cluster_identity):
-            return False
-        # Every answer passes here, and `min` and `max` are slow in Python 3.11.
-        if revision > REVISION_MAX:  # noqa: PLR1730
-            revision = REVISION_MAX
-        if revision > progress.min_revision:  # noqa: PLR1730
-            progress.min_revision = revision
-        if revision > progress.others_revision:  # noqa: PLR1730
-            progress.others_revision = revision
-        return True
-
 
 def _report_late_write(request_id: str) -> None:
     from rendezvous_raft.context import late  # noqa: PLC0415 - rarely needed
 
     late.report_late_write(request_id)
-
-
-def is_placeholder(branch_id: str) -> bool:
-    """Returns whether a branch stands for others, for which a context had no room."""
-    return branch_id == UNCONFIRMED or branch_id.startswith(SUMMARY_SERVICE)
-
-
-def _service_of(branch_id: str) -> str:
-    """Returns `<service>-` if the SDK has made the id, or else `ANY_SERVICE`."""
-    start = len(branch_id) - _GENERATED_END_LEN
-    return branch_id[: start + 1] if _GENERATED_END.match(branch_id, start) else ANY_SERVICE
-
-
-def _foreign_branch(cluster_identity: str) -> str:
-    """Returns the id of a branch that does not exist, so that waits for it never end.
-
-    It stands for writes that only another cluster knows. Its name says so.
-    """
-    return f"written-in-cluster-{cluster_identity}"

@@ -29,6 +29,8 @@ UNCONFIRMED = "more-registrations-in-flight-than-a-context-can-carry"
 """A branch that does not exist. It stands for writes for which a context has no room."""
 LOST = "a-context-of-this-request-was-lost"
 """A branch that does not exist. It stands for the writes that a lost context may have named."""
+SUMMARY_SERVICE = "rendezvous-summary"
+"""What the services of summaries begin with. They have no data and no monitor."""
 
 FIRST_REVISION = 1
 """Every cluster has reached it."""
@@ -386,6 +388,19 @@ def _check_zone(zone: str) -> None:
 
 def _is_utf8(text: str) -> bool:
     return not any("\ud800" <= character <= "\udfff" for character in text)
+
+
+def is_placeholder(branch_id: str) -> bool:
+    """Returns whether a branch stands for others, for which a context had no room."""
+    return branch_id == UNCONFIRMED or branch_id.startswith(SUMMARY_SERVICE)
+
+
+def foreign_branch(cluster_identity: str) -> str:
+    """Returns the id of a branch that does not exist, so that waits for it never end.
+
+    It stands for writes that only another cluster knows. Its name says so.
+    """
+    return f"written-in-cluster-{cluster_identity}"
 
 
 def too_much(limit: str, value: int, allowed: int) -> LimitExceeded:

@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, Any
 from rendezvous_raft.client.evidence import Reason, reason_of
 from rendezvous_raft.context import FIRST_REVISION, LOST, UNCONFIRMED, Session, use_session
 from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, UNREPORTED
-from rendezvous_raft.context.session import is_placeholder
+from rendezvous_raft.context.value import is_placeholder
 from rendezvous_raft.errors import (
     DeadlineExceeded,
     InvalidArgument,

@@ -31,7 +31,7 @@ from rendezvous_raft.client import evidence
 from rendezvous_raft.client.arguments import BranchSpec, OnTimeout
 from rendezvous_raft.client.checks import check_policy, check_timeout
 from rendezvous_raft.context import Session, entered_session, use_session
-from rendezvous_raft.context.session import is_placeholder
+from rendezvous_raft.context.value import is_placeholder
 from rendezvous_raft.errors import (
     DeadlineExceeded,
     InvalidArgument,
