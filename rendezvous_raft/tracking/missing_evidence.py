@@ -24,6 +24,7 @@ REMEMBERED_MAX = 1_000
 REMEMBERED_S = 3_600.0
 """How long an `ExpiringSet` keeps a key."""
 
+OWN_TRANSACTION = "no replica has an uncommitted write. Send such reads to the primary"
 UNWATCHED = "The monitors have found it. If the server is a replica, add it to their endpoints"
 _LOST = (
     "If a restore or a failover has lost the write, repeat it; the counts end with the cookies and"

@@ -18,7 +18,9 @@ from collections.abc import Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
+from rendezvous_raft.context import Session
 from rendezvous_raft.tracking.checkpoints import Checkpoint
+from rendezvous_raft.tracking.read_source import RuleSettings
 
 
 class CheckpointCause(Enum):
@@ -72,6 +74,13 @@ class CheckpointChoice(Enum):
     """Fall back to the primary without a checkpoint. If that fails, continue as for `NEW`."""
     NEW = auto()
     """Take a checkpoint from the server's `CheckpointQueue`."""
+
+
+def fresh_since_s(session: Session, rule: RuleSettings) -> float | None:
+    """Returns the moment up to which a read needs all commits. None: the read is not fresh."""
+    if session.fresh_block is not None:
+        return session.fresh_block.began_s
+    return session.began_s if rule.fresh and rule.is_fresh_for(session) else None
 
 
 def strictest_of(requirements: Sequence[RequiredCheckpoint]) -> RequiredCheckpoint:

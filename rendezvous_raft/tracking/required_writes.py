@@ -436,6 +436,12 @@ class CheckpointWrites(RequiredWrites):
         self._named = {checkpoint.branch_id: ""} if checkpoint.branch_id else {}
 
 
+def requests_of(session: Session) -> list[Session]:
+    """Returns a request and the earlier requests that it follows, if they may have written."""
+    earlier = session.earlier.sessions if session.earlier else ()
+    return [one for one in (session, *earlier) if not one.is_blank]
+
+
 _ANY = frozenset({ANY_SERVICE, CUT_OFF, UNREPORTED})
 """The entries of `Session.unnamed` that may stand for writes to any service."""
 _NONE: frozenset[str] = frozenset()

@@ -10,7 +10,7 @@ from rendezvous_raft.admin.rules import plan_rules
 from rendezvous_raft.admin.servers import parse_server
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.system import clock, once
-from rendezvous_raft.tracking import backoff, reads
+from rendezvous_raft.tracking import backoff, read_wait
 
 
 def generated():
@@ -33,13 +33,13 @@ class Costs:
     def __init__(self, monkeypatch, caplog):
         self.pauses = 0
         self._patch, self._log = monkeypatch, caplog
-        self._before, pause = Counter(reads_without_evidence()), reads._Read._pause
+        self._before, pause = Counter(reads_without_evidence()), read_wait.ReadWait._pause
 
         def count(*arguments):
             self.pauses += 1
             return pause(*arguments)
 
-        monkeypatch.setattr(reads._Read, "_pause", count)
+        monkeypatch.setattr(read_wait.ReadWait, "_pause", count)
         once.forget()
 
     @property

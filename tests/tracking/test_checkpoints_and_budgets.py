@@ -168,7 +168,7 @@ def test_a_child_process_and_another_server_get_their_own_checkpoint(server, mon
     sessions, counts = [request().fresh_from_now() for _ in range(4)], []
     for server.key, pid in ("a", 1), ("b", 1), ("a", 1), ("a", 2):
         monkeypatch.setattr(
-            "rendezvous_raft.tracking.reads.os", SimpleNamespace(getpid=pid.__int__)
+            "rendezvous_raft.tracking.read_wait.os", SimpleNamespace(getpid=pid.__int__)
         )
         server.read(sessions.pop())
         counts.append(len(server.checkpoints))

@@ -17,7 +17,14 @@ from rendezvous_raft.instrument import Rule, fresh
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy, new_request
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import checkpoints, reads, script_budget, startup_reads, unprotected
+from rendezvous_raft.tracking import (
+    checkpoints,
+    read_wait,
+    reads,
+    script_budget,
+    startup_reads,
+    unprotected,
+)
 from rendezvous_raft.tracking.read_source import AbsenceReason, NoCheckpoint, Source
 from rendezvous_raft.tracking.script_session import ScriptSession
 from rendezvous_raft.tracking.sync_async import run_now
@@ -79,7 +86,7 @@ class Replica:
 def replica(monkeypatch):
     replica = Replica()
     monkeypatch.setattr(clock, "monotonic", replica.monotonic)
-    monkeypatch.setattr(reads, "time", SimpleNamespace(sleep=replica.sleep))
+    monkeypatch.setattr(read_wait, "time", SimpleNamespace(sleep=replica.sleep))
     return replica
 
 
@@ -273,7 +280,7 @@ def test_each_read_of_a_script_has_all_earlier_commits_or_is_counted(
     replica, costs, monkeypatch, lag_s, pause_s, kind
 ):
     monkeypatch.setattr(script_budget, "CHECKPOINTS_MAX", 60)
-    monkeypatch.setattr(reads, "STEADY_PAUSE_S", 0.1)
+    monkeypatch.setattr(read_wait, "STEADY_PAUSE_S", 0.1)
     replica.lag_s, rule = lag_s, Rule(service="shop", **generated(), fresh=kind == "fresh")
     with starting(is_server=kind == "server") as session:
         if kind == "writer":

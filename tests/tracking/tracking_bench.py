@@ -18,7 +18,7 @@ from rendezvous_raft.errors import DeadlineExceeded, RendezvousError
 from rendezvous_raft.instrument import Rule
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import clock, once
-from rendezvous_raft.tracking import reads, writes
+from rendezvous_raft.tracking import read_wait, reads, writes
 from rendezvous_raft.tracking.checkpoints import note_primary
 from rendezvous_raft.tracking.read_source import SeenMarkers, Source
 from rendezvous_raft.tracking.sync_async import run_now
@@ -43,7 +43,9 @@ class World:
         monkeypatch.setattr(clock, "monotonic", lambda: self.now_s)
         monkeypatch.setattr(clock, "monotonic_ns", lambda: round(self.now_s * 1e9))
         monkeypatch.setattr(clock, "time_ns", lambda: 17 * 10**17 + clock.monotonic_ns())
-        monkeypatch.setattr(reads, "time", None if is_async else self)  # nothing may block a loop
+        monkeypatch.setattr(
+            read_wait, "time", None if is_async else self
+        )  # nothing may block a loop
         if is_async:
             monkeypatch.setattr(clock, "sleep_async", self.sync_or_async(self.sleep))
         once.forget()

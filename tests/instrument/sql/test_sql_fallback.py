@@ -40,7 +40,7 @@ from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.fallback import slow_query_checks
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sql.pool import primary_connection, primary_pool, session_settings
-from rendezvous_raft.tracking import reads as tracking_reads
+from rendezvous_raft.tracking import read_wait
 from rendezvous_raft.tracking.sync_async import run_now
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
@@ -173,7 +173,7 @@ def test_a_fallback_read_equals_the_same_read_of_a_replica_that_has_caught_up(ri
 def timeless(monkeypatch):
     """Lets nothing expire, so that counts do not depend on the speed of the machine."""
     monkeypatch.setattr(replication_proof, "SHARED_S", 240.0)
-    monkeypatch.setattr(tracking_reads, "LAGGING_S", 240.0)
+    monkeypatch.setattr(read_wait, "LAGGING_S", 240.0)
     monkeypatch.setattr(fallback_read, "TRANSACTION_S_MAX", 240.0)
     monkeypatch.setattr(pool_policy, "GAP_S", 240.0)
     keep_idle_connections(monkeypatch)

@@ -51,7 +51,7 @@ from rendezvous_raft.instrument.sql.pool import primary_connection
 from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import checkpoints, reads
+from rendezvous_raft.tracking import checkpoints, read_wait
 from rendezvous_raft.tracking.backoff import Backoff
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -480,7 +480,7 @@ def test_reads_that_gave_up_on_a_stuck_replica_wait_again_after_a_failover(rig, 
     real, timeout_s = clock.monotonic, 30
     # Each pause uses up the timeout.
     monkeypatch.setattr(clock, "monotonic", lambda: real() + timeout_s * costs.pauses)
-    monkeypatch.setattr(reads, "GRACE_S", 0.0)
+    monkeypatch.setattr(read_wait, "GRACE_S", 0.0)
     keep_idle_connections(monkeypatch)
     rig.instrument(standalone=True, fresh=True, **generated() | {"timeout": timeout_s})
     _unused, reader = rig.connect(), rig.connect("us")

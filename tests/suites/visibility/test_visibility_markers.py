@@ -30,7 +30,13 @@ from visibility_deployment import CHECKPOINT_S, RULES, Deployment, Work, release
 from chaos.benches.virtual_time import VirtualLoop, advance, run_virtual
 from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.protocol.limits import CONTEXT_BRANCHES_MAX
-from rendezvous_raft.tracking import checkpoints, database_identity, reads, required_writes, writes
+from rendezvous_raft.tracking import (
+    checkpoints,
+    database_identity,
+    read_wait,
+    required_writes,
+    writes,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -404,17 +410,17 @@ FAULTS = {
     "the ids from a released SDK are ignored": (
         STALE, required_writes.RequiredWrites, "wanted", "elif self._has_unnamed", "elif False"),
     "a read that gives up is not counted": (
-        STALE, reads._Read, "_give_up", "self.problems.append(", "list("),
+        STALE, read_wait.ReadWait, "_give_up", "self.problems.append(", "list("),
     "a response is ignored": (
         STALE, Session, "learn", "!= self.request_id", "== self.request_id"),
     "a request shares a checkpoint that began before it": (
         STALE, checkpoints.Checkpoint, "serves", "self.began_s >", "self.ended_s >"),
     "a fresh read without a checkpoint is not counted": (
-        STALE, reads._Read, "_note_no_checkpoint", "self.problems.append(", "list("),
+        STALE, read_wait.ReadWait, "_note_no_checkpoint", "self.problems.append(", "list("),
     "a request keeps its checkpoint after it has lost a context": (
-        STALE, reads, "choose", " and known.serves(since_s)", ""),
+        STALE, read_wait, "choose", " and known.serves(since_s)", ""),
     "a checkpoint serves only the earliest of its causes": (
-        STALE, reads, "strictest_of", "max(", "min("),
+        STALE, read_wait, "strictest_of", "max(", "min("),
 }  # fmt: skip
 RARE = {"a write replaces markers that its server lacks", "a reader ignores the horizon"}
 """These take the longest to show."""

@@ -1,0 +1,120 @@
+"""Says how long one read may still wait, and charges its wait to the request.
+
+A read can need three kinds of writes, and each kind has its own time limit:
+
+- The writes of the request have the rule's `timeout`.
+- The writes in the user's cookie have `cookie_timeout`. No read fails for those.
+- The checkpoint of a script, which the application has not asked for, has `PATIENCE_S`.
+
+The first two limits apply to all reads of a request together. `wait_budget.py` keeps those sums.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from rendezvous_raft.context import Session
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking import startup_reads
+from rendezvous_raft.tracking.checkpoints import GRACE_S
+from rendezvous_raft.tracking.decision import Timing
+from rendezvous_raft.tracking.read_source import (
+    RuleSettings,
+)
+from rendezvous_raft.tracking.required_checkpoints import (
+    CheckpointCause,
+)
+from rendezvous_raft.tracking.required_writes import (
+    CheckpointWrites,
+    RequiredWrites,
+)
+from rendezvous_raft.tracking.wait_budget import SharedReadState, WaitBudget
+
+FREE_S = 0.1
+"""Lag up to this time is ordinary. A read that can fail does not charge such a wait to its request,
+because the many short waits of a long request would add up to an error."""
+
+
+class ReadLimits:
+    """The time limits of one read for the data of one rule."""
+
+    def __init__(self, session: Session, rule: RuleSettings) -> None:
+        self._session, self._rule = session, rule
+        self._shared: SharedReadState = session.reads
+        self._cookie_limit_s = session.earlier.patience_s if session.earlier else None
+        self.has_cookie = self._cookie_limit_s is not None
+        self.proceeds = session.proceeds or rule.on_timeout == "proceed"
+        """Whether the read fails open, by its rule or because all reads of its request do."""
+        self.began_s = clock.monotonic()
+
+    def is_cookie(self, required: RequiredWrites) -> bool:
+        """Returns whether the writes come from the user's cookie."""
+        if isinstance(required, CheckpointWrites):
+            return required.cause is CheckpointCause.COOKIE
+        return self.has_cookie and required.session is not self._session
+
+    def limit_s(self, required: RequiredWrites) -> float:
+        """Returns the time limit for these writes."""
+        if is_optional(required):
+            return min(self._rule.timeout, startup_reads.PATIENCE_S)
+        limit_s = self._cookie_limit_s if self.is_cookie(required) else None
+        return self._rule.timeout if limit_s is None else limit_s
+
+    def waited_s(self) -> float:
+        """Returns how long this read has waited."""
+        return clock.monotonic() - self.began_s
+
+    def left_s(self, required: RequiredWrites) -> float:
+        """Returns how long the read may still wait for these writes. It may be negative."""
+        if isinstance(required, CheckpointWrites) and is_optional(required):
+            return required.checkpoint.ended_s + self.limit_s(required) - clock.monotonic()
+        spent_s = self._budget(required).spent_s(self.began_s) + self.waited_s()
+        return self.limit_s(required) - spent_s
+
+    def timing(
+        self, required: RequiredWrites, lacking: Iterable[str], *, has_paused: bool
+    ) -> Timing:
+        """Returns what `decide` needs to know of the time, given the missing markers."""
+        budgets = self._shared.budget, self._shared.cookie_budget
+        return Timing(
+            limit_s=self.limit_s(required),
+            left_s=self.left_s(required),
+            waited_s=sum(one.spent_s(self.began_s) for one in budgets) + self.waited_s(),
+            age_s=age_s(lacking),
+            has_paused=has_paused,
+        )
+
+    def charge(self, all_required: Iterable[RequiredWrites], *, has_evidence: bool) -> None:
+        """Charges the time of this read to the request's wait budgets."""
+        now_s = clock.monotonic()
+        is_free = has_evidence and now_s - self.began_s < self._free_s()
+        if not is_free or self._rule.primary_after:
+            for budget in {self._budget(one) for one in all_required if not is_optional(one)}:
+                budget.charge(self.began_s, now_s)
+
+    def _free_s(self) -> float:
+        """Returns the longest successful wait that is not charged."""
+        # The many short waits of a script must not add up to a warning about a healthy replica.
+        if self._session.is_lasting:
+            return GRACE_S
+        return 0.0 if self.proceeds else FREE_S
+
+    def _budget(self, required: RequiredWrites) -> WaitBudget:
+        """Returns a wait's budget. Reads that fail closed have a separate one for cookies."""
+        is_apart = self.is_cookie(required) and not self.proceeds
+        return self._shared.cookie_budget if is_apart else self._shared.budget
+
+
+def is_optional(required: RequiredWrites) -> bool:
+    """Returns whether this is a script's checkpoint, which the application has not asked for."""
+    return isinstance(required, CheckpointWrites) and required.cause is CheckpointCause.STARTUP
+
+
+def age_s(branch_ids: Iterable[str]) -> float:
+    """Returns the age of the youngest branch id, or 0 if an id contains no time.
+
+    The age depends on the writer's clock, so it may shorten a wait but is never evidence.
+    """
+    ulids = [horizon.split(one)[1] for one in branch_ids]
+    return clock.time() - horizon.time_ms(max(ulids)) / 1_000 if ulids and all(ulids) else 0.0
