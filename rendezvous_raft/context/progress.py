@@ -1,4 +1,9 @@
-"""The fields of a request in this process, and how they correspond to those of a context."""
+"""The fields of a request in this process, and how they correspond to those of a context.
+
+A request has one `Session` for each of its zones and fresh blocks, and all of them share one
+`Progress`. `learn_markers` and `fold` fill the fields from a context, and `lineage` does the
+reverse. A dictionary whose values are None serves as a set that keeps its order.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +29,15 @@ from rendezvous_raft.context.value import (
 from rendezvous_raft.system import clock
 
 REPLACED_MAX = 16
-"""Replaced markers that a context lists."""
+"""The most replaced markers that a context lists."""
 _NO_BRANCHES: frozenset[str] = frozenset()
 
 
 class Progress:
-    """What this process knows about a request. The lock protects the fields."""
+    """What this process knows about a request. The lock protects the fields.
+
+    A field without a description has one at the property of the same name in `Session`.
+    """
 
     __slots__ = (
         "__weakref__",
@@ -72,30 +80,35 @@ class Progress:
     )
 
     def __init__(self, *, is_new: bool) -> None:
-        # Reentrant: the garbage collector may end an abandoned block while this thread has it.
+        # The garbage collector may end an abandoned block while this thread holds the lock.
         self.lock = threading.RLock()
-        self.min_revision = 0
-        self.cluster_identity = ""
-        self.registrations: dict[str, int] = {}
-        """For each unacknowledged branch, the number of calls that may have registered it. The
-        branch does not exist only if all of them have definitely failed."""
+
+        # The request in this process
         self.is_new = is_new
         """Whether the request begins here, so that the context names all of its writes."""
         self.is_private = False
         """Whether nobody else can know the id of the request."""
-        self.deferred: dict[str, Callable[[], None]] | None = None
-        """What registers each marker, as long as nobody can ask a cluster. See `Session.defer`."""
+        self.began_s = clock.monotonic()
         self.has_writes = self.has_ended = False
-        self.begun: dict[str, None] | None = {}
-        """All branches that this process has begun, in order. None: the request knows of more."""
-        self.own: dict[str, None] = {}
-        """The unacknowledged branches that this process registers."""
+        self.paths: tuple[str, ...] = ()
+        self.task = ""
+        self.owner: Callable[[], Any] | None = None
+        """A weak reference to the `CallOwner` of its HTTP request, for nested applications."""
+        self.weak_sessions: dict[str | None, Any] | None = None
+        """The `WeakSession` of each zone. See `client/queue_budget.py`."""
+
+        # What its reads need
+        self.proceeds = False
+        self.reads: Any = None
+        self.exports = self.changes = 0
         self.earlier: Any = None
-        self.summarise: Callable[[Any, Sequence[str]], str] | None = None
-        self.summary = ""
-        """The latest branch that stands for others. See `client/_summary.py`."""
-        self.summarised = _NO_BRANCHES
-        """The branches for which it stands."""
+        """The `EarlierRequests` that the request follows, or None."""
+        self.lost_s: float | None = None
+        """When the request last received a context that was full or unreadable."""
+        self.is_damaged = False
+        """Whether such a context was unreadable or lost, and not only full."""
+
+        # Markers
         self.markers: dict[str, str] = {}
         """The origin of each marker that the request names. See `Lineage`."""
         self.unnamed: dict[str, None] = {}
@@ -108,26 +121,30 @@ class Progress:
         """The markers of the request's open transactions in this process."""
         self.callers_open: tuple[str, ...] = ()
         self.others_open = False
-        self.is_down: Callable[[], bool] | None = None
-        self.others_revision = 0
-        """The highest revision that did not come from the registration of its own markers."""
-        self.exports = self.changes = 0
-        self.proceeds = False
-        self.paths: tuple[str, ...] = ()
-        self.task = ""
-        self.began_s = clock.monotonic()
-        self.lost_s: float | None = None
-        """When the request last received a context that was full or unreadable."""
-        self.is_damaged = False
-        self.reads: Any = None
-        self.owner: Callable[[], Any] | None = None
-        """A weak reference to the `CallOwner` of its HTTP request, for nested applications."""
-        self.weak_sessions: dict[str | None, Any] | None = None
-        """What stands for each zone in the queues of the background. See
-        `client/queue_budget.py`."""
+
+        # Branches
+        self.registrations: dict[str, int] = {}
+        """For each unacknowledged branch, the number of calls that may have registered it. The
+        branch does not exist only if all of them have definitely failed."""
+        self.own: dict[str, None] = {}
+        """The unacknowledged branches that this process registers."""
+        self.begun: dict[str, None] | None = {}
+        """All branches that this process has begun, in order. None: the request knows of more."""
+        self.deferred: dict[str, Callable[[], None]] | None = None
+        """The function that registers each deferred marker. None: `Session.defer` is off."""
+        self.is_down: Callable[[], bool] | None = None  # See `Session.watch_cluster`.
+        self.summarise: Callable[[Any, Sequence[str]], str] | None = None
+        self.summary = ""
+        """The latest branch that stands for others. See `client/_summary.py`."""
+        self.summarised = _NO_BRANCHES
+        """The branches for which `summary` stands."""
+
+        # The revision
+        self.min_revision = self.others_revision = 0
+        self.cluster_identity = ""
 
     def fold(self, revision: int, cluster_identity: str) -> bool:
-        """Returns False if the revision belongs to another cluster than the context."""
+        """Raises the revisions. Returns False, and does not, for a revision of another cluster."""
         if not self.cluster_identity:
             self.cluster_identity = cluster_identity
         elif cluster_identity not in ("", self.cluster_identity):
@@ -161,12 +178,11 @@ class Progress:
         elif lineage and CUT_OFF in lineage.unnamed:
             self.lost_s = clock.monotonic()
         if lineage is None:
-            if context.min_revision > FIRST_REVISION:
+            if context.min_revision > FIRST_REVISION:  # The revision may cover any write.
                 self.unnamed[ANY_SERVICE] = None
         else:
             self.markers.update(lineage.markers)
-            if lineage.uncommitted is not None:
-                self.others_open = True
+            self.others_open |= lineage.uncommitted is not None
             if lineage.unnamed:
                 self.unnamed.update(dict.fromkeys(lineage.unnamed))
             if lineage.replaced:
@@ -178,23 +194,33 @@ class Progress:
                 continue
             if not is_placeholder(branch_id):
                 self.unnamed[service_of(branch_id)] = None
-            elif lineage is None:  # a lineage covers what a placeholder stands for
+            elif lineage is None:  # A lineage would name the writes behind the placeholder.
                 self.unnamed[ANY_SERVICE] = None
 
     def lineage(
         self, earlier: Sequence[Marker], requests: tuple[str, ...], *, others_open: bool
     ) -> Lineage | None:
-        """Returns None where readers would conclude the same from the other fields."""
-        has_only_read = self.min_revision > FIRST_REVISION and not self.unnamed
-        has_no_sign = self.min_revision <= FIRST_REVISION and not self.registrations
-        is_hidden = UNREPORTED in self.unnamed or (has_no_sign and ANY_SERVICE in self.unnamed)
-        if not (self.markers or earlier or requests or has_only_read or is_hidden):
+        """Returns the lineage for a context. None: a reader concludes the same without one.
+
+        Without a lineage, a reader assumes writes of any service if the revision is above the
+        first, and otherwise only those among the unacknowledged branches.
+
+        Args:
+            earlier: See `Lineage.earlier`.
+            requests: See `Lineage.earlier_requests`.
+            others_open: Whether others may have an open transaction with one of the markers.
+        """
+        has_revision = self.min_revision > FIRST_REVISION
+        would_assume_writes = has_revision and not self.unnamed
+        would_miss_writes = UNREPORTED in self.unnamed or (
+            ANY_SERVICE in self.unnamed and not (has_revision or self.registrations)
+        )
+        if not (self.markers or earlier or requests or would_assume_writes or would_miss_writes):
             return None
-        markers = tuple(self.markers.items())
         callers_open = () if self.has_ended else self.callers_open
         uncommitted = (*callers_open, *self.open) if self.open or others_open else None
         return Lineage(
-            markers,
+            tuple(self.markers.items()),
             tuple(self.unnamed),
             tuple(earlier),
             self.replaced,
