@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from functools import cache
 from typing import NamedTuple
 
-from chaos.model_check.disk import EMPTY_LOG, Log
+from chaos.benches.disk import EMPTY_LOG, Log
 from chaos.model_check.invariants import View, Violation, check_cluster
 from chaos.model_check.member import NEW_DIRECTORY, Event, Member, read_message
 from chaos.model_check.models import Model

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from itertools import combinations
 from typing import Any, NamedTuple
 
-from chaos.model_check.disk import Disk, Log
+from chaos.benches.disk import Disk, Log
 from rendezvous_raft.protocol.membership import Membership
 from rendezvous_raft.types import Role
 

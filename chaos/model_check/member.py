@@ -16,8 +16,8 @@ from typing import Any, cast
 
 import msgpack
 
+from chaos.benches.disk import Disk, Store
 from chaos.model_check import invariants
-from chaos.model_check.disk import Disk, Store
 from chaos.model_check.invariants import NO_HALT, View, Violation
 from chaos.model_check.models import Model
 from chaos.model_check.states import Layout, Numbering
