@@ -9,7 +9,7 @@ import re
 import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Literal
 
@@ -17,7 +17,7 @@ from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, MonitorSettings
 from rendezvous_raft.devcluster.node_process import NodeProcess, fetch_page
 from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies
-from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.errors import NoLeader, RendezvousError
 
 SERVICE = "posts"
 REGIONS = ("eu", "us")
@@ -25,6 +25,7 @@ REGIONS = ("eu", "us")
 NODE_REGIONS = (*REGIONS, "ap")
 NO_DISTANCE = RegionLatencies()
 PATIENCE_S = 30.0
+CALL_TIMEOUT_S = 3.0
 POLL_INTERVAL_S = 0.05
 
 
@@ -50,26 +51,54 @@ async def local_cluster(
             authorization=authorization or "off",
         )
         async with DevCluster(settings, report=lambda _event: None) as cluster:
-            await let_first_lead(cluster)
+            await let_lead(cluster, NODE_REGIONS[0])
             yield cluster
 
 
-async def let_first_lead(cluster: DevCluster) -> None:
-    """Blocks until all nodes name the first one as their leader."""
-    first = cluster.nodes[0]
+async def move_leader(cluster: DevCluster, region: str) -> DevNode:
+    """Moves the leadership to the first node of a region, and returns the leader.
 
-    async def leads() -> bool:
-        if await agreed_leader(cluster) == first:
-            return True
-        async with AsyncClient(cluster.endpoints, credentials=cluster.tls_files()) as client:
-            try:
-                await client.transfer_leadership(first.name)
-            except RendezvousError as error:
-                if not error.retryable:
-                    raise
-        return False
+    The leader is another node if the move has not succeeded within `PATIENCE_S`.
 
-    await until(leads, f"{first.name} did not become the leader")
+    Raises:
+        NoLeader: The cluster has no leader.
+    """
+    target, deadline_s = _first_node(cluster, region), time.monotonic() + PATIENCE_S
+    while (leader := await _leader(cluster)) != target and time.monotonic() < deadline_s:
+        if leader is not None:
+            async with AsyncClient(leader.grpc_address, credentials=cluster.tls_files()) as client:
+                with suppress(RendezvousError):  # The next attempt may find a new leader.
+                    await client.transfer_leadership(target.name, timeout=CALL_TIMEOUT_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
+    if leader is None:
+        raise NoLeader(f"the cluster elected no leader within {PATIENCE_S:g} s")
+    return leader
+
+
+async def let_lead(cluster: DevCluster, region: str) -> None:
+    """Calls `move_leader`, and raises `TimeoutError` unless all nodes then name that leader."""
+    await move_leader(cluster, region)
+    if await agreed_leader(cluster) != (target := _first_node(cluster, region)):
+        raise TimeoutError(f"{target.name} did not become the leader within {PATIENCE_S:g} s")
+
+
+def _first_node(cluster: DevCluster, region: str) -> DevNode:
+    return next(node for node in cluster.nodes if node.region == region)
+
+
+async def _leader(cluster: DevCluster) -> DevNode | None:
+    """Returns the node that says it is the leader, the one with the highest term if two do."""
+    by_term: dict[int, DevNode] = {}
+
+    async def ask(node: DevNode) -> None:
+        async with AsyncClient(node.grpc_address, credentials=cluster.tls_files()) as client:
+            with suppress(RendezvousError):  # A node that is down does not lead.
+                status = await client.cluster_status(timeout=CALL_TIMEOUT_S)
+                if status.leader == node.name:
+                    by_term[status.term] = node
+
+    await asyncio.gather(*map(ask, cluster.nodes))
+    return by_term[max(by_term)] if by_term else None
 
 
 async def restart(process: NodeProcess) -> None:

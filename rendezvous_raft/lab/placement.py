@@ -22,7 +22,7 @@ from rendezvous_raft.client import AsyncClient, MemberSpec
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
 from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies
 from rendezvous_raft.lab.capacity import Announce
-from rendezvous_raft.lab.local_cluster import SERVICE
+from rendezvous_raft.lab.local_cluster import SERVICE, let_lead
 from rendezvous_raft.lab.report import Panel, Report, Row
 
 REGIONS = ("eu", "us", "ap")
@@ -64,22 +64,16 @@ async def measure_placement(
             AsyncClient(cluster.endpoints) as client,
         ):
             first = {region: cluster.nodes[regions.index(region)] for region in regions}
-            await _lead(client, cluster.nodes[0])
+            await let_lead(cluster, voters[0])
             for node in cluster.nodes[len(voters) :]:
                 await _take_vote(client, node)
             for leader in dict.fromkeys(voters):
-                await _lead(client, first[leader])
+                await let_lead(cluster, leader)
                 rows = await asyncio.gather(*(_measure(node, count) for node in first.values()))
                 report.rows += ({"layout": name, "leader": leader, **row} for row in rows)
     label = "{layout}, led in {leader}, from {client}"
     report.panels.append(Panel("Registration", report.rows, "register_ms", label))
     return report
-
-
-async def _lead(client: AsyncClient, node: DevNode) -> None:
-    async with AsyncClient(node.grpc_address) as own:
-        if (await own.cluster_status()).leader != node.name:
-            await client.transfer_leadership(node.name)
 
 
 async def _take_vote(client: AsyncClient, node: DevNode) -> None:

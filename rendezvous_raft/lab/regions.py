@@ -32,7 +32,7 @@ from rendezvous_raft.lab.local_cluster import (
     NODE_REGIONS,
     SERVICE,
     agreed_leader,
-    let_first_lead,
+    let_lead,
     local_cluster,
     restart,
     until,
@@ -273,7 +273,7 @@ class _Nodes:
         return self._cluster.nodes.index(await agreed_leader(self._cluster))
 
     async def let_first_lead(self) -> None:
-        await let_first_lead(self._cluster)
+        await let_lead(self._cluster, self._cluster.nodes[0].region)
 
     async def restart_first(self) -> None:
         await restart(self._cluster.process(self._cluster.nodes[0].name))

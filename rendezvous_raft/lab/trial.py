@@ -11,7 +11,7 @@ import asyncio
 import enum
 import gc
 import time
-from collections.abc import AsyncIterator, Callable, Generator, Sequence
+from collections.abc import AsyncIterator, Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import (
     AbstractAsyncContextManager,
@@ -27,16 +27,16 @@ from pkgutil import resolve_name
 from typing import Protocol, Self
 
 from rendezvous_raft.client import AsyncClient
-from rendezvous_raft.client.results import ClusterDescription
 from rendezvous_raft.devcluster.cluster import (
     ClusterSettings,
     DevCluster,
     MonitorSettings,
     NodeEvent,
 )
-from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies
-from rendezvous_raft.errors import NoLeader, NotReady, RendezvousError
+from rendezvous_raft.devcluster.topology import RegionLatencies
+from rendezvous_raft.errors import NotReady
 from rendezvous_raft.lab.channels import CHANNELS, Channel, QueueChannel, RedisStreamChannel
+from rendezvous_raft.lab.local_cluster import move_leader
 from rendezvous_raft.lab.standalone import instrumented
 from rendezvous_raft.lab.stores.embedded import (
     EmbeddedStore,
@@ -67,9 +67,6 @@ STANDALONE_DATASTORES = ("redis", "postgres", "mysql", "mongodb")
 """Those whose instrumentor works without a cluster. Asking it would need its driver."""
 WARM_UP_TIMEOUT_S = 300.0
 """Longer than any replication lag that the command line accepts."""
-LEADER_MOVE_TIMEOUT_S = 20.0
-LEADER_CALL_TIMEOUT_S = 3.0
-LEADER_POLL_INTERVAL_S = 0.1
 TIMER_INTERVAL_S = 0.01
 THREADS_MAX = 64
 MONITOR_SYNC_TIMEOUT_S = 20.0
@@ -302,7 +299,7 @@ class Trial:
             self._clients[region] = client
             if not probes[region]:  # a second client would add threads to this process
                 await stack.enter_async_context(_monitoring(region, client, self.store))
-        self.leader_region = await move_leader(cluster.nodes, settings.writer_region)
+        self.leader_region = (await move_leader(cluster, settings.writer_region)).region
 
     async def _warm_up(self) -> None:
         """Writes one post that is not counted: the first one can be slow to reach a replica."""
@@ -402,57 +399,6 @@ async def _measure_timers(delays_s: list[float]) -> None:
         due_at_s = time.monotonic() + TIMER_INTERVAL_S
         await asyncio.sleep(TIMER_INTERVAL_S)
         delays_s.append(time.monotonic() - due_at_s)
-
-
-async def move_leader(nodes: Sequence[DevNode], region: str) -> str:
-    """Moves the leadership to a node of `region`, where the writers are.
-
-    Returns the region of the leader. It is another one if the move did not succeed within
-    `LEADER_MOVE_TIMEOUT_S`.
-
-    Raises:
-        NoLeader: The cluster has no leader.
-    """
-    deadline_s = time.monotonic() + LEADER_MOVE_TIMEOUT_S
-    target = next(node for node in nodes if node.region == region)
-    leader: DevNode | None = None
-    while time.monotonic() < deadline_s:
-        leader = await _leader(nodes)
-        if leader is not None and leader.region == region:
-            return region
-        if leader is not None:
-            await _transfer_leadership(leader, target.name)
-        await asyncio.sleep(LEADER_POLL_INTERVAL_S)
-    if leader is None:
-        raise NoLeader(f"the cluster elected no leader within {LEADER_MOVE_TIMEOUT_S:g} s")
-    return leader.region
-
-
-async def _leader(nodes: Sequence[DevNode]) -> DevNode | None:
-    """Returns the node that says it is the leader, the one with the highest term if two do."""
-    answers = await asyncio.gather(*(_status(node) for node in nodes))
-    leading = [
-        (answer.term, node)
-        for node, answer in zip(nodes, answers, strict=True)
-        if answer is not None and answer.leader == node.name
-    ]
-    return max(leading, key=lambda pair: pair[0])[1] if leading else None
-
-
-async def _status(node: DevNode) -> ClusterDescription | None:
-    async with AsyncClient(node.grpc_address) as client:
-        try:
-            return await client.cluster_status(timeout=LEADER_CALL_TIMEOUT_S)
-        except RendezvousError:
-            return None  # `move_leader` asks again
-
-
-async def _transfer_leadership(leader: DevNode, target: str) -> None:
-    async with AsyncClient(leader.grpc_address) as client:
-        try:
-            await client.transfer_leadership(target, timeout=LEADER_CALL_TIMEOUT_S)
-        except RendezvousError:
-            return  # `move_leader` tries again, perhaps with a new leader
 
 
 def make_channel(

@@ -9,12 +9,11 @@ from pathlib import Path
 
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
 from rendezvous_raft.devcluster.topology import RegionLatencies
-from rendezvous_raft.lab.local_cluster import until
+from rendezvous_raft.lab.local_cluster import move_leader, until
 from rendezvous_raft.lab.report import Report
 from rendezvous_raft.lab.social.figures import BASELINE, KILLED, NCC, RENDEZVOUS, Run, summarize
 from rendezvous_raft.lab.social.network import READY_TIMEOUT_S, SocialNetwork
 from rendezvous_raft.lab.stores.geo import GeoStoreError
-from rendezvous_raft.lab.trial import move_leader
 from rendezvous_raft.monitor.ports import ProbeError
 from rendezvous_raft.protocol.markers import MARKER_TABLE
 
@@ -69,7 +68,7 @@ async def measure_social(
 
 async def _measure(cluster: DevCluster, network: SocialNetwork, run: Run) -> None:
     """Runs one line at one rate, with the leader in the writer's region."""
-    if await move_leader(cluster.nodes, network.writer_region) != network.writer_region:
+    if (await move_leader(cluster, network.writer_region)).region != network.writer_region:
         run.errors.append("the leader could not be moved to the writer's region")
     warm_up = Run(RENDEZVOUS, run.rate, WARM_UP_POSTS, run.wait_for)
     await _Load(network, warm_up, f"before {run.line}").run()
