@@ -284,7 +284,7 @@ class LogReplicator:
             self._submit, limits=limits, clock=clock, why_waiting=self._why_nothing_is_sent
         )
         self._reads = ReadBarriers(
-            ask=lambda read_id: log.ask(self, read_id),
+            ask=self._ask,
             applied_index=lambda: self.applied,
             clock=clock,
             observer=SilentEngineObserver(),
@@ -337,6 +337,9 @@ class LogReplicator:
             return False
         commands = batch.commands()
         return self.log.send(self, encode_entry(self._origin, batch.sequence, commands))
+
+    def _ask(self, read_id: int) -> bool:
+        return self.log.ask(self, read_id)
 
     def _why_nothing_is_sent(self) -> errors.RendezvousError:
         if not self._is_running:

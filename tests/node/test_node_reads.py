@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Coroutine
 
 import pytest
@@ -156,8 +157,9 @@ async def test_every_read_is_as_fresh_as_asked_for(bench: NodeBench, freshness: 
     bench.opened(branch("b1", "eu"))
     bench.engine.lagging = True
     bench.elsewhere(bench.closing(close("b1", "eu")))
-    for call in every_read(bench, freshness):
-        assert isinstance(await failure_of(call), errors.DeadlineExceeded)
+    # The calls share one deadline, so they must run at the same time.
+    for error in await asyncio.gather(*map(failure_of, every_read(bench, freshness))):
+        assert isinstance(error, errors.DeadlineExceeded)
     calls = [await bench.blocked(call) for call in every_read(bench, freshness)]
     bench.engine.catch_up()
     for call in calls:
