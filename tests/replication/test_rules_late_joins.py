@@ -44,7 +44,7 @@ def member_c(bench: RaftBench, of: str = "a") -> MemberConfig:
 
 def directories_of_c(bench: RaftBench) -> list[int]:
     """Those that the log of `a` names, one after the other."""
-    memberships = [bench["a"].store.membership]
+    memberships = [bench["a"].store.written.first_membership]
     memberships += [
         decode_membership(payload[1:])
         for payload, _ in bench["a"].entries()

@@ -13,8 +13,9 @@ import pytest
 from contract_cluster import CLOCK
 from replicator_contract import branch
 
+from chaos.benches.disk import EMPTY_LOG, Disk
 from chaos.benches.fake_clock import FakeClock
-from chaos.benches.raft_bench import BenchDisk, BenchMember, BenchStore, RaftBench
+from chaos.benches.raft_bench import NO_MEMBERS, BenchMember, BenchStore, RaftBench
 from rendezvous_raft.core import snapshot
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.node.ports import ROWS_AT_ONCE
@@ -76,9 +77,8 @@ class Bench:
         self.here: Any = None
         """A snapshot that was received, and behind which no log could be begun."""
         self.full = False
-        entries = [(b"", index, 2) for index in range(2, last_index + 1)]
-        disk = BenchDisk(Birth(1), term=5, entries=entries, is_member=True, commit_index=3)
-        member = BenchMember(RaftBench(), "n1", BenchStore(disk))
+        disk = Disk(Birth(1), NO_MEMBERS, term=5, log=EMPTY_LOG + ((b"", 2),) * (last_index - 1))
+        member = BenchMember(RaftBench(), "n1", BenchStore(disk, commit_index=3, is_member=True))
         member.turn()
         member.halt, member.wake = self.halted.append, lambda: self.told.append("wake")
         member.links.send = lambda _, sent: self.answers.append((sent["offset"], sent["installed"]))
