@@ -33,8 +33,10 @@ SCOPES = (STORAGE, "")
 DRAIN_S = 30.0
 TRACE_POLL_S = 0.05
 FINAL_WAIT_S = 20.0
+"""The timeout of a final read, which `read_back` makes for each post after the faults."""
 SHORT_WAIT_S = 1.0
-"""For a post that has not arrived, and for all after the first one that was stuck."""
+"""The timeout of a final read that is expected to fail: either the replica lacks the post, or
+another final read has already timed out. A broken run then ends soon."""
 FINAL_WAITS_AT_ONCE = 200
 DATASTORE_ERRORS = (
     OSError,
@@ -46,22 +48,23 @@ DATASTORE_ERRORS = (
 
 
 class Users:
-    """The load of the workload. Faults use its records as their evidence."""
+    """Posts and reads as users would. A fault looks at these records to see what it has caused."""
 
     def __init__(self, network: SocialNetwork, history: History, traffic: asyncio.Event) -> None:
         self._traffic = traffic
         self.network = network
         self._history = history
         self.writes: list[Written] = []
-        """The posts whose request has ended, in this order."""
+        """The posts whose request has ended, in the order of their ends."""
         self.deliveries: list[Step] = []
-        """The messages whose post the reader has looked for, in this order."""
+        """The messages whose post the reader has looked for, the oldest first."""
         self.published_at_s: dict[str, float] = {}
         self.times_delivered: Counter[str] = Counter()
         self.in_flight: set[asyncio.Task[None]] = set()
         self._contexts: dict[str, str] = {}
         self._posts = 0
         self._is_stuck = False
+        """Whether a final read has timed out although the replica had the post."""
         self._arrived: set[str] = set()
 
     async def keep_posting(self, rng: random.Random) -> None:
@@ -80,8 +83,8 @@ class Users:
     async def keep_writing(self, writer: AsyncClient, reader: AsyncClient) -> None:
         """Writes posts without the services, and reads each at once, until it is cancelled.
 
-        The message of compose-post names the branch of its post itself. These readers have only the
-        context that the shim has left.
+        The service compose-post puts the branch of each post into its message. The readers here
+        get no such message, so they test whether the context alone is enough.
         """
         shim = AsyncSqlShim(writer, STORAGE, regions=self.network.store.regions)
 
@@ -109,7 +112,7 @@ class Users:
     ) -> str:
         """Writes a draft and then the post in a new request, and returns its context.
 
-        In a slow cluster, the second registration has to wait for the first.
+        The two writes test a slow cluster, in which the second registration waits for the first.
         """
         store = self.network.store
         primary = await asyncpg.connect(store.url(store.writer_region))
@@ -155,9 +158,9 @@ class Users:
         async with asyncio.timeout(2 * DRAIN_S):
             await self.network.store.write("last", b"", None)
             await self.network.store.wait_visible(self.network.reader_region, "last")
-        with suppress(TimeoutError):  # the final reads cover the posts that are left
+        with suppress(TimeoutError):  # The final reads cover the posts that are left.
             async with asyncio.timeout(DRAIN_S):
-                while self.published_at_s.keys() - self.times_delivered:  # noqa: ASYNC110 - a file
+                while self.published_at_s.keys() - self.times_delivered:  # noqa: ASYNC110 - polls
                     await asyncio.sleep(TRACE_POLL_S)
 
     async def read_back(self, client: AsyncClient) -> None:
@@ -168,10 +171,10 @@ class Users:
 
         async def read_some() -> None:
             for post_id, context in contexts:
-                is_due = post_id in arrived and not self._is_stuck
-                timeout_s = FINAL_WAIT_S if is_due else SHORT_WAIT_S
+                should_succeed = post_id in arrived and not self._is_stuck
+                timeout_s = FINAL_WAIT_S if should_succeed else SHORT_WAIT_S
                 granted = await self._read(client, post_id, context, timeout_s, final=True)
-                self._is_stuck |= is_due and not granted
+                self._is_stuck |= should_succeed and not granted
 
         await asyncio.gather(*(read_some() for _ in range(FINAL_WAITS_AT_ONCE)))
 
@@ -217,6 +220,7 @@ class Users:
             self._history.record(self.writes[-1])
 
     def _record(self) -> None:
+        """Takes the new steps from the services' trace, and adds the reads to the history."""
         for step in self.network.trace.read_new():
             post_id = step["post"]
             if step["step"] == "context":
@@ -242,7 +246,7 @@ class Users:
 
 async def _wait_for_closes(client: AsyncClient, timeout_s: float) -> None:
     """Blocks until the closes are committed. A release can grant a wait whose close is lost."""
-    with suppress(RequestExpired, RequestNotFound):  # such a request has nothing to close
+    with suppress(RequestExpired, RequestNotFound):  # Such a request has nothing to close.
         async with asyncio.timeout(timeout_s):
-            while (await client.check_request()).status is Status.OPEN:  # noqa: ASYNC110 - a node
+            while (await client.check_request()).status is Status.OPEN:  # noqa: ASYNC110 - polls
                 await asyncio.sleep(ROUND_PAUSE_S)

@@ -10,8 +10,11 @@ id that the first writer to a database saves beside the markers.
 
 Mistaking a lagging replica for another shard causes a stale read. The reverse only costs a wait. So
 either sign is enough. For example, a logical replica has its own system identifier, but has
-replicated the stored id, so it counts as lagging. The exception is another database under the same
-server name, which holds other data whatever its ids are, unless `is_copy` is set.
+replicated the stored id, so it counts as lagging.
+
+There is one exception. If the marker was written to another database of the same server, the reader
+has other data, and the stored ids do not matter: one database may have been cloned from the other.
+The exception does not apply to a reader's database that may be a logical replica (`is_copy`).
 """
 
 from __future__ import annotations
@@ -57,13 +60,12 @@ class DatabaseIdentity:
 
         `missing` maps branch ids to origins. `latest_horizon` is the time up to which writers may
         have deleted this server's markers, and `horizon.covered` selects the markers up to that
-        time. The result leaves out a later marker whose origin does not have the format of `text`,
-        such as an origin of the form `servers/database`.
+        time. A later marker gets no reason if its origin has another format than `text`.
         """
         absent = {
-            branch_id: self._compare(*parts)
+            branch_id: self._compare(*origin.split("."))
             for branch_id, origin in missing.items()
-            if "/" not in origin and len(parts := origin.split(".")) == 4
+            if _has_known_format(origin)
         }
         for branch_id in horizon.covered(missing, latest_horizon):
             is_own = absent.get(branch_id) is AbsenceReason.LAGGING
@@ -74,26 +76,37 @@ class DatabaseIdentity:
 
     def is_detached_from(self, origin: str) -> bool:
         """Returns whether this server cannot be a replica of the server that `origin` names."""
-        server, names = origin.partition(".")[2].partition(".")[0], set(map(_short, self.servers))
-        return bool(server and any(names)) and server not in names and not self.is_copy
+        server, names = origin.partition(".")[2].partition(".")[0], self._names()
+        both_have_names = bool(server and names)
+        return both_have_names and server not in names and not self.is_copy
+
+    def _names(self) -> set[str]:
+        """Returns the server's names in the form that an origin has."""
+        return {_short(one) for one in self.servers if one}
 
     def _compare(self, kind: str, server: str, database: str, stored: str) -> AbsenceReason:
         """Returns why this server lacks a marker, given the four parts of the marker's origin."""
         if kind != self.kind:
             return AbsenceReason.FOREIGN
-        is_same_database = database == _short(self.database)
-        names = {_short(one) for one in self.servers} - {""}
-        if server in names and (is_same_database or not self.is_copy):
-            return AbsenceReason.LAGGING if is_same_database else AbsenceReason.FOREIGN
+        is_same_database, names = database == _short(self.database), self._names()
+        if server in names and is_same_database:
+            return AbsenceReason.LAGGING
+        if server in names and not self.is_copy:  # This is the exception in the module's docstring.
+            return AbsenceReason.FOREIGN
         if stored and any(one.endswith(stored) for one in self.ids):
             return AbsenceReason.LAGGING
-        # Nothing has matched. That shows a difference only where both sides have a value.
-        differs = (server and names) or (stored and self.ids) or not is_same_database
-        if self.is_copy or not differs:
+        # Neither sign has matched. That shows a difference only where both sides have a value.
+        servers_differ, ids_differ = bool(server and names), bool(stored and self.ids)
+        if self.is_copy or (is_same_database and not (servers_differ or ids_differ)):
             return AbsenceReason.UNCLEAR
         # If only the stored ids differ, a flush of the primary may have replaced the id.
-        is_sure = (server and names) or not (is_same_database and self.may_lose_ids)
-        return AbsenceReason.FOREIGN if is_sure else AbsenceReason.PROBABLY_FOREIGN
+        may_be_flushed = self.may_lose_ids and is_same_database and not servers_differ
+        return AbsenceReason.PROBABLY_FOREIGN if may_be_flushed else AbsenceReason.FOREIGN
+
+
+def _has_known_format(origin: str) -> bool:
+    """Returns False for an origin in another format than `text`, such as `servers/database`."""
+    return "/" not in origin and origin.count(".") == 3
 
 
 def _short(name: str) -> str:

@@ -1,13 +1,15 @@
 """Fresh reads and fallbacks 300 ms from a real primary that asks for TLS and a password.
 
 A relay stands in for the distance. It delays all data, but not the handshake of TCP. The rules are
-the generated ones, and each test begins without a connection to the primary.
+those that `rendezvous init` generates. Each test begins without a connection to the primary, so
+the first read must also pay for the login.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 import pytest_asyncio
@@ -41,6 +43,7 @@ ONE_WAY_S = 0.15
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory):
+    """The paths of the authority's certificate, and of the servers' key with its certificate."""
     directory, authority = tmp_path_factory.mktemp("tls"), trustme.CA()
     authority.cert_pem.write_to_path(directory / "ca.pem")
     authority.issue_cert(LOOPBACK).private_key_and_cert_chain_pem.write_to_path(
@@ -49,48 +52,85 @@ def certificates(tmp_path_factory):
     return str(directory / "ca.pem"), str(directory / "own.pem")
 
 
+@pytest.fixture
+def costs(monkeypatch, caplog):
+    """`costs.counted` has the number of reads without evidence, by their reason."""
+    return Costs(monkeypatch, caplog)
+
+
 async def call(function, *arguments):
-    """Calls either kind of driver, and leaves the event loop free for the relay."""
+    """Calls a blocking or an asyncio driver, and leaves the event loop free for the relay."""
     return await resolved(await asyncio.to_thread(function, *arguments))
 
 
-@pytest.mark.parametrize("kind", [redis.Redis, redis.asyncio.Redis], ids=["blocking", "asyncio"])
-async def test_redis(kind, certificates, tmp_path_factory, monkeypatch, caplog):
-    (ca, own), (port,), costs = certificates, free_ports(1), Costs(monkeypatch, caplog)
-    tls = ["--tls-cert-file", own, "--tls-key-file", own, "--tls-ca-cert-file", ca]
-    tls += ["--tls-auth-clients", "no", "--repl-diskless-sync-delay", "0"]
+# Redis
+
+
+async def start_redis(stack, directory, certificates, options):
+    authority, own = certificates
+    tls = ["--tls-cert-file", own, "--tls-key-file", own, "--tls-ca-cert-file", authority]
+    common = ["--tls-auth-clients", "no", "--repl-diskless-sync-delay", "0"]
+    server = RedisServer(directory, options=[*tls, *common, *options.split()])
+    await server.start()
+    stack.push_async_callback(server.stop)
+    return server
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def redis_pair(certificates, tmp_path_factory):
+    """A primary and a replica in which `key` is "old". The relay leads to the primary."""
+    (tls_port,) = free_ports(1)
     async with AsyncExitStack() as stack:
-        link = DelayLink(target_host=LOOPBACK, target_port=port, one_way_s=0)
-        await stack.enter_async_context(link)
-        clients = []
-        for more in (
-            f"--tls-port {port} --user app on >any ~* +@all",
-            f"--tls-replication yes --replicaof {LOOPBACK} {link.port}",
-        ):
-            server = RedisServer(tmp_path_factory.mktemp("redis"), options=[*tls, *more.split()])
-            await server.start()
-            stack.push_async_callback(server.stop)
-            clients.append(stack.enter_context(redis.Redis(LOOPBACK, server.port)))
-        clients[0].set("key", "old")
-        await until(lambda: clients[1].get("key"), timeout_s=60)
+        relay = DelayLink(target_host=LOOPBACK, target_port=tls_port, one_way_s=0)
+        await stack.enter_async_context(relay)
+        options = f"--tls-port {tls_port} --user app on >any ~* +@all"
+        primary = await start_redis(stack, tmp_path_factory.mktemp("redis"), certificates, options)
+        options = f"--tls-replication yes --replicaof {LOOPBACK} {relay.port}"
+        replica = await start_redis(stack, tmp_path_factory.mktemp("redis"), certificates, options)
+        near_writer = stack.enter_context(redis.Redis(LOOPBACK, primary.port))
+        near_writer.set("key", "old")
+        with redis.Redis(LOOPBACK, replica.port) as reader:
+            await until(lambda: reader.get("key"), timeout_s=60)
+        relay.one_way_s = ONE_WAY_S
+        yield SimpleNamespace(relay=relay, near_writer=near_writer, replica_url=replica.url)
+
+
+@pytest.mark.parametrize("kind", [redis.Redis, redis.asyncio.Redis], ids=["blocking", "asyncio"])
+async def test_fresh_reads_of_redis_get_a_checkpoint_while_the_primary_answers(
+    kind, redis_pair, certificates, costs
+):
+    async def read_fresh():
+        with fresh():
+            return await call(replica.get, "key")
+
+    relay = redis_pair.relay
+    async with AsyncExitStack() as stack:
         rule = RedisRule(service="shop", **generated())
         stack.callback(RedisInstrumentor([rule], standalone=True).instrument().uninstrument)
-        _primary = kind.from_url(f"rediss://app:any@{link.address}?ssl_ca_certs={ca}")
-        replica, link.one_way_s = kind.from_url(server.url), ONE_WAY_S
+        # The application never uses this client. Rendezvous learns from it how to log in.
+        _primary = kind.from_url(f"rediss://app:any@{relay.address}?ssl_ca_certs={certificates[0]}")
+        replica = kind.from_url(redis_pair.replica_url)
         stack.push_async_callback(call, replica.connection_pool.disconnect)
-        clients[0].set("key", "new")
-        reads = (fresh()(call)(replica.get, "key") for _ in range(3))
-        assert (await asyncio.gather(*reads), costs.counted) == ([b"new"] * 3, {})
-        link.cut()
-        await fresh()(call)(replica.get, "key")
+
+        redis_pair.near_writer.set("key", "new")
+        assert await asyncio.gather(read_fresh(), read_fresh(), read_fresh()) == [b"new"] * 3
+        assert costs.counted == {}
+
+        relay.cut()
+        await read_fresh()
         assert costs.counted == {"no_checkpoint": 1}
 
 
+# MongoDB
+
+
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def members(certificates, tmp_path_factory):
-    store, (ca, own) = MongoDbStore(tmp_path_factory.mktemp("mongo"), one_way_s=0), certificates
+async def replica_set(certificates, tmp_path_factory):
+    """A primary in `eu` and a secondary in `us`. Its `link` is the relay before the primary."""
+    authority, own = certificates
+    store = MongoDbStore(tmp_path_factory.mktemp("mongo"), one_way_s=0)
     store.server_options = (
-        *("--tlsMode", "allowTLS", "--tlsCertificateKeyFile", own, "--tlsCAFile", ca),
+        *("--tlsMode", "allowTLS", "--tlsCertificateKeyFile", own, "--tlsCAFile", authority),
         "--tlsAllowConnectionsWithoutCertificates",
     )
     await store.start()
@@ -98,43 +138,66 @@ async def members(certificates, tmp_path_factory):
     await store.stop()
 
 
-@pytest.mark.parametrize("kind", [MongoClient, AsyncMongoClient])
-@pytest.mark.parametrize("cause", ["fresh", "context", "late login"])
-async def test_mongodb_with_a_stuck_secondary(
-    kind, cause, members, certificates, monkeypatch, caplog
-):
-    async def read():
-        with use_session(Session(writer.context)) if cause == "context" else fresh():
-            return await call(client.blog.items.find_one, document)
+@asynccontextmanager
+async def stuck_secondary(replica_set, kind, certificates):
+    """Stops the secondary's replication, and then inserts a document on the primary.
 
+    Yields a client that reads the secondary, the document, and the request that has written it.
+    """
     async with AsyncExitStack() as stack:
         primary, secondary = [
             await stack.enter_async_context(AsyncMongoClient(url, directConnection=True))
-            for url in (members.uri("eu"), members.admin_url("us"))
+            for url in (replica_set.uri("eu"), replica_set.admin_url("us"))
         ]
-        near = (await secondary.admin.command("hello"))["me"]
+        address = (await secondary.admin.command("hello"))["me"]
         await secondary.admin.command("fsync", lock=True)
         stack.push_async_callback(secondary.admin.command, "fsyncUnlock")
-        rule, costs = Rule(service="posts", **generated()), Costs(monkeypatch, caplog)
+
+        rule = Rule(service="posts", **generated())
         stack.callback(MongoDbInstrumentor([rule], standalone=True).instrument().uninstrument)
-        await primary.blog.items.insert_one(document := {})
-        with use_session(writer := new_request()):
+        document, writer = {}, new_request()
+        await primary.blog.items.insert_one(document)  # This adds the `_id`.
+        with use_session(writer):
             await checkpoint_async(primary.blog)
-        link = members.link
-        link.one_way_s = ONE_WAY_S
-        stack.callback(link.heal)
-        url = f"mongodb://app:any@{near}/blog?replicaSet=rendezvous&readPreference=secondary"
+
+        replica_set.link.one_way_s = ONE_WAY_S
+        stack.callback(replica_set.link.heal)
+        url = f"mongodb://app:any@{address}/blog?replicaSet=rendezvous&readPreference=secondary"
         client = kind(url, tlsCAFile=certificates[0])
         stack.push_async_callback(call, client.close)
-        if cause == "late login":
-            with suppress():
-                await call(client.blog.items.find_one)
-            await until(lambda: client.topology_description.has_writable_server(), timeout_s=60)
-            link.cut()
-            assert (await read(), costs.counted) == (None, {"no_checkpoint": 1})
-            link.heal()
-            pool = client._topology.get_server_by_address((LOOPBACK, link.port)).pool
-            await until(lambda: pool.conns, timeout_s=60)
-        else:
-            assert await asyncio.gather(read(), read(), read()) == [document] * 3
-            assert not costs.counted
+        yield client, document, writer
+
+
+@pytest.mark.parametrize("kind", [MongoClient, AsyncMongoClient])
+@pytest.mark.parametrize("cause", ["fresh", "context"])
+async def test_reads_of_a_stuck_secondary_fall_back_to_the_primary(
+    kind, cause, replica_set, certificates, costs
+):
+    async def read():
+        with fresh() if cause == "fresh" else use_session(Session(writer.context)):
+            return await call(client.blog.items.find_one, document)
+
+    async with stuck_secondary(replica_set, kind, certificates) as (client, document, writer):
+        assert await asyncio.gather(read(), read(), read()) == [document] * 3
+        assert costs.counted == {}
+
+
+@pytest.mark.parametrize("kind", [MongoClient, AsyncMongoClient])
+async def test_a_login_that_outlasts_its_read_leaves_a_connection_for_later_reads(
+    kind, replica_set, certificates, costs
+):
+    relay = replica_set.link
+    async with stuck_secondary(replica_set, kind, certificates) as (client, document, _):
+        with suppress():  # Let the client discover the primary, without logging in there.
+            await call(client.blog.items.find_one)
+        await until(lambda: client.topology_description.has_writable_server(), timeout_s=60)
+
+        relay.cut()
+        with fresh():
+            assert await call(client.blog.items.find_one, document) is None
+        assert costs.counted == {"no_checkpoint": 1}
+
+        relay.heal()
+        # pymongo has no public view of its pools.
+        pool = client._topology.get_server_by_address((LOOPBACK, relay.port)).pool
+        await until(lambda: pool.conns, timeout_s=60)

@@ -1,4 +1,8 @@
-"""Runs `steps.py` with each installed library, and says what its outcomes mean."""
+"""Runs a rehearsal with each installed library, and turns the outcomes into findings.
+
+In a rehearsal, a separate process (`steps.py`) writes and reads as an instrumented application
+would. A *mapper* is Django or SQLAlchemy, which calls a driver such as psycopg.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +30,12 @@ from rendezvous_raft.settings.inputs import PREFIX
 MAPPERS = ("django", "sqlalchemy")
 UNTRIED = "no library could be tried"
 SLACK_S = 30.0
-"""What a rehearsal may take for each server, beyond its waits."""
+"""The time that a rehearsal gets for each server, in addition to the timeouts of its steps. It
+covers the start of the process and the logins."""
 _WAITS_MAX = 5
-"""The steps for one replica that can each take the whole timeout."""
+"""How many steps for one replica can each use up the whole timeout."""
 _DJANGO_DRIVERS = ("psycopg", "psycopg2", "MySQLdb", "pymysql")
-"""In the order in which Django prefers them."""
+"""The drivers that Django can use, in the order in which it prefers them."""
 _SUCCESSES = {
     Step.WRITE: "wrote a marker on {}",
     Step.MARKER_CHECK: "the marker is on {}, and reads there wait for a missing one",
@@ -40,7 +45,9 @@ _SUCCESSES = {
 
 
 def rehearse(table: str, rule: Rule, servers: Sequence[Server], timeout_s: float) -> list[Finding]:
-    """Returns what an application gets. It writes markers, so call `Trial.check_primary` first.
+    """Returns findings that say how well a rule protects an application's reads.
+
+    The rehearsal writes markers, so call `Trial.check_primary` first.
 
     Args:
         table: The table of the rule in its file, such as `postgres`.
@@ -69,31 +76,32 @@ def rehearse(table: str, rule: Rule, servers: Sequence[Server], timeout_s: float
 
 
 def _with_each_library(table: str, script: Script) -> Iterator[tuple[str, list[Outcome]]]:
-    """Tries each driver below each of its mappers, or else alone."""
+    """Tries each driver through each mapper that can use it. If none connects, tries it alone."""
     database = DATABASES[script.kind]
     drivers = list(filter(_loads, database.drivers))
     mappers = list(filter(find_spec, MAPPERS)) if database.has_tables else []
-    of_django = next((one for one in _DJANGO_DRIVERS if one in drivers), None)
+    django_driver = next((one for one in _DJANGO_DRIVERS if one in drivers), None)
+    hooks_drivers = table != "sqlalchemy"  # A `[[sqlalchemy]]` rule covers only SQLAlchemy.
     for driver in drivers:
-        needs_run = hooks_drivers = table != "sqlalchemy"
+        has_connected = False
         for mapper in mappers:
-            if mapper == "sqlalchemy" or (hooks_drivers and driver == of_django):
+            if mapper == "sqlalchemy" or (hooks_drivers and driver == django_driver):
                 outcomes = _run(script._replace(driver=driver, mapper=mapper))
-                needs_run &= outcomes[0].step is Step.CONNECT
+                has_connected |= outcomes[0].step is not Step.CONNECT
                 yield f"{mapper}+{database.drivers[driver]}", outcomes
-        if needs_run:
+        if hooks_drivers and not has_connected:
             yield database.drivers[driver], _run(script._replace(driver=driver))
 
 
 def _loads(module: str) -> bool:
     try:
         return import_module(module).__name__ == module  # PyMySQL can pose as MySQLdb
-    except ImportError:  # also psycopg without libpq
+    except ImportError:  # psycopg also raises it if libpq is missing.
         return False
 
 
 def _run(script: Script) -> list[Outcome]:
-    """Runs the steps in a new process. The passwords are in its input: arguments are public."""
+    """Runs the steps in a new process. The URLs go to its input, because `ps` shows arguments."""
     limit_s = len(script.urls) * (SLACK_S + _WAITS_MAX * script.timeout_s)
     environ = {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
     try:
@@ -120,10 +128,11 @@ def _run(script: Script) -> list[Outcome]:
 
 
 def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s: float) -> Finding:
+    """Says what the outcome of one step means for an application, and what the user can do."""
     step, number, verdict, cause = outcome
     server, service = servers[number], rule.service
-    is_shared = any(one.name == server.name and one.user != server.user for one in servers)
-    name = display_name(server) + (f" as {server.user}" if is_shared else "")
+    has_other_user = any(one.name == server.name and one.user != server.user for one in servers)
+    name = display_name(server) + (f" as {server.user}" if has_other_user else "")
     ending = "may be stale, and increments rendezvous_reads_without_evidence_total"
     if rule.on_timeout == "raise":
         ending = "raises, unless [[receive]] lets it proceed"
