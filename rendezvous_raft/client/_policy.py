@@ -14,7 +14,8 @@ returns the next one, which begins after `pause_s`, or raises the error for the 
    reads, which any node can serve, and after `Overloaded`, which calls for a pause.
 5. A retry after a definite error takes a token from the client's budget; an empty budget ends the
    call. Retries after an indefinite error are free: the caller must know whether a write happened,
-   and the pauses limit the load. So are those of the background, whose queue limits the load.
+   and the pauses limit the load. Retries of background registrations are free too, because their
+   queue limits the load.
 6. After an attempt of a write with an unknown outcome, the call can only succeed or end with an
    unknown outcome, because the first attempt may have changed something.
 7. Reads and calls that block avoid a node that is cut off from its cluster; see `_rerouting.py`.
@@ -46,10 +47,11 @@ if TYPE_CHECKING:
 
 PATIENCE_S_MIN = 0.1
 PATIENCE_S_MAX = 2.0
-"""How long a wait that cannot be rerouted stays on its node doubles from the first value to the
-second."""
+"""A wait that cannot be rerouted stays on its node for a time. With each attempt, that time doubles
+from `PATIENCE_S_MIN` up to this value."""
 MAP_KEY = "rendezvous-shard-map-bin"
-"""Trailing metadata of a unary write: the map, which a stream has in its responses."""
+"""The trailing metadata in which a unary write returns the shard map. A stream has the map in its
+responses."""
 ANY = ""
 """Stands for a shard in a call that concerns several. Every node passes it on to the others."""
 OUTAGE_ROUNDS = 2
@@ -227,10 +229,10 @@ class Retries:
     ) -> None:
         self.policy = policy
         self.endpoints = Endpoints(endpoints, policy)
-        """What reads and streams know of the endpoints."""
+        """The failures of the endpoints, as reads and streams have seen them."""
         self.write_endpoints = Endpoints(endpoints, policy)
-        """What writes know of them. A node without a leader serves many reads, so a successful read
-        must not send the next write there."""
+        """The failures of the endpoints, as writes have seen them. A node without a leader serves
+        many reads, so a successful read must not send the next write there."""
         self.rerouting: Rerouting | None = None
         """None until a node has lacked a leader."""
         self.budget = RetryBudget(policy)
@@ -266,7 +268,7 @@ class Retries:
         elif self.rerouting is not None and _is_fault_of_endpoint(error):
             self.rerouting.failed(name)
         if sends_back(error):
-            self.endpoints.succeeded(name)  # it may be the only one that answers
+            self.endpoints.succeeded(name)  # The node may be the only one that answers.
         else:
             self._endpoints_for(kind).note(name, error, now)
 
@@ -299,7 +301,7 @@ class Retries:
         """
         endpoints = self._endpoints_for(kind)
         self.note(kind, failed.endpoint, error, now)
-        if sends_back(error) and now < deadline:  # the patience of the attempt replaces a pause
+        if sends_back(error) and now < deadline:  # The node has kept the call, so do not pause.
             deadline = self._attempt_deadline(now, deadline, blocked_until)
             endpoint = (
                 self.rerouting.around(failed.endpoint, now) if self.rerouting else failed.endpoint

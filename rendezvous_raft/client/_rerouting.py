@@ -7,8 +7,7 @@ release the wait, and an attempt at a silent endpoint would use up the wait's ti
 So a wait is only rerouted to a *healthy* endpoint: one that has proved that it has a leader. Until
 there is one, the wait returns to its node, which sends it back after a growing time. Meanwhile the
 client sends health checks, which ask all endpoints for a linearizable read. These checks also show
-when
-the near node has recovered.
+when the near node has recovered.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ import math
 from collections.abc import Sequence
 
 HEALTH_CHECK_INTERVAL_S = 2.0
-"""Least time between two rounds of health checks."""
+"""The shortest time between two rounds of health checks."""
 MEMORY_S = 30.0
 """How long a node counts as cut off after it has last said so."""
 
@@ -41,7 +40,7 @@ class Rerouting:
 
     def lacks_leader(self, name: str, now: float) -> None:
         """Notes that a node has no leader."""
-        if not self.cut_off_at:  # no health check has run since the last fault
+        if not self.cut_off_at:  # Health checks run only during a fault, so drop old results.
             known = self._healthy_at.copy().items()
             self._healthy_at = {
                 one: at for one, at in known if now - at < 2 * HEALTH_CHECK_INTERVAL_S
@@ -59,8 +58,11 @@ class Rerouting:
         self._healthy_at.pop(name, None)
 
     def around(self, name: str, now: float) -> str:
-        """Returns the nearest healthy endpoint if this node is cut off. Without one, the node."""
-        if self._last_refusal(name, now) == -math.inf:
+        """Returns the nearest healthy endpoint in place of a node that is cut off.
+
+        Returns the node itself if it is not cut off, or if no endpoint is healthy.
+        """
+        if not self._is_cut_off(name, now):
             return name
         return next((one for one in self._names if one in self._healthy_at), name)
 
@@ -75,12 +77,16 @@ class Rerouting:
         """Returns the endpoints to which the caller must send health checks now."""
         if len(self._names) == 1 or now < self._checked_at + HEALTH_CHECK_INTERVAL_S:
             return ()
-        if all(self._last_refusal(name, now) == -math.inf for name in self._names):
+        if not any(self._is_cut_off(name, now) for name in self._names):
             self.cut_off_at.clear()
             return ()
         self._checked_at = now
         return self._names
 
+    def _is_cut_off(self, name: str, now: float) -> bool:
+        return self._last_refusal(name, now) > -math.inf
+
     def _last_refusal(self, name: str, now: float) -> float:
+        """Returns when a node has last reported no leader, or -inf if not within `MEMORY_S`."""
         at = self.cut_off_at.get(name, -math.inf)
         return at if now - at < MEMORY_S else -math.inf

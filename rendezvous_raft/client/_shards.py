@@ -54,14 +54,16 @@ class Router:
 
     def reported(self, endpoint: str, message: bytes) -> None:
         """Takes the serialized map from an answer. Empty: the node knows no shards."""
-        # A new cluster may have the address of a retired shard, so only the home shard can end all.
+        # Only the home shard can say that there are no shards. At the address of another shard, an
+        # unrelated cluster may have started after that shard was retired.
         if message != self._reported and (message or endpoint in self.home.endpoints.names):
             self.learn(ShardMap.from_message(types.ShardMap.FromString(message)))
             self._reported = message
 
     def learn(self, found: ShardMap) -> None:
         """Keeps a map unless it is older. An empty one always counts: the cluster may be new."""
-        if found.version == self.map.version or 0 < found.version < self.map.version:
+        is_older = 0 < found.version < self.map.version
+        if is_older or found.version == self.map.version:
             return
         endpoints = {
             shard.name: (*self._nearest_first(shard), *self._fallback)
@@ -73,8 +75,10 @@ class Router:
         retries = {}
         for name, addresses in endpoints.items():
             known, names = self._retries.get(name), tuple(dict.fromkeys(addresses))
-            is_same = known and known.endpoints.names == names
-            retries[name] = known if known and is_same else self._new_retries(names)
+            if known and known.endpoints.names == names:  # Keep what is known about failures.
+                retries[name] = known
+            else:
+                retries[name] = self._new_retries(names)
         self._retries, self._active = retries, tuple(shard.name for shard in found.active)
         self.map, self._reported = found, None
 
@@ -108,7 +112,7 @@ class Router:
                 router.retries_of(name).write_endpoints.have_all_failed(since)
                 for router in (self, *others)
             )
-            if not (is_down and candidates):
+            if not is_down or not candidates:  # If all shards are down, the last one serves.
                 return request_id_in(name, ulid)
 
 

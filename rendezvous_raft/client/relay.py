@@ -56,25 +56,26 @@ METHODS: dict[str, _messages.Method[Any, Any]] = {
     for method in (*vars(_messages).values(), *vars(_admin).values())
     if isinstance(method, _messages.Method)
 }
-"""By their names in the protos."""
+"""The methods of the API, by their names in the protos. They return their answers unconverted."""
 ANSWER_S = 0.5
-"""A call stops waiting for a hand-over so long before its deadline, so that it gets the cause."""
+"""How long before its deadline a call stops waiting for a hand-over. The caller then gets the cause
+in time, and not a timeout."""
 
 
 class OneRound(Retries):
     """Tries each endpoint once. Only a call whose attempts time out continues to its deadline."""
 
     def __init__(self, endpoints: Sequence[str], *, awaits_hand_over: bool = False) -> None:
-        """With `awaits_hand_over`, so does a call for a shard that is being handed over."""
+        """With `awaits_hand_over`, a call also continues while its shard is being handed over."""
         super().__init__(endpoints, RetryPolicy(), chance=secrets.SystemRandom().random)
         self._awaits_hand_over = awaits_hand_over
 
     def _pause_s(self, rounds: int, error: RendezvousError, left_s: float) -> float:
         pause_s = super()._pause_s(rounds, error, left_s)
-        is_slow = isinstance(error, DeadlineExceeded | Disconnected | ProposalTimeout)
+        continues = isinstance(error, DeadlineExceeded | Disconnected | ProposalTimeout)
         if self._awaits_hand_over and isinstance(error, WrongShard):
-            is_slow = pause_s + ANSWER_S < left_s
-        return pause_s if is_slow else math.inf
+            continues = pause_s + ANSWER_S < left_s
+        return pause_s if continues else math.inf
 
 
 class Relay(AsyncClient):
@@ -82,7 +83,7 @@ class Relay(AsyncClient):
 
     Args:
         router: Knows the endpoints. All relays of a process share it.
-        credentials: Those of this process. None: plain text.
+        credentials: The TLS files of this process. None: the relay uses no TLS.
         metadata: Tells the nodes who the caller is.
     """
 

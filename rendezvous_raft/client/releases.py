@@ -42,7 +42,7 @@ class Releases:
         self._routes = client._routes  # noqa: SLF001 - this is a part of the client
         self._new_retries = new_retries
         self._own: WeakKeyDictionary[Retries, Retries] = WeakKeyDictionary()
-        """For the retry state of each shard, the one that only releases use."""
+        """Maps the client's retry state of each shard to the separate state of the releases."""
 
     async def send(self, closes: Sequence[CloseSpec], *, timeout_s: float) -> Sequence[CloseResult]:
         """Sends closes of one shard as a release. Raises the errors of `close_branches`."""
@@ -59,20 +59,20 @@ class Releases:
     ) -> pb.CloseBranchesResponse:
         """Sends a release to the first endpoint of `usual` that answers."""
         call = _ReleaseCall(_RELEASE, request, timeout_s)
-        call.own_routes = Routes(self._beside(usual), "")
+        call.own_routes = Routes(self._own_retries(usual), "")
         return await self._client._call(call)  # noqa: SLF001
 
     def are_closes_diverted(self, request_id: str) -> bool:
         """Returns whether the closes of a request may avoid the nearest node that answers."""
         usual, now = self._routes.retries_of_request(request_id), clock.monotonic()
-        nearest = self._beside(usual).write_endpoints.in_service(now)[0]
-        return (
-            usual.write_endpoints.in_service(now)[0] != nearest
-            or usual.write_endpoints.have_all_failed(now)
-            or (usual.rerouting is not None and usual.rerouting.around(nearest, now) != nearest)
-        )
+        nearest = self._own_retries(usual).write_endpoints.in_service(now)[0]
+        endpoints, rerouting = usual.write_endpoints, usual.rerouting
+        if endpoints.in_service(now)[0] != nearest or endpoints.have_all_failed(now):
+            return True
+        return rerouting is not None and rerouting.around(nearest, now) != nearest
 
-    def _beside(self, usual: Retries) -> Retries:
+    def _own_retries(self, usual: Retries) -> Retries:
+        """Returns the record of failed endpoints that releases use in place of `usual`."""
         if (own := self._own.get(usual)) is None:
             own = self._own[usual] = self._new_retries(usual.endpoints.names)
         return own

@@ -126,7 +126,8 @@ class Instrumentor(Patcher):
         """
         if self.reader.observes:
             # An `Always` hook also runs outside of requests, so its wrapper must keep that type.
-            hook = (Always if isinstance(hook, Always) else partial)(_without_refusals, hook)
+            kind = Always if isinstance(hook, Always) else partial
+            hook = kind(_without_refusals, hook)
         return super()._patch(original, hook, patches)
 
     @classmethod

@@ -235,15 +235,12 @@ class BrowserCookie:
             return []
         end = set_cookie.index(";")
         token, attributes = set_cookie[len(NAME) + 1 : end], set_cookie[end:]
-        private = [("cache-control", "private")] * (sharing is Sharing.POSSIBLE)
+        private = [("cache-control", "private")] if sharing is Sharing.POSSIBLE else []
         space = space_beside(own) - (size_of(private) if private else 0)
         token_space = space - len(f"{TOKEN_HEADER}: \r\n")
         sent = self._shortened(token, token_space)[0] if has_token else token
-        as_token = (
-            [(TOKEN_HEADER, sent)]
-            if sent and (has_token or len(sent) <= UNASKED_TOKEN_BYTES_MAX)
-            else []
-        )
+        may_send_token = has_token or len(sent) <= UNASKED_TOKEN_BYTES_MAX
+        as_token = [(TOKEN_HEADER, sent)] if sent and may_send_token else []
         jar_space = (request or RequestSize()).space_for_cookies(own, _names(self.secret))
         # A caller without cookies may need either, so it gets the token if a cookie fits beside it.
         keeps_token = has_token or (

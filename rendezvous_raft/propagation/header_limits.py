@@ -89,7 +89,8 @@ def combined(
     A single cookie must then appear twice, which changes nothing for a browser. Without space for
     that, it comes last, because a wrapper that builds a dictionary keeps the last header.
     """
-    if not (added and (indexes := _cookie_indexes(own)) and _cookie_indexes(added)):
+    indexes = _cookie_indexes(own) if added else []
+    if not (indexes and _cookie_indexes(added)):  # At most one side sets a cookie.
         return [*own, *added]
     last = indexes[-1]
     space = min(space_beside(own) - size_of(added), REPEATED_BYTES_MAX)

@@ -95,15 +95,11 @@ class ContextMiddleware(NestableMiddleware[WSGIApplication]):
             call.hold.wait()
         # Lists and real files stay unwrapped, so that the server can use their length or
         # `sendfile`. No application code runs while they are sent, so the request can end now.
-        is_wrapped = isinstance(file_wrapper, type) and isinstance(body, file_wrapper)
-        if (
-            isinstance(body, (list, tuple, bytes))
-            or (is_wrapped and not _is_computed(getattr(body, "filelike", None)))
-            or (files and any(body is one for one in files))
-        ):
+        if isinstance(body, (list, tuple, bytes)) or _is_real_file(body, file_wrapper, files):
             _end(call.session)
             return body
-        return (_SizedBody if hasattr(body, "__len__") else _Body)(body, request, call)
+        wrap = _SizedBody if hasattr(body, "__len__") else _Body
+        return wrap(body, request, call)
 
 
 def _describe(environ: WSGIEnvironment) -> CallDetails:
@@ -140,6 +136,16 @@ def _write_after(
 def _end(session: Session | None) -> None:
     if session is not None:
         session.end()
+
+
+def _is_real_file(body: object, file_wrapper: object, files: list[object]) -> bool:
+    """Returns whether the body is a file from `wsgi.file_wrapper` that runs no application code.
+
+    If that wrapper is not a class, `_wrap_file` has collected such files in `files`.
+    """
+    if isinstance(file_wrapper, type) and isinstance(body, file_wrapper):
+        return not _is_computed(getattr(body, "filelike", None))
+    return any(body is one for one in files)
 
 
 def _wrap_file(

@@ -27,18 +27,18 @@ from rendezvous_raft.protocol.markers import BRANCHES_PER_ITEM_MAX, MARKER_TTL_S
 from rendezvous_raft.system import clock
 
 ATTEMPTS_MAX = 10
-"""Attempts of one write while other writers change the same item."""
+"""The most attempts of one write while other writers change the same item."""
 INSTRUMENTED_ATTEMPTS_MAX = 100
-"""The same for an application that expects no conflicts."""
+"""The most attempts of an instrumented write, whose application expects no conflicts."""
 CONFLICT_PAUSE_MAX_S = 0.050
 UNKNOWN = "The data may be written. To repeat the write, make the same call with branch_id={!r}."
 REGISTRATION_MAX_S = 120
 """A branch that the cluster does not know may still be registered until it is this old."""
 UNKNOWN_KEPT_MAX = 4
-"""Older branches that the cluster does not know, and that stay in a list if there is room. Their
-writers may have died before the registration, and a late reader then needs the entry."""
+"""The most old entries that a list keeps although the cluster does not know their branches. A
+writer may have died before the registration, and a late reader then needs the entry."""
 INSTRUMENTED_BRANCHES_MAX = 256
-"""Open branches that an instrumented write keeps in a list: about 20 KB."""
+"""The most open branches that an instrumented write keeps in a list. They take about 20 KB."""
 PRUNING_S = 0.5
 """After this time, an instrumented write asks the cluster about no more branches."""
 PRUNING_PAUSE_S = 10.0
@@ -174,10 +174,11 @@ class Pruner:
         return kept
 
     def _ask_briefly(self, branches: list[ListedBranch]) -> dict[ListedBranch, bool | None]:
+        """Returns the results of `_ask` for as many branches as `PRUNING_S` allows."""
         is_open: dict[ListedBranch, bool | None] = {}
         deadline = clock.monotonic() + PRUNING_S
         for entry in branches:
-            if not self._paused_until <= clock.monotonic() < deadline:
+            if (now := clock.monotonic()) < self._paused_until or now >= deadline:
                 break
             try:
                 is_open[entry] = _ask(self._client, entry, PRUNING_S)
@@ -185,7 +186,7 @@ class Pruner:
                 _log.warning("Lists of branches grow until the cluster answers: %s", error)
                 self._paused_until = clock.monotonic() + PRUNING_PAUSE_S
             if list(is_open.values()).count(True) > 1:
-                break  # the writes of an item arrive in order, so the later ones are open too
+                break  # The writes of an item arrive in order, so the later ones are open too.
         return is_open
 
 
@@ -217,6 +218,7 @@ def _prune(
 
 
 def _is_open(entry: ListedBranch, request: RequestDescription) -> bool | None:
+    """Returns what `_ask` does. A branch that may be on a further page counts as open."""
     if entry.branch_id in request.missing_branches:
         return None
     is_listed = any(branch.branch_id == entry.branch_id for branch in request.branches)
@@ -224,7 +226,7 @@ def _is_open(entry: ListedBranch, request: RequestDescription) -> bool | None:
 
 
 def _fits(branches: list[ListedBranch], length_max: int, bytes_max: int | None) -> bool:
-    if len(branches) == 1:  # a shorter list is impossible, so the datastore decides
+    if len(branches) == 1:  # A shorter list is impossible, so the datastore decides.
         return True
     return len(branches) <= length_max and (bytes_max is None or _size_bytes(branches) <= bytes_max)
 

@@ -1,4 +1,4 @@
-"""Prepares the conditions and updates of an application, so that a shim can add its own. Pure.
+"""Prepares the conditions and updates of an application, so that a shim can add its own.
 
 DynamoDB refuses redundant parentheses, two changes of one attribute, and a request that has both
 expressions and the legacy parameters `Expected` or `AttributeUpdates`.
@@ -14,7 +14,8 @@ from typing import Any
 Options = dict[str, Any]
 
 EMPTY_LIST = ":rv_empty"
-"""The only value that `modernize` makes itself, as a value of Python."""
+"""The placeholder of the only value that `modernize` adds. That value is always a Python list, even
+if the other values are in DynamoDB's format."""
 _LEGACY = {"Expected", "ConditionalOperator", "AttributeUpdates"}
 _COMPARISONS = {
     "EQ": "{} = {}",
@@ -36,17 +37,19 @@ _ASSIGNMENT = re.compile(r"(?<![#:.\w])(#?\w+)\s*=\s*(:\w+)")
 
 
 def enclose(condition: str) -> str:
-    """Returns a condition in one pair of parentheses. Expressions have no literals to skip."""
+    """Returns a condition in exactly one pair of parentheses."""
     text = condition.strip()
+    # An expression has no string literals, so each parenthesis counts.
     depths = list(accumulate((letter == "(") - (letter == ")") for letter in text))
-    return text if text.startswith("(") and all(depths[:-1]) else f"({text})"
+    is_enclosed = text.startswith("(") and all(depths[:-1])
+    return text if is_enclosed else f"({text})"
 
 
 def assign(expression: str, options: Options, placeholders: Mapping[str, str]) -> Options:
     """Returns the options of an update that also sets attributes to the values of placeholders.
 
-    An application that writes back all attributes that it has read sets them too. Its assignments
-    then get the new values.
+    An application that writes back all attributes that it has read sets them too. DynamoDB refuses
+    a second assignment, so the application's own assignments get the new values.
     """
     names = options.get("ExpressionAttributeNames", {})
     missing = dict(placeholders)
@@ -64,7 +67,7 @@ def assign(expression: str, options: Options, placeholders: Mapping[str, str]) -
         extended, count = _SET.subn(f"SET {change},", expression, count=1)
         expression = extended if count else f"SET {change} {expression}"
     used = re.findall(r":\w+", f"{expression} {options.get('ConditionExpression')}")
-    unused = replaced.difference(used)  # DynamoDB refuses them
+    unused = replaced.difference(used)  # DynamoDB refuses values that no expression uses.
     values = options.get("ExpressionAttributeValues", {})
     return {
         **options,
@@ -139,12 +142,15 @@ class _Translation:
         value = self._value(given)
         if action == "PUT":
             return "SET", f"{name} = {value}"
-        if action == "ADD" and ("L" in given if self._is_raw else isinstance(given, list | tuple)):
+        if action == "ADD" and self._is_list(given):
             self.values[EMPTY_LIST] = []
             return "SET", f"{name} = list_append(if_not_exists({name}, {EMPTY_LIST}), {value})"
         if action not in {"ADD", "DELETE"}:
             raise ValueError(f"unknown action {action}")
         return action, f"{name} {value}"
+
+    def _is_list(self, value: Any) -> bool:
+        return "L" in value if self._is_raw else isinstance(value, list | tuple)
 
     def _name(self, name: str) -> str:
         placeholder = f"#rv_{len(self.names)}"

@@ -1,4 +1,7 @@
-"""What the shims and the instrumentation know about all drivers of SQL. Loads no client."""
+"""Facts about the SQL drivers that both the shims and the instrumentation need.
+
+The module imports neither a driver nor the client of a cluster.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ ROLLED_BACK_BY_MYSQL = {1213, 3101}
 UNKNOWN_TO_POSTGRES = ("08", "40003", "57P", "58", "XX")
 """Prefixes of errors that can end a connection after its COMMIT took effect."""
 PROXIES_MAX = 8
-"""Tracers around one connection."""
+"""The most proxies of tracers that `unwrapped` removes from one connection."""
 
 MISSING_TABLE = (
     f"The table {MARKER_TABLE} must be in the schema of your data. Create it with: rendezvous"
@@ -37,8 +40,8 @@ def packages_of(connection: object) -> set[str]:
 
 
 def of_this_thread(connection: Any) -> Any:
-    """Returns what stands behind an object that threads share, but that differs in each thread."""
-    if hasattr(connection, "registry") and "sqlalchemy" in packages_of(connection):  # scoped
+    """Returns the current thread's object behind a `scoped_session` or Django's `connection`."""
+    if hasattr(connection, "registry") and "sqlalchemy" in packages_of(connection):
         return connection.registry()
     if type(unwrapped(connection)).__module__ == "django.utils.connection":
         from django.db import connections  # noqa: PLC0415 - the application has it

@@ -71,7 +71,7 @@ IsRejected = Callable[[Any], bool]
 asyncio, the error can also be a `CancelledError`."""
 
 REJECTED_MAX = 1_000
-"""Rejected writes that a tracker remembers."""
+"""The most rejected writes that a tracker remembers."""
 
 _ids = IdFactory(now_ms=clock.time_ms)
 
@@ -92,7 +92,7 @@ class _Writes:
         self.layout = Layout(layout)
         """See `WriteTracker`."""
         self.service = service
-        """The service whose branches the writes are."""
+        """The service to which the branches of the writes belong."""
         self._regions, self._tag = regions, tag
         self._rejected: deque[str] = deque(maxlen=REJECTED_MAX)
         """The branches of rejected writes. They are closed, so a repetition needs another one."""
@@ -101,14 +101,15 @@ class _Writes:
         self, is_rejected: IsRejected, branch_id: str | None, locator: bytes = b""
     ) -> OwnWrite:
         """Begins to register a branch of the current request. Every write of a shim starts here."""
-        request_id, session = find_request(None)  # raises the explanation if there is none
+        request_id, session = find_request(None)  # It raises if there is no request.
         assert session is not None  # noqa: S101 - for the type checker
-        if branch_id is not None or type(locator) is not bytes:  # the background could only log it
+        # Check the caller's values here, because the background registration could only log errors.
+        if branch_id is not None or type(locator) is not bytes:
             given = {"branch_id": branch_id or None, "locator": locator or b""}
             argument_types.check(_Writes._own_write, given)
         if branch_id is not None and branch_id in self._rejected:
-            branch_id = None
-        if branch_id is not None:
+            branch_id = None  # That branch is closed, so the write needs a new one.
+        if branch_id is not None:  # The caller repeats a write.
             is_rejected = _is_never_rejected
         branch_id = branch_id or with_hint(_ids.branch_id(self.service), request_id)
         if is_compat := self.layout.is_compat:
@@ -120,7 +121,7 @@ class _Writes:
                     " of the request. Nothing was written. Use a shorter request id or service",
                 )
         spec = BranchSpec(self.service, self._regions, branch_id, self._tag, locator=locator)
-        is_confirmed = is_compat or is_confirming()  # Readers of the original have no context.
+        is_confirmed = is_compat or is_confirming()  # See `layout` in `WriteTracker`.
         registration = Registration(self._client, session, spec, is_urgent=is_confirmed)
         return OwnWrite(registration, is_rejected, self._forget, is_confirmed=is_confirmed)
 
@@ -136,10 +137,11 @@ def _is_never_rejected(_: object) -> bool:
 
 
 class OwnWrite:
-    """A block in which a shim calls the driver, and the application has no code.
+    """A block around one call that a shim makes to the driver, without any application code.
 
-    It costs a fraction of `track` and `suppress`, which matters with a datastore as fast as Redis.
-    After the block, the shim confirms the registration if `is_confirmed`.
+    It does the work of `track` and `suppress` at a fraction of their cost, which matters with a
+    datastore as fast as Redis. After the block, the shim confirms the registration if
+    `is_confirmed`.
     """
 
     __slots__ = ("_forget", "_is_rejected", "_token", "is_confirmed", "registration")

@@ -455,8 +455,9 @@ class Call:
         if own is not None and own.name:
             tracked.prepared = None  # another transaction may get the same name
         # A transaction also belongs to the request that commits it, such as that of a coordinator.
-        is_new = is_commit and session is not None and not (own and own.belongs_to(session))
-        if session and is_new and (rules := self._owner.select(tracked.address.server)):
+        if session is None or not is_commit or (own and own.belongs_to(session)):
+            return
+        if rules := self._owner.select(tracked.address.server):
             internal = self._internal
             access = await internal.catalog.access_of(statements.UNKNOWN, rules, internal.ask)
             if access.written:
@@ -488,7 +489,8 @@ class Call:
                 writes = [*tracked.writes.values(), *tracked.due]
                 tracked.writes, tracked.due = {}, []
                 tracked.roll_back(writes)
-        if tracked.due and self._internal.is_free() and (not state.is_open or state.is_pristine):
+        is_between_transactions = not state.is_open or state.is_pristine
+        if tracked.due and is_between_transactions and self._internal.is_free():
             await self._mark_afterwards()
         unclear = tracked.writes.values() if state.may_have_committed else ()
         for write in (*tracked.due, *unclear):

@@ -146,11 +146,12 @@ def _wait_at_barrier(_: object, original: Hook, barrier: Any, **options: Any) ->
     """Gives all end contexts of a group to its last task, which sends the group's callbacks."""
     key = f"{barrier.key}@{jobs.AT_END}"
     with jobs.bookkeeping():
-        is_left = _leave_end(barrier, key)
+        has_left_end = _leave_end(barrier, key)
         has_passed = original(barrier, **options)
-        # Only the last task passes the barrier. None tells it that the end contexts are unknown.
-        for text in (_ends_at(barrier, key) if is_left else [None]) if has_passed else ():
-            jobs.learn_end(key, text)
+        if has_passed:  # Only the last task passes the barrier.
+            # None tells the task that the end contexts are unknown.
+            for text in _ends_at(barrier, key) if has_left_end else [None]:
+                jobs.learn_end(key, text)
     return has_passed
 
 

@@ -91,7 +91,8 @@ def fields_to_send(previous: Fields | None = None, *, blocks_loop: bool = True) 
     """
     session, kept = current_session(), own_fields(previous or {})
     other = _context_in(kept)
-    if session is None or (session.is_lasting and other is None and kept.get(CONTEXT)):
+    is_damaged = other is None and kept.get(CONTEXT)
+    if session is None or (session.is_lasting and is_damaged):
         return kept  # A worker that queues a task again must not hide its damaged context.
     if other is not None and other.request_id == session.request_id:
         other = None
@@ -240,7 +241,10 @@ def _await_registrations(session: Session) -> None:
         is_retry = relies_on_others and _outage.patience_s(session) == RETRY_S
         timeout_s = RETRY_S if is_retry else RESULT_DELAY_S_MAX
         wait_until(lambda: not session.is_registering or session.is_cluster_down, timeout_s)
-        (_outage.begin if session.is_registering else _outage.end)(session)
+        if session.is_registering:
+            _outage.begin(session)
+        else:
+            _outage.end(session)
     if session.is_registering:
         report_lost_end()
 

@@ -108,10 +108,11 @@ def _note_factory(owner: SqlInstrumentor, database: Any) -> None:
     with suppress(Exception):  # tidy: allow swallowing: it must not fail the application's call
         if link := link_to(database.connection, owner.libraries):
             known = _factory_of(database.alias) if database.alias in connections else None
-            is_known = known is not None and known.settings is database.settings_dict
+            if known is None or known.settings is not database.settings_dict:
+                known = _Database(database)  # The application has made this wrapper itself.
             # The factory enters the connection in `made_by`, which maps connections to factories.
             # The server is then remembered as a possible primary.
-            (known if known and is_known else _Database(database)).note(link)
+            known.note(link)
             owner.primaries.note(link)
 
 
@@ -124,13 +125,9 @@ def _execute(
     database = cursor.db
     if database.vendor in _VENDORS and database.connection not in made_by:
         _note_factory(owner, database)
-    # If one `CursorWrapper` wraps another, this hook runs again for the inner one, which has the
-    # driver's cursor. Only that call may fall back.
     if (
         may_fall_back(owner, database.connection)
-        and isinstance(sql, str)
-        and not (database.needs_rollback or isinstance(cursor.cursor, CursorWrapper))
-        and not getattr(cursor.cursor, "closed", False)
+        and _suits_fallback(cursor, sql)
         and (link := link_to(database.connection, owner.libraries))
     ):
         fallback = FallbackRead(owner, link, sql)
@@ -143,6 +140,14 @@ def _execute(
             # `...` means that the driver's `execute` has returned its own cursor.
             return cursor.cursor if result.returned is ... else result.returned
     return original(cursor, sql, params, *rest)
+
+
+def _suits_fallback(cursor: Any, sql: Any) -> bool:
+    """Returns whether a statement is text, and would go straight to a working driver's cursor."""
+    # If one `CursorWrapper` wraps another, the hook runs again for the inner one.
+    is_outer_wrapper = isinstance(cursor.cursor, CursorWrapper)
+    must_fail = cursor.db.needs_rollback or getattr(cursor.cursor, "closed", False)
+    return isinstance(sql, str) and not (is_outer_wrapper or must_fail)
 
 
 def _send(cursor: Any, arguments: tuple[Any, ...], primary: Link) -> QueryResult:

@@ -262,7 +262,7 @@ class InternalStatements:
     async def _ask_for_facts(self, query: str) -> Rows | None:
         """Runs a query for the facts. A refused query is skipped later, if it has a substitute."""
         has_substitute = query in self.dialect.facts[:-1]
-        return await (self.ask_if_allowed if has_substitute else self.ask)(query)
+        return await (self.ask_if_allowed(query) if has_substitute else self.ask(query))
 
     async def _isolation(self) -> str:
         """Returns the transaction's isolation level in lower case, or "" if it is unknown."""

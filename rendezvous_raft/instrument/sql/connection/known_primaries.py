@@ -67,10 +67,10 @@ class KnownPrimaries:
     configured: Callable[[], Iterable[Factory]]
     """Returns the databases and engines of the application, the most likely primary first."""
     chosen: dict[tuple[Address, str], tuple[Target, float]] = field(default_factory=dict)
-    """By replica and service: where checkpoints go, and until when."""
+    """For each replica and service: the server that gets the checkpoints, and until when."""
     independent_until_s: dict[str, float] = field(default_factory=dict)
-    """By the identity of a MySQL server: until when it is known to follow no other server. That
-    halves the round trips of a fresh read on a primary."""
+    """For the identity of each MySQL server: until when the server is known to follow no other.
+    That knowledge halves the round trips of a fresh read on a primary."""
     named: dict[tuple[Address, str], NamedPrimary] = field(default_factory=dict)
     """By replica and service: the state of the primary that the rule's `pairs` names."""
     with_replicas: set[str] = field(default_factory=set)

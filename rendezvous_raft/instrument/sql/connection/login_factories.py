@@ -40,8 +40,8 @@ from rendezvous_raft.tracking.blocks import suppress
 
 DRIVERS = ("psycopg", "psycopg2", "asyncpg", "pymysql", "MySQLdb")
 CALLS_MAX = 32
-"""The unfinished calls of one factory. Nothing can end a call that has no time limit, so this
-bounds the threads that a dead server ties up."""
+"""The most unfinished logins of one factory. Nothing can end a login that has no time limit, so
+this bounds the threads that a dead server ties up."""
 _ENCRYPTION = (
     *("sslmode", "sslrootcert", "sslcrl", "sslcrldir", "ssl_min_protocol_version"),
     *("channel_binding", "gssencmode"),
@@ -66,16 +66,16 @@ class Factory(ABC):
     """Whether the factory calls a function without arguments, such as an engine's `creator`. Its
     server is then unknown until it has connected, and it cannot connect to any other server."""
     is_usable = True
-    """False: it shares its connections with the application, or their driver has no adapter."""
+    """False if the application also uses the connections, or if their driver has no adapter."""
 
     @property
     @abstractmethod
     def user(self) -> str:
-        """The name with which it logs in. Empty: not known."""
+        """The name with which the factory logs in. Empty: not known."""
 
     @abstractmethod
     def addresses(self) -> list[Address]:
-        """Returns where it connects to. PostgreSQL allows several servers."""
+        """Returns the factory's own servers. PostgreSQL allows several."""
 
     @abstractmethod
     def open(self, address: Address | None) -> AbstractAsyncContextManager[Link]:
@@ -123,7 +123,7 @@ class MapperFactory(Factory):
     def __init__(self, *, is_mysql: bool, is_async: bool) -> None:
         self.is_mysql, self.is_async = is_mysql, is_async
         self.reached: Address | None = None
-        """Where its last connection has gone. Code of the application can override its options."""
+        """The address of the last connection. The application's code may override the options."""
         self._calls: list[None] = []
         """One entry for each unfinished call. Threads can append and pop without a lock."""
 
@@ -141,7 +141,7 @@ class MapperFactory(Factory):
         return self.reached.user if self.reached else str(self.options().get("user") or "")
 
     def note(self, link: Link) -> None:
-        """Notes a connection that it has made to its own server."""
+        """Notes a connection that the factory has made to its own server."""
         made_by[link.connection], self.reached = self, link.address()
 
     def addresses(self) -> list[Address]:
@@ -156,9 +156,7 @@ class MapperFactory(Factory):
     async def open(self, address: Address | None) -> AsyncGenerator[Link]:
         """Opens a connection. Raises `UnsuitableFactory`, or any error of the application."""
         own, *others = self.addresses()
-        is_own = address is None or (
-            not others and address[:2] == own[:2] and own.database in {"", address.database}
-        )
+        is_own = address is None or (not others and _is_same_database(address, own))
         if self.is_opaque and not is_own:
             raise UnsuitableFactory("the engine's creator cannot connect to another server")
         # Connect twice the first time, to find out whether the function always returns the same
@@ -173,11 +171,7 @@ class MapperFactory(Factory):
             reached = link.address()
             if is_own:
                 self.note(link)
-            # The application's code may have ignored the requested database or server.
-            if address is not None and (
-                (address.database and reached.database not in {"", address.database})
-                or (not others and address[:2] != own[:2] == reached[:2])
-            ):
+            if address is not None and _has_ignored(address, reached, None if others else own):
                 raise UnsuitableFactory("the application's code has connected to another database")
             await link.use_autocommit()
             yield link
@@ -203,8 +197,9 @@ class MapperFactory(Factory):
 def factories_of(link: Link, address: Address) -> list[Factory]:
     """Returns the factories that can use a connection's login on another server, the best first."""
     own = made_by.get(link.of_driver().connection)
-    can_redirect = own is not None and own.is_usable and not own.is_opaque
-    return [*([own] if own and can_redirect else []), RepeatedCall(link, address)]
+    if own is None or own.is_opaque or not own.is_usable:
+        return [RepeatedCall(link, address)]
+    return [own, RepeatedCall(link, address)]
 
 
 def reopener(link: Link) -> Reopen:
@@ -251,16 +246,31 @@ def addresses_in(options: Mapping[str, Any], *, is_mysql: bool) -> Iterator[Addr
     known = options if is_mysql else ChainMap(dict(options), os.environ)
 
     def first(*names: str) -> list[str]:
+        """Returns the value of the first option that is set. It may list several servers."""
         value = next(filter(None, map(known.get, names)), "")
         return list(map(str, value)) if isinstance(value, list | tuple) else str(value).split(",")
 
     database = ",".join(first("dbname", "database", "db", "PGDATABASE"))
     hosts = first("unix_socket", "host", "hostaddr", "PGHOST")
     encryption = urlencode({name: options[name] for name in _ENCRYPTION if options.get(name)})
+    default_port = 3306 if is_mysql else 5432
     for host, port in zip(hosts, cycle(first("port", "PGPORT"))):
-        yield Address(
-            host, int(port) if port.isdigit() else 3306 if is_mysql else 5432, database, encryption
-        )
+        yield Address(host, int(port) if port.isdigit() else default_port, database, encryption)
+
+
+def _is_same_database(wanted: Address, own: Address) -> bool:
+    """Compares host, port and database. A factory that names no database matches any."""
+    return wanted[:2] == own[:2] and own.database in {"", wanted.database}
+
+
+def _has_ignored(wanted: Address, reached: Address, own: Address | None) -> bool:
+    """Returns whether the application's code has ignored the requested database or server.
+
+    `own` is the factory's own server, or None if the factory has several.
+    """
+    is_other_database = bool(wanted.database) and reached.database not in {"", wanted.database}
+    stayed_at_own_server = own is not None and reached[:2] == own[:2] != wanted[:2]
+    return is_other_database or stayed_at_own_server
 
 
 @asynccontextmanager

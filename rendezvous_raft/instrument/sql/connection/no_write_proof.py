@@ -78,12 +78,12 @@ class PossibleWrite:
     async def prepare(self, internal: InternalStatements, *, is_pooled: bool) -> None:
         """Gathers what `is_refuted` needs from before the statement."""
         statement, is_mysql = self._statement, internal.dialect.is_mysql
-        is_plain = statement.only_kind in {Kind.QUERY, Kind.CHANGE}
-        is_plain |= statement.is_temporary
+        is_plain = statement.only_kind in {Kind.QUERY, Kind.CHANGE} or statement.is_temporary
         self._runs_code = not is_plain or await internal.catalog.runs_code(statement, internal.ask)
         # A pooler may switch server connections between transactions, and each has its own
         # counters.
-        if is_mysql and self._runs_code and (self._state.is_open or not is_pooled):
+        keeps_connection = self._state.is_open or not is_pooled
+        if is_mysql and self._runs_code and keeps_connection:
             self._counters = await internal.ask(_MYSQL_COUNTERS)
 
     async def is_refuted(self, internal: InternalStatements) -> bool:
@@ -92,18 +92,24 @@ class PossibleWrite:
             return await self._is_refuted_by_postgres(internal)
         if self._runs_code:
             return bool(self._counters) and self._counters == await internal.ask(_MYSQL_COUNTERS)
+        # Without a routine, the statement had only the user's own privileges.
         grants = [_GRANT.match(row[0]) for row in await internal.ask("SHOW GRANTS") or ()]
         return bool(grants) and not any(one and _MYSQL_WRITES.search(one[1]) for one in grants)
 
     async def _is_refuted_by_postgres(self, internal: InternalStatements) -> bool:
         if not (rows := await internal.ask(_POSTGRES)):
             return False
-        has_written, is_writable, has_tables, has_other_ways = (one == "1" for one in rows[0])
+        has_written, is_writable, may_change_table, has_other_ways = (one == "1" for one in rows[0])
         state, statement = self._state, self._statement
-        is_same = state.is_open and state.snapshot is self._transaction
-        if is_same and not (has_written or self._is_lazy or state.may_have_committed):
+        # The first proof: all of the statement has run in this transaction, which has not written.
+        is_same_transaction = state.is_open and state.snapshot is self._transaction
+        has_run_here = is_same_transaction and not (self._is_lazy or state.may_have_committed)
+        if has_run_here and not has_written:
             return True
+        # The second proof: the transaction is read-only, and the statement cannot have left it.
         if not is_writable and statement.only_kind in {Kind.QUERY, Kind.CHANGE}:
             return True
+        # The third proof: the role has no privilege with which the statement could have written.
         needs_no_table = any(name.startswith(_WITHOUT_TABLES) for name in statement.calls)
-        return not (has_tables or needs_no_table or (self._runs_code and has_other_ways))
+        routine_may_write = self._runs_code and has_other_ways
+        return not (may_change_table or needs_no_table or routine_may_write)

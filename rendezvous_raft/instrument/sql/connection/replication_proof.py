@@ -325,13 +325,13 @@ def allowed_by_pairs(
     if not (of_replica := lineage(replica)):
         return list(servers)
     is_strict = is_mysql and any(is_named(rule, primary=one, replica=replica) for one in servers)
-    # A server passes if its lineage meets the replica's, or if no pair names the server and MySQL's
-    # exception does not apply.
-    return [
-        one
-        for one in servers
-        if of_replica & (of_server := lineage(one)) or not (of_server or is_strict)
-    ]
+
+    def is_allowed(server: Address) -> bool:
+        if of_server := lineage(server):
+            return not of_server.isdisjoint(of_replica)
+        return not is_strict  # No pair names the server.
+
+    return list(filter(is_allowed, servers))
 
 
 def _pairs_of(rule: Rule) -> list[list[str]]:
@@ -455,8 +455,9 @@ class _MysqlReplica(Replica):
                 )
         applied = _applied(self._variables)
         has_other_feed = _is_on(self._variables, "innodb_read_only", "wsrep_on")  # Aurora, Galera
-        if server_gtids and not (applied or self._sources or self._is_running or has_other_feed):
-            raise NotItsPrimary(_OTHER_HISTORY)  # It has never replicated, as a restored dump.
+        has_replicated = applied or self._sources or self._is_running or has_other_feed
+        if server_gtids and not has_replicated:
+            raise NotItsPrimary(_OTHER_HISTORY)  # The replica may be a restored dump.
         from_server = [one for one in applied if not uuid and one.endswith(f"-{server_id}")]
         # The replica must have no transaction that the server lacks. If SHOW REPLICA STATUS has
         # named the server, only the transactions with its MariaDB `server_id` are compared.

@@ -108,7 +108,7 @@ class TrackedConnection:
         if session is None or session.unprotected:
             return False
         seen, changes = self.peer.seen, session.changes
-        last = seen.settled_for
+        last = seen.settled_for  # The cache has a weak reference to a session, and its `changes`.
         if last and last[1] == changes and last[0]() is session and not two_phase.pending:
             return True
         # `is_idle`: no read of this request has anything to wait for, on any connection.
@@ -137,10 +137,10 @@ class TrackedConnection:
         Most queries can, because they need neither the wait nor the marker that a `Call` adds.
         """
         state = self.state
-        if self.rules is None or state.is_open or state.isolation or self.writes or self.due:
-            return False
         # `for_next` holds what MySQL's SET TRANSACTION has chosen for the next transaction.
-        if state.for_next or self.may_be_alias:
+        has_transaction = state.is_open or state.isolation or state.for_next
+        knows_rules = self.rules is not None and not self.may_be_alias
+        if has_transaction or self.writes or self.due or not knows_rules:
             return False
         statement = statements.describe(text, is_mysql=is_mysql)
         return statement.is_plain_query and self.is_settled(owner)

@@ -145,12 +145,11 @@ class TransactionState:
         is_chain = kinds[1:] == (Kind.BEGIN,) and kinds[0] in _ENDS
         kind = kinds[0] if is_chain else statement.only_kind
         in_transaction = was_open or not had_autocommit
-        is_refused = error is not None and _is_refusal(error)
         if status is Status.LOST:
             is_undone = in_transaction and set(kinds) <= {*_WITHIN_TRANSACTION, Kind.ROLLBACK}
             self.is_open = False
             return self._end(WriteOutcome.ROLLED_BACK if is_undone else WriteOutcome.UNCLEAR)
-        if status in {Status.READY, Status.BUSY}:
+        if status in {Status.READY, Status.BUSY}:  # The driver does not say whether one is open.
             ends = self._infer(statement, kind, error, has_autocommit=has_autocommit)
             # Turning autocommit on commits the open transaction.
             ends |= has_autocommit and not had_autocommit
@@ -166,12 +165,7 @@ class TransactionState:
             self.may_have_committed |= kind is None and Kind.COMMIT in kinds
         outcome = WriteOutcome.PENDING
         if ends:
-            if kind is None or kind is Kind.UNKNOWN or (error is not None and not is_refused):
-                outcome = WriteOutcome.UNCLEAR
-            elif is_refused or self._has_failed or kind in {Kind.ROLLBACK, Kind.ROLLBACK_PREPARED}:
-                outcome = WriteOutcome.ROLLED_BACK
-            else:
-                outcome = WriteOutcome.COMMITTED
+            outcome = self._outcome_of(kind, error)
             # In MySQL, SET TRANSACTION comes before BEGIN, so its level must survive the reset.
             isolation = self.isolation if kinds[-1] is Kind.BEGIN else ""
             outcome, self.isolation = self._end(outcome), isolation
@@ -179,6 +173,16 @@ class TransactionState:
         if self._is_mysql and (self.for_next or "transaction" in statement.words):
             self._note_characteristics(statement, error)
         return outcome
+
+    def _outcome_of(self, kind: Kind | None, error: BaseException | None) -> WriteOutcome:
+        """Returns what has become of the writes in a call that has ended the transaction."""
+        is_refused = error is not None and _is_refusal(error)
+        has_unclear_error = error is not None and not is_refused
+        if kind is None or kind is Kind.UNKNOWN or has_unclear_error:
+            return WriteOutcome.UNCLEAR
+        if is_refused or self._has_failed or kind in {Kind.ROLLBACK, Kind.ROLLBACK_PREPARED}:
+            return WriteOutcome.ROLLED_BACK
+        return WriteOutcome.COMMITTED
 
     def _has_no_table(self, statement: Statement) -> bool:
         """Returns whether this is a MySQL query without a table, which begins no transaction."""
@@ -194,6 +198,7 @@ class TransactionState:
     ) -> bool:
         """Infers the state where the driver reports none. Returns whether the transaction ends."""
         kinds, code = set(statement.kinds), error and error_code(error)
+        # These kinds of statements end an open transaction, and these leave it as it is.
         ending, continuing = _ENDS, _WITHIN_TRANSACTION
         if self._is_mysql:
             ending = _ENDS | {Kind.BEGIN, Kind.DEFINITION, Kind.LOCK_TABLES}
@@ -227,9 +232,9 @@ class TransactionState:
         """
         kinds = statement.kinds
         # In PostgreSQL, the statements before a BEGIN in one call join its transaction.
-        is_first = self._is_mysql or len(kinds) == 1 or kinds[-2] in _ENDS
-        self.is_pristine = self.is_open and is_new and is_first and kinds[-1] is Kind.BEGIN
-        self.is_pristine &= "xa" not in statement.words
+        begin_is_first = self._is_mysql or len(kinds) == 1 or kinds[-2] in _ENDS
+        has_only_begun = kinds[-1] is Kind.BEGIN and begin_is_first and "xa" not in statement.words
+        self.is_pristine = self.is_open and is_new and has_only_begun
         if self.is_open and self.takes_snapshot(statement):
             self.note_snapshot()
         elif self.is_open and "snapshot" in statement.words:
@@ -259,7 +264,7 @@ class TransactionState:
                 elif word in words:
                     self.for_next[setting] = choice
         elif kind is Kind.SETTING or (kind is Kind.QUERY and not statement.reads):
-            return  # it begins no transaction
+            return  # The statement begins no transaction.
         elif error is None or error_code(error) not in MYSQL_EARLY_ERRORS:
             self.for_next = {}
 

@@ -80,7 +80,8 @@ async def _is_opaque(internal: InternalStatements, definition: str, depth: int) 
     if definition == _TABLE:
         return False
     text = bytes.fromhex(definition).decode(errors="replace")
-    if not (text and depth) or _has_call(text) or _has_unquoted_source(text):
+    is_hidden, is_too_deep = not text, depth == 0
+    if is_hidden or is_too_deep or _has_call(text) or _has_unquoted_source(text):
         return True
     if await internal.catalog.runs_code(statements.describe(text, is_mysql=True), internal.ask):
         return True

@@ -163,9 +163,9 @@ def choose(
     if is_paused:
         return PoolChoice.WAIT if alike else PoolChoice.GIVE_UP, None
     is_known_ample = is_ample(new.budget, now_s) and any(one.is_admitted for one in alike)
-    if (alike and not is_known_ample and waited_s < SHARING_S) or (
-        any(one.is_in_upkeep for one in alike) and waited_s < STALLED_S
-    ):
+    should_share = alike and not is_known_ample and waited_s < SHARING_S
+    is_free_soon = any(one.is_in_upkeep for one in alike) and waited_s < STALLED_S
+    if should_share or is_free_soon:
         return PoolChoice.WAIT, None
     may_add = _may_add(new, slots, now_s)
     # Replace an idle connection of another kind if the process may add none, or has enough.
