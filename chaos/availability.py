@@ -30,7 +30,8 @@ from chaos.starvation import Span, Spans
 from chaos.waits import utc
 
 LIMIT_S = 10.0
-"""Time for an election, for two attempts of 3 s at a node that is silent, and for their pauses."""
+"""How long a caller may go unserved. The time allows for an election, for two attempts of 3 s at a
+silent node, and for their pauses."""
 PROMPT_S = 0.5
 """A write that takes longer has waited for more than loopback and working disks. With distance,
 the longest round trip comes on top."""
@@ -72,6 +73,7 @@ class Availability:
                 self._judge_registrations(event)
 
     def _judge_progress(self, events: Sequence[Event], probes: list[history.Probed]) -> None:
+        """Looks for "no progress" in the calls and the reads, and for "slow majority"."""
         excused = self._excused(lambda fault: not fault.keeps_majority)
         reads: defaultdict[str, list[_Sample]] = defaultdict(list)
         for e in events:
@@ -81,7 +83,7 @@ class Availability:
                 self._limit("no progress", text, [(e.called_s, e.at_s)], excused)
             elif isinstance(e, history.Read) and e.copies and not e.final:
                 samples = reads[e.store]
-                if samples and samples[-1][1] < e.called_s:  # perhaps nobody waited in between
+                if samples and samples[-1][1] < e.called_s:  # Nobody may have waited in between.
                     samples.append((e.called_s, e.called_s, True))
                 samples.append((e.at_s, e.at_s, e.granted))
         for store, samples in reads.items():
@@ -99,7 +101,10 @@ class Availability:
     def _judge_truth(
         self, node: str, writes: list[_Sample], signals: list[history.Signalled]
     ) -> None:
+        """Compares what one signal has said about a node with the writes through that node."""
+
         def during(spans: Iterable[Span], excused: Spans) -> Iterator[tuple[float, list[_Sample]]]:
+            """Yields the start and the signals of each part of the spans that has no excuse."""
             for span in spans:
                 for from_s, until_s in excused.gaps(*span):
                     inside = [e for e in signals if from_s <= e.called_s and e.at_s <= until_s]
@@ -131,6 +136,7 @@ class Availability:
             self._add("dropped", f"{text} were never registered", min(times), max(times))
 
     def _excused(self, excuses: Callable[[FaultBegan], bool]) -> Spans:
+        """Returns the time that does not count: idle periods, and the faults that `excuses`."""
         faults = [(fault.at_s, end_s) for fault, end_s in self._faults if excuses(fault)]
         return Spans(faults + self._idle)
 

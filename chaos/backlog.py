@@ -53,6 +53,10 @@ class BacklogWorkload:
 
 
 async def _queue_backlog(turn: Turn) -> str:
+    """Kills all nodes, lets clients queue registrations, and starts the nodes again.
+
+    While the queues drain, one caller in each region counts how many of its own calls fail.
+    """
     nodes, outcomes = turn.stage.nodes, Counter[bool]()
     expected = await _open_branches(nodes) + QUEUED
     has_arrived = asyncio.Event()
@@ -115,6 +119,7 @@ async def _end(process: asyncio.subprocess.Process) -> None:
 
 
 async def _wait_for_branches(nodes: Nodes, expected: int) -> None:
+    """Blocks until the cluster has all branches. Fails if their number stops growing."""
     most, grown_s = 0, time.monotonic()
     while most < expected:
         await asyncio.sleep(POLL_S)

@@ -15,12 +15,12 @@ from chaos.history import Event, Metered, Recovered
 from chaos.ledger import Violations
 
 ADDED_STATEMENTS_MAX = 5
-"""What Rendezvous may add to the application's own statements on the primary, for each request."""
+"""The most statements that Rendezvous may add on the primary, for each request."""
 CONNECTIONS_PER_USER_MAX = 2
-"""One for the application's own statements, and one for fallbacks. A process may have one more,
-for its checkpoints."""
+"""Each user may hold one connection for the application's own statements, and one for fallbacks. A
+process may have one more, for its checkpoints."""
 GROWTH_MB_MAX = 32
-"""The default limit for the queues of a process."""
+"""How much a process may grow. It equals the default limit for the queues of a process."""
 KINDS = STATEMENTS, CONNECTIONS, MEMORY = ("added statements", "added connections", "added memory")
 RELAPSE = "second outage"
 AROUND_S = 10.0
@@ -39,7 +39,7 @@ class Cost:
     replica_statements: int
     cpu_s: float
     connections: int
-    """The most that were open at once."""
+    """The most connections to the primary that were open at once."""
     processes: int
     growth_mb: float
     """The largest growth of a process since the start of the span."""
@@ -72,7 +72,7 @@ class Cost:
 
     @property
     def statements_max(self) -> float:
-        """What the requests that began in the span may send to the primary."""
+        """The most statements that the requests of the span may send to the primary."""
         return self.own_statements + ADDED_STATEMENTS_MAX * self.requests
 
     @property
@@ -114,10 +114,14 @@ def _phases(
     """Divides a run into phases that do not overlap, so that each cost appears once."""
 
     def name_of(pair: tuple[Metered, Metered]) -> str:
-        begun = [fault for fault in faults if fault[1] < pair[1].at_s]
-        if active := [kind for kind, _, ended_s in begun if ended_s > pair[0].at_s]:
+        earlier, later = pair
+        begun = [(kind, ended_s) for kind, began_s, ended_s in faults if began_s < later.at_s]
+        if not begun:
+            return "without a fault"
+        if active := [kind for kind, ended_s in begun if ended_s > earlier.at_s]:
             return f"during {', '.join(dict.fromkeys(active))}"
-        return f"after {max(begun, key=lambda fault: fault[2])[0]}" if begun else "without a fault"
+        last_kind, _ = max(begun, key=lambda fault: fault[1])
+        return f"after {last_kind}"
 
     for name, group in itertools.groupby(itertools.pairwise(readings), name_of):
         pairs = list(group)

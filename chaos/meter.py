@@ -22,9 +22,10 @@ if TYPE_CHECKING:  # It needs drivers, and runs without a site do not.
     from chaos.counting_postgres import CountingPostgres
 
 RETURN_FREE_MEMORY = {"MALLOC_MMAP_THRESHOLD_": "65536"}
-"""Variables for a site. Otherwise glibc keeps large free buffers, which look like growth."""
+"""Environment variables for a site. Without them, glibc keeps large free buffers, which look like a
+leak."""
 CALLS = 'grpc_method="(Register|Close|Wait|Check)'
-"""Leaves out the calls with which the harness itself watches the nodes."""
+"""Selects the calls of applications, and not those with which the harness watches the nodes."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -36,7 +37,7 @@ class Site:
 
     store: CountingPostgres
     pids: Sequence[int]
-    """Its processes. The meter includes their children."""
+    """The application's processes. The meter includes their children."""
     users: int
     requests: int = 0
     own_statements: float = 0
@@ -50,7 +51,7 @@ class Meter:
         self.site = site
         self._cluster = cluster
         self._calls_by_pid: dict[int, int] = {}
-        """A node that restarts counts from zero."""
+        """The calls that each process has served. A node that restarts counts from zero."""
         self._term = 0
 
     async def read(self) -> Metered:

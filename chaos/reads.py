@@ -8,6 +8,8 @@ Nothing here trusts the cluster or a monitor. These are the violations:
 - false failure: a datastore has the data of a write that was refused;
 - stuck wait: at the end the data is there, but the wait for it is not granted.
 
+A *final* read comes after all faults have ended. `copies` is how often a read has found its data.
+
 A datastore with asynchronous replication loses its latest writes in a failover. These do not count
 as lost, but no wait for them may be granted.
 """
@@ -79,13 +81,16 @@ class Reads:
             if not read.granted:
                 self._add("stuck wait", read, "the data was there, but the wait was not granted")
         elif acknowledged:
-            if any(
-                began_s - FAILOVER_LOSS_S <= write.at_s and write.called_s <= ended_s
-                for began_s, ended_s in self._failovers
-            ):
+            if self._may_be_lost_in_failover(write):
                 self.lost_in_failover += 1
             else:
                 self._add("lost", read, "the write was acknowledged, but the data was missing")
+
+    def _may_be_lost_in_failover(self, write: Written) -> bool:
+        return any(
+            began_s - FAILOVER_LOSS_S <= write.at_s and write.called_s <= ended_s
+            for began_s, ended_s in self._failovers
+        )
 
     def _add(self, kind: str, read: Read, reason: str) -> None:
         written, called, ended = (

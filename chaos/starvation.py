@@ -17,10 +17,13 @@ from chaos import history
 
 Span = tuple[float, float]
 TICK_S = 0.5
+"""The interval between two measurements."""
 NEGLIGIBLE_S = 0.02
 LATE_S_MAX = 0.15
-"""Half the shortest election timeout. The proxies delay every message as much as the tick."""
+"""A tick that ends later than this is lost as a whole. The value is half the shortest election
+timeout: the proxies run in this process, and delay every message as much as the tick."""
 WAITED_SHARE_MAX = 0.75
+"""A tick is also lost as a whole if a process has waited for a CPU for more than this share."""
 
 
 class Spans:
@@ -79,7 +82,7 @@ async def record_starvation(
 ) -> None:
     """Adds the lost time of each tick to `lost` and records it, until it is cancelled.
 
-    `waits` returns counters of seconds.
+    `waits` returns how long each process has waited for a CPU so far, as `cpu_waits` does.
     """
     before, then_s = waits(), time.monotonic()
     while True:

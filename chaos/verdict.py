@@ -3,6 +3,8 @@
 A run *fails* if a check finds a violation or the cluster does not recover. Otherwise it is
 *invalid* if it proves too little: its history is incomplete, a check had nothing to judge, or most
 faults are void. Any other run *passes*.
+
+A fault is *void* if it cannot prove that it had an effect.
 """
 
 from __future__ import annotations
@@ -137,7 +139,7 @@ def judge(events: Sequence[Event], defects: Sequence[str] = ()) -> Judgement:
             gaps.append(f"{void} of {len(some)} {name} are void")
     end_s = last_s if healed is None else healed.at_s
     return Judgement(
-        verdict="fail" if failures else "invalid" if gaps else "pass",
+        verdict=_verdict(failures, gaps),
         reasons=failures + gaps,
         run=run,
         seconds=end_s - run.at_s,
@@ -151,6 +153,12 @@ def judge(events: Sequence[Event], defects: Sequence[str] = ()) -> Judgement:
         phases=replay.costs.phases,
         starved_s=end_s - run.at_s - replay.canary.lost.net_s(run.at_s, end_s),
     )
+
+
+def _verdict(failures: Sequence[str], gaps: Sequence[str]) -> str:
+    if failures:
+        return "fail"
+    return "invalid" if gaps else "pass"
 
 
 def _first(events: Sequence[Event], kind: type[E]) -> E | None:
@@ -200,6 +208,7 @@ class _Replay:
         self._stored: set[str] = set()
         self._compared = 0
         self._orphan = ""
+        """Why the replay has stopped: an event refers to a write that the history lacks."""
         for event in events:
             self._now_s, before = event.at_s, self._violations()
             try:
@@ -214,8 +223,9 @@ class _Replay:
         """Yields the checks of all workloads."""
         ledger, answers = self.ledger, self.answers
 
-        def rows(workload: str, found: Violations, *all_: tuple[str, int, str]) -> Iterator[Check]:
-            for promise, judged, cases in all_:
+        def rows(workload: str, found: Violations, *rest: tuple[str, int, str]) -> Iterator[Check]:
+            """Each of `rest` has a promise, the number of its cases, and what those are."""
+            for promise, judged, cases in rest:
                 count = sum(found.counts.get(kind, 0) for kind in KINDS[promise])
                 yield Check(promise, workload, judged, cases, count)
 
@@ -264,6 +274,11 @@ class _Replay:
         overlaps = (min(until_s, end_s) - max(from_s, start_s) for start_s, end_s in self._stalls)
         return sum(one for one in overlaps if one > 0) > STARVED_SHARE * (until_s - from_s)
 
+    def _has_timed_out_in_stall(self, read: history.Read) -> bool:
+        """Returns whether a final wait for data that had arrived may have lacked only CPU time."""
+        seems_stuck = read.final and read.copies > 0 and not read.granted
+        return seems_stuck and self.starved(read.called_s, read.at_s)
+
     def _violations(self) -> int:
         return sum(sum(one.counts.values()) for one in self.found)
 
@@ -293,10 +308,8 @@ class _Replay:
                 self._compared += ledger.judge(event.node, event.request_id, event.seen)
             case history.Answer():
                 self.answers.judge(event)
-            case history.Read(final=True, granted=False) if event.copies and self.starved(
-                event.called_s, event.at_s
-            ):
-                pass  # the write counts as unread, which makes the run invalid
+            case history.Read() if self._has_timed_out_in_stall(event):
+                pass  # The write counts as unread, which makes the run invalid.
             case history.Read():
                 (self.pages if event.store == WEBSITE else self.reads).judge(event)
             case history.Written():

@@ -47,7 +47,7 @@ class Callers:
     def __init__(self, stage: Stage, node: str, awake: asyncio.Event) -> None:
         self._stage, self._node, self._awake = stage, node, awake
         self._order = [node, *stage.nodes.others(node)]
-        self._helpers = deque(stage.nodes.clients[name] for name in reversed(self._order))
+        self._node_clients = deque(stage.nodes.clients[name] for name in reversed(self._order))
         self._ids = (f"{SERVICE}-{node}-{number}" for number in itertools.count())
         self._watched = f"{SERVICE}-{node}"
         # Separate clients: one must not learn from another that a node has failed.
@@ -83,19 +83,20 @@ class Callers:
         await write_in_background(self._shim, SERVICE, name)
         await asyncio.sleep(RETRY_S)
         await self._measure(
-            "shim", lambda: self._help(lambda one: one.check_request(name, timeout=ATTEMPT_S))
+            "shim",
+            lambda: self._at_one_node(lambda one: one.check_request(name, timeout=ATTEMPT_S)),
         )
 
     async def wait(self) -> None:
         """Measures a wait from the close of its branch. It stays parked through an idle period."""
         name = next(self._ids)
-        revision = await self._insist(lambda one: _register(one, name, PROBE_S))
+        revision = await self._until_success(lambda one: _register(one, name, PROBE_S))
         parked = asyncio.create_task(_wait(self._reader, name, revision, PATIENCE_S))
-        first = [parked]
+        first = [parked]  # The first attempt awaits the parked wait. A retry begins a new one.
         try:
             await asyncio.sleep(PARKED_S)
             await self._awake.wait()
-            await self._insist(lambda one: one.close_branch(name, REGION, timeout=PROBE_S))
+            await self._until_success(lambda one: one.close_branch(name, REGION, timeout=PROBE_S))
             await self._measure(
                 "reader",
                 lambda: first.pop() if first else _wait(self._reader, name, revision, PATIENCE_S),
@@ -107,9 +108,11 @@ class Callers:
     async def watch(self) -> None:
         """Measures the monitor, from a registration until a node has the close."""
         name = next(self._ids)
-        revision = await self._insist(lambda one: _register(one, name, PROBE_S, self._watched))
+        revision = await self._until_success(
+            lambda one: _register(one, name, PROBE_S, self._watched)
+        )
         await self._measure(
-            "monitor", lambda: self._help(lambda one: _wait(one, name, revision, ATTEMPT_S))
+            "monitor", lambda: self._at_one_node(lambda one: _wait(one, name, revision, ATTEMPT_S))
         )
 
     async def _measure(self, task: str, call: Callable[[], Awaitable[object]]) -> None:
@@ -129,20 +132,21 @@ class Callers:
                 history.Served(task=task, node=self._node, called_s=called_s, error=code)
             )
 
-    async def _insist(self, call: Callable[[AsyncClient], Awaitable[ResultT]]) -> ResultT:
+    async def _until_success(self, call: Callable[[AsyncClient], Awaitable[ResultT]]) -> ResultT:
+        """Repeats a call, at one node after the other, until it succeeds."""
         while True:
             with suppress(RendezvousError):
-                return await self._help(call)
+                return await self._at_one_node(call)
             await asyncio.sleep(RETRY_S)
 
-    async def _help(self, call: Callable[[AsyncClient], Awaitable[ResultT]]) -> ResultT:
+    async def _at_one_node(self, call: Callable[[AsyncClient], Awaitable[ResultT]]) -> ResultT:
         """Makes a call at one node. After an error, the next call goes to another."""
-        helper = self._helpers[0]
+        client = self._node_clients[0]
         try:
-            return await call(helper)
+            return await call(client)
         except RendezvousError:
-            if helper is self._helpers[0]:
-                self._helpers.rotate()
+            if client is self._node_clients[0]:
+                self._node_clients.rotate()
             raise
 
 

@@ -14,11 +14,14 @@ from chaos.stage import Turn, Void
 
 OUTAGE_S = 25.0
 SLOW_SYNC_S = 0.8
-"""Longer than an election timeout, but too short for the followers to give up their leader."""
+"""The time of a slow sync. It exceeds an election timeout, but is too short for the followers to
+give up their leader."""
 
 Hold = Callable[[], Awaitable[None]]
 """Resumes the load, and returns when the checks have seen enough."""
 Cause = Callable[[Turn, Hold], Awaitable[str]]
+"""Causes a fault, awaits the `Hold`, and undoes the fault. Returns a sentence that proves the
+fault's effect."""
 
 
 async def _lose_link(turn: Turn, hold: Hold) -> str:

@@ -23,11 +23,12 @@ from rendezvous_raft.lab.stores.process import find_program
 
 SERVICE, REGIONS = "posts", ("eu", "us")
 LAG_S = 0.3
-"""A wait that ends too early leads to a stale read."""
+"""The lag of the replica. It makes a wait that ends too early show as a stale read."""
 POSTS_PER_S = 5
-"""The load at level 1. A post is three changes."""
+"""The load at level 1. Each post makes three changes in the cluster."""
 CEILING, TARGET = 31.25, 0.6
-"""Level 1 needs 0.8 shards, and level 4 needs 3.2."""
+"""The changes per second that a shard is said to manage, and the share of them that the scaler aims
+at. With these values, level 1 needs 0.8 shards, and level 4 needs 3.2."""
 SCALER_FLAGS = (
     f"--target {TARGET} --hysteresis 0.1 --max-shards 6 --window 10s --interval 1s"
     " --cool-down 3s --shrink-after 12s --drain 5s"
@@ -36,6 +37,8 @@ AS_CHILD = (
     "import sys; from rendezvous_raft.cli import app, server;"
     " server.die_with(int(sys.argv.pop(1))); app.main()"
 )
+"""Runs the command line so that it ends together with the process whose id is its first argument.
+"""
 
 
 class Parts:

@@ -20,7 +20,8 @@ from rendezvous_raft.protocol.shard_map import shard_of
 
 TIMEOUT_S = 30.0
 LATE_S_MAX = 5.0
-"""A load that is later than this is not the one that the scaler is judged by."""
+"""The run fails if the posts fall further behind their schedule, because the scaler would then see
+another load than the checks expect."""
 STORE = "redis"
 
 
@@ -34,9 +35,10 @@ class Posts:
         self._primary, self._replica = stores
         self._written: dict[str, RendezvousContext] = {}
         self.level = 1
+        """The multiple of `POSTS_PER_S` that is being sent."""
         self.is_ending = False
         self.by_shard: Counter[str] = Counter()
-        """Acknowledged registrations."""
+        """The number of acknowledged registrations in each shard."""
 
     async def run(self) -> None:
         """Posts on schedule until `is_ending`, and then waits for the posts in flight."""

@@ -1,4 +1,8 @@
-"""Draws commands that let a few requests expire, be evicted, revive and be looked up."""
+"""Draws commands that let a few requests expire, be evicted, revive and be looked up.
+
+The few ids make the commands meet each other often. Each command is drawn as a line of text, which
+`lines.py` turns into a command. A choice that appears several times in a list is more likely.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +24,8 @@ def draw_line(rng: random.Random, *, is_upgraded: bool, keep: str = "") -> str:
     """Returns the line of a command.
 
     Args:
-        rng: decides which one.
-        is_upgraded: whether it may be one of version 3.
+        rng: decides which command it is.
+        is_upgraded: whether the command may be one that version 3 has added.
         keep: requests that must stay, separated by commas.
     """
     pick = rng.choice

@@ -31,6 +31,7 @@ class Search(NamedTuple):
     service: str
     time_ms: int
     found: tuple[str, ...] = ()
+    """The regions in which a monitor has found the branch."""
 
 
 @dataclass
@@ -38,21 +39,28 @@ class Memory:
     """What the service knows beyond its living requests."""
 
     cluster: str | None = None
-    """None: it has not begun to remember."""
+    """The identity of the cluster. None: the service has not begun to remember."""
     begun_ms: int = 0
+    """When the service began to remember. Older closed branches prove nothing."""
     unjudged_until_ms: int = 0
-    """Requests up to this time may have ended in any way before it began."""
+    """Requests with ids up to this time may have ended in any way before the service began to
+    remember."""
     lost: set[str] = field(default_factory=set)
     """The requests, living or not, that may have been dropped with an open branch."""
     revived: set[str] = field(default_factory=set)
+    """The requests that may have had more branches before an expiry."""
     overdue: list[str] = field(default_factory=list)
+    """The requests that would have expired, but have an open branch that a monitor watches."""
     withdrawn: set[str] = field(default_factory=set)
+    """The branches that were closed in all regions at once, and not by a monitor."""
     forgotten_ms: list[int] = field(default_factory=list)
     """The times in the ids of settled requests whose tombstones have ended."""
     proofs: list[tuple[str, int]] = field(default_factory=list)
     """The service and the time of each closed branch whose tombstone has ended."""
     announced: list[tuple[str, str]] = field(default_factory=list)
+    """Each service and region for which a monitor has announced itself."""
     searches: dict[str, Search] = field(default_factory=dict)
+    """The look-ups in progress, by the id of their branch."""
 
     @property
     def has_begun(self) -> bool:
@@ -64,9 +72,10 @@ class Memory:
         return [region for name, region in self.announced if name == service]
 
     def is_overtaken(self, branch: str) -> bool:
-        """Returns whether a branch is behind the horizon of its service (T4, T6)."""
+        """Returns whether a branch is no newer than a closed branch of its service (T4, T6)."""
         service, _, rest = branch.rpartition("-")
-        return any(self.begun_ms < time_of(rest) <= at for one, at in self.proofs if one == service)
+        closed_ms = (at_ms for one, at_ms in self.proofs if one == service)
+        return any(self.begun_ms < time_of(rest) <= at_ms for at_ms in closed_ms)
 
     def search(self, branch: str, service: str, time_ms: int) -> None:
         """Begins or renews a look-up, if some monitor has yet to find the branch (T7)."""

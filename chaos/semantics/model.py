@@ -4,6 +4,10 @@ Read it beside docs/semantics-rules.txt, whose rules it names in brackets. It sh
 the product. The state machine keeps masks, queues, orders and counts; the model keeps a few facts
 and searches all of them for every answer. It is slow, and it knows no limits (L3).
 
+Some terms of the rules recur here. A request *expires* after a time without activity, and leaves a
+*tombstone*. A later registration *revives* it. A *lease* tells all nodes of a blocked wait.
+`Memory` has what a cluster remembers beyond the tombstones, once `begin_past` has turned that on.
+
 When the product and the model disagree, one of them is wrong, and the rules decide which.
 """
 
@@ -62,7 +66,7 @@ class Activity(NamedTuple):
 
     time_ms: int
     number: int
-    """Tells apart what happened at the same time."""
+    """Orders the activities that have the same time."""
 
 
 class Expired(NamedTuple):
@@ -72,9 +76,9 @@ class Expired(NamedTuple):
     branches: tuple[str, ...]
     request: str
     is_judged: bool
-    """Whether the service knows how it ended."""
+    """Whether the service knows how the request ended."""
     proofs: tuple[tuple[str, int], ...] | None
-    """What it adds to `Memory.proofs`. None unless it is known to have ended well."""
+    """The request's entries for `Memory.proofs`. None unless all its branches were closed."""
 
 
 class Lease(NamedTuple):
@@ -97,9 +101,10 @@ class Member(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """What the caller of a write must be told."""
+    """The answer that the service must give to a write."""
 
     word: str
+    """The outcome, such as `created` or `branch_conflict`."""
     about: str = ""
     """The id that a refusal is about; empty if nothing was refused."""
 
@@ -113,13 +118,13 @@ class Model:
     version: int = 1
     """The newest commands that every node understands."""
     requests: dict[str, Activity] = field(default_factory=dict)
-    """Living requests in the order of their registration."""
+    """The requests that have not expired, in the order of their registration."""
     branches: dict[str, tuple[str, Branch]] = field(default_factory=dict)
-    """Each with its request, in the order of their registration."""
+    """The request and the description of each branch, in the order of their registration."""
     open: dict[tuple[str, str], None] = field(default_factory=dict)
     """Pairs of a branch and a place where it is open."""
     tombstones: list[Expired] = field(default_factory=list)
-    """A revived request can have several."""
+    """The tombstones, the oldest first. A revived request can have several."""
     has_dropped: bool = False
     memory: Memory = field(default_factory=Memory)
     leases: dict[str, Lease] = field(default_factory=dict)
@@ -173,7 +178,8 @@ class Model:
     def register(self, request: str, batch: Sequence[Branch]) -> Answer:
         """Registers all branches of a batch or none (W2, W3). Known ones stay as they are (G2)."""
         is_numbered = any(re.fullmatch(rf"{re.escape(one)}_\d+", request) for one in self.numbers)
-        if request in self.expired and (is_numbered or not batch or not self.memory.has_begun):
+        may_revive = bool(batch) and self.memory.has_begun and not is_numbered
+        if request in self.expired and not may_revive:
             return Answer("request_expired", request)  # T5
         known = dict(self.branches)
         fresh = []
@@ -209,7 +215,7 @@ class Model:
     def register_numbered(
         self, request: str, prefix: str, batch: Sequence[Branch]
     ) -> tuple[Answer, str, list[str]]:
-        """Registers under ids that the state counts (5.4). Returns them after the answer."""
+        """Registers under numbered ids (5.4). Returns the answer, the request and the branches."""
         used = self.numbers.get(prefix, 0)
         is_numbered = not request
         if is_numbered:
@@ -258,12 +264,14 @@ class Model:
         return Answer("closed")
 
     def _touch(self, request: str) -> None:
+        """Notes activity of a request, which creates or revives it if necessary."""
         memory = self.memory
         if request not in self.requests and memory.has_begun:
             if self.is_in_doubt(request):
                 memory.lost.add(request)
             times = memory.forgotten_ms
-            if request in self.expired or (times and min(times) <= time_of(request) <= max(times)):
+            may_be_forgotten = times and min(times) <= time_of(request) <= max(times)
+            if request in self.expired or may_be_forgotten:
                 memory.revived.add(request)
         if request in memory.overdue:
             memory.overdue.remove(request)
@@ -308,25 +316,25 @@ class Model:
         most: int,
     ) -> tuple[int, int, int]:
         """Drops inactive requests (L2). Returns how many were settled, open, and kept by T2."""
-        counts, memory = [0, 0, 0], self.memory
+        counts, memory = {"settled": 0, "open": 0, "overdue": 0}, self.memory
         for is_open, ttl_ms in ((False, settled_ttl_ms), (True, open_ttl_ms)):
             for request in self._idle(ttl_ms, keep):
                 is_due = self.is_open(request) is is_open and request not in memory.overdue
-                if not is_due or sum(counts) >= most:
+                if not is_due or sum(counts.values()) >= most:
                     continue
                 watched = (b for b in self.of(request) if b.monitored and NOWHERE not in b.regions)
                 if memory.has_begun and any(self.is_open_in(b, EVERYWHERE) for b in watched):
                     memory.overdue.append(request)
-                    counts[2] += 1
+                    counts["overdue"] += 1
                 else:
                     self._drop(request)
-                    counts[is_open] += 1
+                    counts["open" if is_open else "settled"] += 1
         while self.tombstones and self.time_ms - self.tombstones[0].time_ms >= tombstone_ttl_ms:
             gone = self.tombstones.pop(0)
             if gone.proofs is not None:
                 memory.proofs += gone.proofs
                 memory.forgotten_ms += filter(None, [time_of(gone.request)])
-        return counts[0], counts[1], counts[2]
+        return counts["settled"], counts["open"], counts["overdue"]
 
     def evict(self, idle_ms: int, keep: Sequence[str], most: int) -> int:
         """Drops open requests, the overdue ones first (T2). Returns how many."""
@@ -347,6 +355,7 @@ class Model:
         memory.cluster = cluster
 
     def _idle(self, idle_ms: int, keep: Sequence[str]) -> list[str]:
+        """Returns the requests without activity for `idle_ms`, the longest idle first."""
         return [
             request
             for request, active in sorted(self.requests.items(), key=lambda item: item[1])
@@ -354,6 +363,7 @@ class Model:
         ]
 
     def _drop(self, request: str) -> None:
+        """Replaces a request with a tombstone. The request is lost if a branch was still open."""
         names, memory = tuple(branch.name for branch in self.of(request)), self.memory
         proofs = None
         if memory.has_begun and self.is_open(request):
@@ -390,8 +400,10 @@ class Model:
     def is_in_doubt(self, request: str) -> bool:
         """Returns whether a request may have been dropped with an open branch (T3)."""
         memory = self.memory
-        if request in self.requests or request in memory.lost or not memory.has_begun:
-            return request in memory.lost
+        if request in memory.lost:
+            return True
+        if request in self.requests or not memory.has_begun:
+            return False
         if request in self.expired:
             return not self.expired[request].is_judged
         return 0 < time_of(request) <= memory.unjudged_until_ms
@@ -426,7 +438,7 @@ class Model:
             found |= more
 
     def open_dependants(self, request: str, service: str) -> set[str]:
-        """Returns the dependants with open branches; of no service: all with open branches (D1)."""
+        """Returns a service's dependants with open branches, or all such services (D1)."""
         still_open = {b.service for b in self.of(request) if self.is_open_in(b, EVERYWHERE)}
         if not service:
             return still_open
@@ -484,11 +496,10 @@ class Model:
         """Returns whether the request ever used the services, region and tag of a scope (R4)."""
         branches = self.of(request)
         looked_at = [b for b in branches if not scope.services or b.service in scope.services]
-        return (
-            {*scope.services} <= {branch.service for branch in branches}
-            and (not scope.region or any(scope.region in b.regions for b in branches))
-            and (not scope.tag or any(scope.tag == b.tag for b in looked_at))
-        )
+        used_services = {*scope.services} <= {branch.service for branch in branches}
+        used_region = not scope.region or any(scope.region in b.regions for b in branches)
+        used_tag = not scope.tag or any(scope.tag == b.tag for b in looked_at)
+        return used_services and used_region and used_tag
 
     def status(self, request: str, scope: Scope) -> str:
         """Returns what a check answers: `open`, `closed` or `unknown` (C1)."""

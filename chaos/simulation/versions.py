@@ -51,9 +51,9 @@ class Versions:
     ) -> None:
         self.upgrades = 0
         self.new_commands = 0
-        """The committed commands that were applied by the rules of version 3."""
+        """The number of committed commands that were applied by the rules of version 3."""
         self.many_commands = 0
-        """The committed `RegisterMany`."""
+        """The number of committed `RegisterMany` commands."""
         self._scheduler = scheduler
         self._hosts = hosts
         self._profile = profile
@@ -72,6 +72,7 @@ class Versions:
             self._scheduler.after(PAUSE_S, self._operate)
 
     def _upgrade(self, host: Host) -> None:
+        """Restarts a host with the newest version. A paused host is upgraded later."""
         if host.process is not None and host.process.loop.stopped:
             self._scheduler.after(PAUSE_S, self._upgrade, host)
             return
@@ -91,7 +92,7 @@ class Versions:
             host.run(lambda: self._propose(host), self._over)
 
     def are_newest(self, hosts: Sequence[Host]) -> bool:
-        """Returns whether the newest version is active on these running hosts, if it has to be."""
+        """Returns whether these running hosts use the newest version, or need not use it."""
         return not self._profile.expires or all(
             host.running.engine.machine.state.version == COMMAND_VERSION for host in hosts
         )
@@ -109,6 +110,7 @@ class Versions:
             await process.engine.propose(self._next_command(host), deadline_s=deadline_s)
 
     def _next_command(self, host: Host) -> Command:
+        """Returns the command that an upgrade needs next, or else a random one."""
         self._proposed += 1
         command_id = CommandId(b"v%06d" % self._proposed)
         engine = host.running.engine

@@ -39,7 +39,7 @@ WAITERS = 3
 
 @dataclass(frozen=True, slots=True)
 class _Claim:
-    """The answer to a wait that nothing is open."""
+    """A wait's answer that no branch is open. `Waiters.check` verifies it later."""
 
     node: str
     request_id: RequestId
@@ -178,6 +178,7 @@ class Waiters:
         self._claims.append(_Claim(host.name, query.request_id, query.scope, answer.revision, sent))
 
     def _over(self, task: asyncio.Task[Any]) -> None:
+        """Reports an error that has escaped from a client's task."""
         if (error := task.exception()) is not None:
             self._judge.report("all errors are documented", repr(error))
 
@@ -197,6 +198,7 @@ class Waiters:
             self._look_up(claim, reference.model)
 
     def _look_up(self, claim: _Claim, model: Model) -> None:
+        """Checks one answer against the model at the answer's revision."""
         blocking = {*model.blocking(claim.request_id, model_scope(claim.scope))}
         sent = self._closes[claim.node][: claim.closes_sent]
         covered = {branch_id for branch_id, region in sent if region == claim.scope.region}

@@ -115,10 +115,11 @@ class Watchers:
     def are_settled(self) -> bool:
         """Returns whether the group consists of exactly these watchers, on every node."""
         mine = sorted(watcher.subscriber_id for watcher in self._watchers)
-        return all(
+        nodes_agree = all(
             host.is_up and sorted(host.running.engine.machine.state.group_members) == mine
             for host in self._members()
-        ) and all(watcher.synced for watcher in self._watchers)
+        )
+        return nodes_agree and all(watcher.synced for watcher in self._watchers)
 
     # Streams
 
@@ -148,6 +149,7 @@ class Watchers:
         self._scheduler.after(POLL_S, self._poll, watcher, host, process)
 
     def _poll(self, watcher: Watcher, host: Host, process: Process) -> None:
+        """Subscribes again if the watcher's process has died, and sometimes moves the watcher."""
         if watcher.process is not process:
             return
         if host.process is not process:

@@ -1,7 +1,8 @@
 """The faults between the application, its datastore, its brokers and the monitors.
 
-Each one undoes itself and returns its proof. None needs the cluster for that proof, except that a
-reader reports a message only after its wait.
+Each function causes one fault, undoes it, and returns a sentence that proves its effect. A fault
+without an effect raises `Void`. The proofs do not depend on the cluster, except that a reader
+reports a message only after its wait.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ async def kill_reader(users: Users, turn: Turn) -> str:
 
 
 async def _kill(users: Users, turn: Turn, name: str) -> str:
+    """Kills a process during a burst of posts, and starts it again when the fault ends."""
     process = users.network.processes[name]
     if not process.running:
         raise NotRecovered(f"{name} has exited by itself:\n{process.log_tail()}")
