@@ -23,6 +23,7 @@ from rendezvous_raft.testing import TestServer
 
 @contextmanager
 def dev(directory, *flags):
+    """Runs `rendezvous dev` with one node for each shard, and yields the nodes by their shards."""
     command = [sys.executable, "-m", "rendezvous_raft", "dev", "--nodes", "1", "--base-port", "0"]
     command += ["--data-dir", str(directory), "--json", "--no-store", *flags]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
@@ -36,6 +37,7 @@ def dev(directory, *flags):
 
 
 def ask(node, *words):
+    """Runs a command against a node, and returns its exit status and its JSON output."""
     result = CliRunner().invoke(app, [*words, "--endpoints", node["grpc"], "-o", "json"])
     return result.exit_code, json.loads(result.stdout)
 
@@ -55,11 +57,9 @@ def test_status_lists_and_backups_cover_all_shards(tmp_path):
         for node in (home, other):
             status, found = ask(node, "cluster", "status")
             members = [(one["shard"], one["name"]) for one in found["members"]]
-            assert (status, found["leader"], members) == (
-                0,
-                "n1",
-                [("home", "n1"), ("s2", "s2-n1")],
-            )
+            assert (status, found["leader"]) == (0, "n1")
+            assert members == [("home", "n1"), ("s2", "s2-n1")]
+        # The longest id is one that names the second shard.
         shown = ask(home, "request", "show", max(ids, key=len))[1]
         assert [one["name"] for one in shown["nodes"]] == ["s2-n1"]
         status, found = ask(other, "snapshot", "save", str(tmp_path / "b"))
@@ -77,6 +77,7 @@ def test_status_lists_and_backups_cover_all_shards(tmp_path):
                 "rendezvous-debug/shards/s2/members/s2-n1/metrics.txt",
             }
 
+        # With one shard down, each command does what it can, and then fails.
         os.kill(other["pid"], signal.SIGKILL)
         status, found = ask(home, "debug", "bundle", str(tmp_path / "e"), "--timeout", "8s")
         lacking = [one["shard"] for one in found["members"] if one["missing"]]
@@ -84,11 +85,8 @@ def test_status_lists_and_backups_cover_all_shards(tmp_path):
         status, found = ask(home, "check", "health")
         assert (status, [one["healthy"] for one in found["members"]]) == (1, [True, False])
         status, found = ask(home, "snapshot", "save", str(tmp_path / "c"))
-        assert (status, found["complete"], [p.name for p in tmp_path.glob("c*")]) == (
-            1,
-            False,
-            ["c"],
-        )
+        assert (status, found["complete"]) == (1, False)
+        assert [path.name for path in tmp_path.glob("c*")] == ["c"]
 
 
 @pytest.mark.parametrize(

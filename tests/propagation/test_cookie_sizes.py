@@ -1,4 +1,9 @@
-"""The cookies never lock a browser out. The browser and the buffer of uWSGI are stand-ins."""
+"""The cookies never lock a browser out. The browser and the buffer of uWSGI are stand-ins.
+
+A server refuses a request whose headers are too large, so a browser with too many cookies could
+never load the site again. uWSGI allows 4,096 bytes for the whole request, and other servers about 8
+KB for the `Cookie` header. If a cookie has no room for the markers, it must ask for a checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +22,12 @@ ORIGIN = "p.12345678.12345678.0123456789"
 
 
 class Browser:
+    """A browser with a cookie jar, and the site that it visits through the WSGI middleware.
+
+    `other_bytes` is the size of a cookie that does not belong to Rendezvous. `needed` has the
+    markers that the browser's next read must wait for.
+    """
+
     def __init__(self, other_bytes=0, site=SITE, server=UWSGI):
         self.server = server
         self.jar, self.needed, self.site = {"other": "x" * other_bytes}, set(), site
@@ -29,6 +40,7 @@ class Browser:
         return {"REQUEST_METHOD": "POST", "PATH_INFO": "/" * 500, "HTTP_COOKIE": self.header()}
 
     def request_bytes(self):
+        """Returns the size of the next request in uWSGI's protocol."""
         return sum(2 + len(name) + 2 + len(text) for name, text in self.variables().items())
 
     def write(self, count):
@@ -37,6 +49,8 @@ class Browser:
             current_session().name_marker(marker, ORIGIN, is_registered=False)
 
     def post(self, count=1, own=(), *, replaces_and_sends_task=False):
+        """Sends a request that writes `count` markers. `own` has the application's headers."""
+
         def app(_, start_response):
             if replaces_and_sends_task:
                 current_session().note_replaced(self.needed)
@@ -58,6 +72,8 @@ class Browser:
                 del self.jar[name]
 
     def protection(self):
+        """Returns what protects the next page: "markers", a "checkpoint", or "none"."""
+
         def app(*_):
             return [current_session()]
 
@@ -65,10 +81,10 @@ class Browser:
         (page,) = wsgi.ContextMiddleware(app, admission=self.edge)(environ, None)
         if page.earlier is None:
             return "none"
+        if page.earlier.is_cut:
+            return "checkpoint"
         named = {marker for one in page.earlier.sessions for marker in one.markers}
-        return (
-            "checkpoint" if page.earlier.is_cut else "markers" if self.needed <= named else "none"
-        )
+        return "markers" if self.needed <= named else "none"
 
 
 @pytest.fixture
@@ -146,7 +162,8 @@ def test_old_requests_that_have_sent_tasks_matter_only_to_a_cluster(drops, is_st
 )
 def test_a_browser_with_space_needs_no_checkpoint(drops, other_bytes, server):
     browser = Browser(other_bytes, server=server)
-    browser.post(), browser.post()
+    browser.post()
+    browser.post()
     assert (browser.protection(), drops) == ("markers", [])
 
 
@@ -167,12 +184,16 @@ def test_large_headers_cause_a_warning_only_if_a_write_can_be_missed(
     browser = Browser(other_bytes, server=server)
     browser.post(own=[("Link", "x" * own_bytes)])
     assert browser.protection() != "none"
-    assert (("cookie", cookie.NO_SPACE) in drops) if warns else not drops
+    if warns:
+        assert ("cookie", cookie.NO_SPACE) in drops
+    else:
+        assert not drops
 
 
 def test_the_cookies_make_space_for_a_new_cookie_of_the_application_and_return(monkeypatch):
     browser, now_s = Browser(), cookie.time()
-    browser.post(), browser.post(own=[("Set-Cookie", f"session={'x' * 3_400}; Path=/")])
+    browser.post()
+    browser.post(own=[("Set-Cookie", f"session={'x' * 3_400}; Path=/")])
     assert browser.request_bytes() <= 4_096
     browser.post(own=[("Set-Cookie", "session=; Max-Age=0")])
     assert (cookie.NAME in browser.jar, browser.protection()) == (True, "checkpoint")

@@ -1,4 +1,9 @@
-"""Responses to one browser arrive in any order. A dictionary stands in for its cookies."""
+"""Responses to one browser arrive in any order. A dictionary stands in for its cookies.
+
+Two responses that overlap overwrite each other's cookie, which loses a write. The next page must
+notice that (`is_cut`), and take a checkpoint. `NEIGHBOUR` is a second application on the same host
+name, with another secret.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +36,7 @@ def header_of(jar):
 
 
 def visit(jar, site=COOKIE):
+    """Returns the request with which a browser with these cookies arrives."""
     edge = IncomingPolicy(start_requests=True, cookie=site)
     return IncomingCall(
         CallDetails({}, cookies=header_of(jar)), on_dropped=None, start_request=None, admission=edge
@@ -38,7 +44,11 @@ def visit(jar, site=COOKIE):
 
 
 def write(jar, site=COOKIE, others=0, own=""):
-    """Returns the marker of a request, and the cookies of its response."""
+    """Runs a request that writes. Returns its marker, and the cookies of its response.
+
+    `others` is the number of further markers. `own` is the value of a session cookie that the
+    application sets.
+    """
     call, marker = visit(jar, site), IdFactory().branch_id("shop")
     for number in range(others):
         call.session.name_marker(IdFactory().branch_id(f"s{number}"), "p.1", is_registered=False)
@@ -93,7 +103,8 @@ def test_the_writer_notices_that_only_the_cookie_of_the_application_has_arrived(
 ):
     site, drops = replace(COOKIE), []
     monkeypatch.setattr(cookie, "report_drop", lambda *drop: drops.append(drop))
-    write({}, site, own="first" * 4), visit({"session": "first" * 4}, site)
+    write({}, site, own="first" * 4)
+    visit({"session": "first" * 4}, site)
     assert not drops, "one loss may be a cookie that several browsers share"
     marker, cookies = write(before, site, own=own)
     jar = before | {name: text for name, text in cookies.items() if arrives(name)}
@@ -128,7 +139,8 @@ def test_a_shared_cookie_that_a_stranger_brings_first_causes_no_warning(monkeypa
     for hours, value in enumerate(("new-to-this-process", "also-new-to-this-process")):
         monkeypatch.setattr(cookie, "time", lambda hours=hours: now_s + 3_600 * hours)
         write({}, site, own=value)
-        visit({"session": value}, site), visit({"session": value}, site)
+        visit({"session": value}, site)
+        visit({"session": value}, site)
 
 
 def test_a_process_remembers_only_so_many_cookies_of_requests(monkeypatch):
@@ -168,7 +180,11 @@ def test_two_applications_on_one_host_name_keep_their_writes_apart(overlap):
             confirmed[site].add(marker)
             for site, markers in confirmed.items():
                 named, is_cut = known_to(site, jar)
-                assert (overlap and named <= markers) if is_cut else named == markers, seed
+                if is_cut:
+                    assert overlap, seed
+                    assert named <= markers, seed
+                else:
+                    assert named == markers, seed
 
 
 @pytest.mark.parametrize(("requests", "others"), [(3, 0), (1, 3)])

@@ -1,4 +1,8 @@
-"""The books of the rules, one at a time: progress, pre-votes, timeouts and the journal."""
+"""The records that the Raft rules keep, each tested alone: progress, pre-votes, timeouts, journal.
+
+A `Progress` is what the leader knows of one follower. Its tests begin with `PROBING` and some
+changed fields, call one method, and compare all fields afterwards.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +78,8 @@ def test_an_index_stays_late_until_it_reaches_a_mark_in_time(timeout_s, steps):
     ],
 )
 def test_where_the_leader_continues(before, event, index, changes):
-    getattr(progress := replace(PROBING, **before), event)(index)
+    progress = replace(PROBING, **before)
+    getattr(progress, event)(index)
     assert progress == replace(PROBING, **before | changes)
 
 
@@ -89,12 +94,14 @@ def test_where_the_leader_continues(before, event, index, changes):
     ],
 )
 def test_an_acknowledgement_during_a_transfer(index, changes):
-    (progress := replace(PROBING, **SENDING)).matched(index, commit_index=30, now_s=2)
+    progress = replace(PROBING, **SENDING)
+    progress.matched(index, commit_index=30, now_s=2)
     assert progress == replace(PROBING, match_index=index, **SENDING | changes)
 
 
 def test_entries_from_before_an_install_are_sent_again():
-    (progress := replace(PROBING)).installed(7, commit_index=30, now_s=2)
+    progress = replace(PROBING)
+    progress.installed(7, commit_index=30, now_s=2)
     assert progress == replace(PROBING, match_index=7, next_index=8, **STREAMS)
 
 
@@ -103,7 +110,8 @@ def test_entries_from_before_an_install_are_sent_again():
     [(0, (None, 0, 1)), (40, (FILE, 40, 1)), (100, (FILE, 100, 2)), (101, (None, 0, 1))],
 )
 def test_a_follower_says_how_much_of_a_snapshot_it_has(offset, expected):
-    (progress := replace(PROBING, **SENDING)).snapshot_received(offset, now_s=2)
+    progress = replace(PROBING, **SENDING)
+    progress.snapshot_received(offset, now_s=2)
     assert (progress.snapshot, progress.snapshot_offset, progress.catching_up_s) == expected
 
 
@@ -153,7 +161,10 @@ def test_timeouts_grow_with_failed_terms_and_slow_disks(terms, sync_s, factor, d
 
 @pytest.fixture
 def member():
-    """Has the base 3, and the entries 4 to 7 of two bytes each. The last two are not on disk."""
+    """A member whose log has the base 3 and the entries 4 to 7, of two bytes each.
+
+    The last two entries are not on disk.
+    """
     member = RaftBench("a")["a"]
     for index, term in enumerate([1, 1, 1, 2, 2, 9], 2):
         member.store.syncs_at_once = index <= 5
@@ -266,7 +277,8 @@ def test_a_new_connection_keeps_only_what_the_follower_has():
 
 
 def test_a_follower_that_needed_no_snapshot_holds_no_log_back():
-    (progress := replace(PROBING)).matched(7, commit_index=30, now_s=2)
+    progress = replace(PROBING)
+    progress.matched(7, commit_index=30, now_s=2)
     assert progress == replace(PROBING, match_index=7, **STREAMS)
 
 

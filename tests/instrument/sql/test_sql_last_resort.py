@@ -1,4 +1,9 @@
-"""With generated rules, reads whose evidence cannot come neither fail nor keep waiting."""
+"""With generated rules, reads whose evidence cannot come neither fail nor keep waiting.
+
+`rig.connect()` leads to the primary, and `rig.connect("us")` to a replica that gets no new writes.
+`costs` shows what the reads have cost: `pauses` counts their waits, `counted` has the reads without
+evidence by reason, and `warnings` has the log lines.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +39,7 @@ def costs(monkeypatch, caplog):
 
 @contextmanager
 def called(headers=(), cookies=""):
+    """Runs the block as a request that has arrived with these headers or cookies."""
     call = IncomingCall(
         CallDetails(headers, cookies=cookies), on_dropped=None, start_request=None, admission=EDGE
     )

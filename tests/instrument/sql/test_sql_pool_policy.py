@@ -21,14 +21,18 @@ moments = st.floats(NOW_S - 5, NOW_S)
 connections = st.lists(
     st.tuples(st.integers(0, 2), st.booleans(), st.none() | moments), max_size=12
 )
+"""Lists of the arguments of `slot`: a kind, whether it is for checkpoints, and since when it is
+idle."""
 
 
 def server(used, limit=100, **facts):
+    """Returns the budget of a server on which `used` of `limit` connections are open."""
     (budget := ConnectionBudget(**facts)).note_usage(f"{used}/{limit} 3/-1", NOW_S)
     return budget
 
 
 def slot(budget, kind=0, is_for_checkpoints=False, idle_since_s=None):
+    """Returns one of Rendezvous's connections to that server. By default it is busy."""
     return Slot(
         budget=budget,
         kind=kind,
@@ -40,6 +44,7 @@ def slot(budget, kind=0, is_for_checkpoints=False, idle_since_s=None):
 
 
 def choose(new, slots, *, is_paused=False):
+    """Returns what the policy does for a read that has waited a second for a connection."""
     return policy.choose(new, slots, now_s=NOW_S, waited_s=1, is_paused=is_paused)
 
 
@@ -121,11 +126,9 @@ def test_a_read_replaces_only_an_idle_connection_and_keeps_the_budget(used, draw
     choice, replaced = choose(new, slots, is_paused=paused)
     assert choice is not (PoolChoice.OPEN if paused else PoolChoice.GIVE_UP)
     if replaced:
-        assert (choice, replaced.is_idle, replaced.is_for_checkpoints) == (
-            PoolChoice.OPEN,
-            True,
-            purpose,
-        )
+        assert choice is PoolChoice.OPEN
+        assert replaced.is_idle
+        assert replaced.is_for_checkpoints == purpose
     elif choice is PoolChoice.OPEN:
         assert policy.fits(new, slots) or all(one.is_for_checkpoints != purpose for one in slots)
 
@@ -140,7 +143,9 @@ def test_an_old_usage_never_ends_fallback(used, drawn, is_pooled):
 @given(percents, st.booleans(), st.booleans(), st.floats(0, 0.2))
 def test_an_idle_connection_closes_when_the_manual_says(used, is_pooled, is_hidden, login_s):
     budget = replace(server(used), is_pooled=is_pooled, is_hidden=is_hidden, login_s=login_s)
-    idle_s = 1 if is_pooled or is_hidden else 0.1 if used > 70 else 4
+    idle_s = 0.1 if used > 70 else 4
+    if is_pooled or is_hidden:
+        idle_s = 1
     one = slot(budget, idle_since_s=NOW_S)
     assert not policy.must_close(one, NOW_S + idle_s - 0.01)
     assert policy.must_close(one, NOW_S + idle_s)

@@ -1,4 +1,9 @@
-"""An application with the rules of `init`, on datastores that choose their own primary."""
+"""An application with the rules of `init`, on datastores that choose their own primary.
+
+A *group* is a real Sentinel, Patroni or Galera set-up. `group.hold()` stops its replication, and
+`group.release()` resumes it. A `Shop` is the application, in its own process. `shop.counted` has
+its reads without evidence, by their reason.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +73,10 @@ class Shop:
         return self._log.read_text()
 
     def visit(self, page, number=0, on_wait=None):
-        """Returns whether a read has found the order, or the driver's error."""
+        """Requests a page. Returns whether a read has found the order, or the driver's error.
+
+        `on_wait` is called once, when a read begins to wait for its replica.
+        """
         print(f"/{page}/{number}", file=self._process.stdin, flush=True)
         while (line := self._process.stdout.readline()) == "waiting\n":
             if on_wait:
@@ -79,7 +87,10 @@ class Shop:
         return result["found"]
 
     def read_during_lag(self, group, write, read, *, falls_back=False):
-        """Holds the replicas until the read waits, or throughout if the read must fall back."""
+        """Visits a page that writes, and returns whether the page `read` then finds the order.
+
+        The replicas stay behind until the read waits, or throughout if the read must fall back.
+        """
         group.hold()
         self.visit("new-browser")
         number = next(numbers)
@@ -90,6 +101,7 @@ class Shop:
         return found
 
     def assert_protected(self, group, **options):
+        """Checks a browser's read of its own write, and a fresh read of a stranger's write."""
         before = self.counted
         for pages in [("add", "has"), ("stranger", "fresh")] * 2:
             assert self.read_during_lag(group, *pages, **options) is True, (pages, self.log)
@@ -140,8 +152,10 @@ def test_a_replica_that_sentinel_chooses_and_the_rule_omits_is_reported(processe
         for _ in range(4):
             shop.visit("reconnect")
             results.append(shop.read_during_lag(group, "add", "has"))
-        assert (results.count(False), shop.counted) == (2, {"unwatched_server": 2})
-        assert (shop.log.count(omitted), shop.log.count(remedy)) == (1, 1)
+        # The client takes turns between the two replicas, and the rule covers only one.
+        assert results.count(False) == 2
+        assert shop.counted == {"unwatched_server": 2}
+        assert shop.log.count(omitted) == shop.log.count(remedy) == 1
 
 
 def test_only_replica_reads_are_counted_in_a_sentinel_group_that_no_rule_covers(processes):
@@ -149,9 +163,11 @@ def test_only_replica_reads_are_counted_in_a_sentinel_group_that_no_rule_covers(
     init(group.urls[0], "--server", "127.0.0.1:1/0")
     shop = Shop(processes, "redis", *group.sentinels)
     shop.visit("add")
-    assert ("Sentinel" in shop.log, shop.counted) == (False, {})
+    assert "Sentinel" not in shop.log
+    assert shop.counted == {}
     shop.visit("has")
-    assert ("Sentinel has chosen" in shop.log, shop.counted) == (True, {"unwatched_server": 1})
+    assert "Sentinel has chosen" in shop.log
+    assert shop.counted == {"unwatched_server": 1}
 
 
 def test_protection_returns_after_each_failover_of_patroni(processes):

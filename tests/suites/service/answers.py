@@ -1,4 +1,10 @@
-"""Judges answers and errors: each must be what the model says at the revision that it names."""
+"""Judges answers and errors: each must be what the model says at the revision that it names.
+
+`check(promise, holds, details)` fails with the details, and counts how often each promise was
+tested. `world.chronicle` has the model's state after each revision (`history`), and the command
+that led to it (`effects`). `call.life` is the run of the node that has served the call. Codes such
+as (G3) name the rules in docs/semantics-rules.txt.
+"""
 
 from __future__ import annotations
 
@@ -187,10 +193,11 @@ def _judge_read(world: World, call: Call) -> None:
     model = world.chronicle.history[revision]
     request: str = operation.request
     has_settled = isinstance(operation, Wait) and request in model.expired
+    is_known = request in model.requests or has_settled or _waited_for_more(call)
+    is_in_doubt = must_fail(model, request) and not isinstance(operation, Describe)
     check(
         "only what is known is answered",
-        (request in model.requests or has_settled or _waited_for_more(call))
-        and (isinstance(operation, Describe) or not must_fail(model, request)),
+        is_known and not is_in_doubt,
         f"{call} was answered {call.answer} although {request} is unknown at {revision}",
     )
     match operation:
@@ -222,17 +229,18 @@ def unproven(model: Model, wait: Wait) -> list[str]:
     missing = model.missing(wait.request, wait.required)
     if scope.dependants and model.is_open(wait.request):
         return missing
-    # The ids of these tests name no service, so the wait must leave only one.
+    # The ids of these tests name no service, so a look-up needs a wait for exactly one service.
     services = {*scope.services} or {service for service, _ in memory.announced}
-    found = [
-        name
-        for name, search in memory.searches.items()
-        if name not in model.branches
-        and services == {search.service}
-        and (regions := memory.regions_of(search.service))
-        and {*([scope.region] if scope.region else regions)} <= {*search.found}
-    ]
-    return [name for name in missing if name not in found]
+
+    def is_found(name: str) -> bool:
+        search = memory.searches.get(name)
+        if search is None or name in model.branches or services != {search.service}:
+            return False
+        regions = memory.regions_of(search.service)
+        needed = {scope.region} if scope.region else set(regions)
+        return bool(regions) and needed <= set(search.found)
+
+    return [name for name in missing if not is_found(name)]
 
 
 def _waited_for_more(call: Call) -> bool:
@@ -247,6 +255,7 @@ def _waited_for_more(call: Call) -> bool:
 
 
 def _judge_wait(world: World, call: Call, model: Model) -> None:
+    """Checks the flags of a wait, and then either its timeout or its release."""
     wait, answer = call.operation, call.answer
     assert isinstance(wait, Wait)
     request, scope = wait.request, wait.scope
@@ -277,14 +286,17 @@ def _judge_wait(world: World, call: Call, model: Model) -> None:
         ]
         expected = [*unseen, *blocking][:SHOWN_MAX]
         hidden = [] if expected else model.blocking(request, scope, mutual=False)
+        is_right = shown == expected or {*shown} <= {*hidden}
+        may_be_empty = bool(wait.patience_s)  # It may have waited only for a registration.
         check(
             "a wait that timed out says what is open",
-            (shown == expected or {*shown} <= {*hidden}) and (bool(shown) or bool(wait.patience_s)),
+            is_right and (bool(shown) or may_be_empty),
             f"{call} shows {shown}, open are {expected}",
         )
         is_late = call.ended_s >= call.begun_s + wait.timeout_s - 1e-6
         check("a wait does not time out too early", is_late, call)
         return
+    # A node releases a wait as soon as it receives a close, before that close is committed.
     early = [
         name
         for name in blocking
@@ -374,7 +386,7 @@ def _judge_description(call: Call, model: Model) -> None:
         )
         for b in model.of(operation.request)
     ]
-    prop = "a description has everything that was registered and closed"
-    check(prop, found == expected, f"{call}: {found}, not {expected}")
+    promise = "a description has everything that was registered and closed"
+    check(promise, found == expected, f"{call}: {found}, not {expected}")
     status = STATUS["open" if model.is_open(operation.request) else "closed"]
-    check(prop, answer.status == status, f"{call}: {answer}")
+    check(promise, answer.status == status, f"{call}: {answer}")

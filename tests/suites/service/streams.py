@@ -1,4 +1,12 @@
-"""Judges subscriptions: each stream event by event, and each group as a whole."""
+"""Judges subscriptions: each stream event by event, and each group as a whole.
+
+A subscription is a stream of events. It begins with a *list* of the open branches, which SYNCED
+ends, and continues with each registration and close. The checks compare these events with the
+model's state at each revision (`world.chronicle.history`). Codes such as (U1) name the rules in
+docs/semantics-rules.txt.
+
+A `Call` is one subscription, and `call.life` is the run of the node that serves it.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +25,9 @@ OPEN = pb.SUBSCRIPTION_EVENT_KIND_OPEN
 CLOSED = pb.SUBSCRIPTION_EVENT_KIND_CLOSED
 SYNCED = pb.SUBSCRIPTION_EVENT_KIND_SYNCED
 GROUPS_VERSION = 2
-"""The version of commands from which on the members of a group share, on whichever nodes."""
+"""From this version of commands on, the members of a group share branches across nodes."""
 ENDS = {"RESOURCE_EXHAUSTED": "subscription_overflow", "UNAVAILABLE": "draining"}
-"""How a node may end a stream."""
+"""The statuses with which a node may end a stream, and the error code of each."""
 
 
 class Due(NamedTuple):
@@ -33,19 +41,24 @@ class Due(NamedTuple):
 
 def judge(world: World) -> None:
     """Judges all streams, and forgets those that have ended."""
-    alone: list[Call] = []
+    reading: list[Call] = []
     for call in world.streams:
         if call.life.alive or len(call.events) > call.judged:
             _judge_stream(world, call)
-        if call.in_progress and call.life.alive and call.gate is None and call.synced is not None:
-            alone.append(call)
-    _judge_streams_of_a_node(world, alone)
+        if _is_reading(call) and call.synced is not None:
+            reading.append(call)
+    _judge_streams_of_a_node(world, reading)
     _judge_groups(world)
     world.streams = [call for call in world.streams if call.in_progress]
 
 
+def _is_reading(call: Call) -> bool:
+    """Returns whether a subscriber gets events: its node runs, and no gate holds the stream up."""
+    return call.in_progress and call.life.alive and call.gate is None
+
+
 def _judge_streams_of_a_node(world: World, calls: list[Call]) -> None:
-    """A stream that shares with none on other nodes must know every open branch itself."""
+    """A stream that shares no branches with other nodes must get every open branch itself."""
     for call in calls:
         operation = call.operation
         assert isinstance(operation, Subscribe)
@@ -68,10 +81,12 @@ def _judge_groups(world: World) -> None:
             groups[operation.service, operation.region, operation.group].append(call)
     for group, calls in groups.items():
         known = [member for member in model.members.values() if member.group == group]
-        are_all = sorted((member.node, member.tags) for member in known) == sorted(
+        knows_all_members = sorted((member.node, member.tags) for member in known) == sorted(
             (call.name, call.operation.tags) for call in calls
         )
-        if are_all and all(call.gate is None and call.synced is not None for call in calls):
+        if knows_all_members and all(
+            call.gate is None and call.synced is not None for call in calls
+        ):
             TALLY.seen["a group whose members all nodes know"] += len(calls) > 1
             _judge_coverage(world, model, group[0], group[1], calls)
 
@@ -152,7 +167,8 @@ def _judge_event(world: World, call: Call, event: Any) -> None:
     """An event must say what was registered or closed at its revision."""
     kind, name, revision = event.kind, event.branch_id, event.revision
     before, after = world.chronicle.history[revision - 1 : revision + 1]
-    if name in {**before.memory.searches, **after.memory.searches} and not event.locator:
+    is_sought = name in before.memory.searches or name in after.memory.searches
+    if is_sought and not event.locator:  # The events of a look-up have no locator.
         TALLY.seen["a monitor hears of a look-up"] += 1
         fits = Due(kind, name, event.request_id, revision) in _due(world, call.operation, revision)
     elif kind == OPEN:
@@ -201,10 +217,9 @@ def _judge_order(world: World, call: Call, news: list[Any]) -> None:
             meaningful=meaningful,
         )
         due.remove(item)
-    is_complete = call.in_progress and call.gate is None and call.life.alive
     check(
         "a stream carries everything that happens",
-        not is_complete or not due,
+        not (due and _is_reading(call)),
         f"{call} did not get {due}",
         meaningful=meaningful,
     )
@@ -219,9 +234,11 @@ def _due(world: World, operation: Subscribe, revision: int) -> list[Due]:
         if name in before.branches:
             continue
         opened += [ended.pop(name)] if name in ended else []
-        if _concerns(operation, branch) and not operation.group:
+        if not _concerns(operation, branch):
+            continue
+        if not operation.group:
             opened.append(Due(OPEN, name, request, revision))
-        if _concerns(operation, branch) and not after.is_open_in(branch, operation.region):
+        if not after.is_open_in(branch, operation.region):
             opened.append(Due(CLOSED, name, request, revision))  # a look-up had found it
     closed = ended | {
         name: Due(CLOSED, name, before.branches[name][0], revision)
@@ -232,15 +249,13 @@ def _due(world: World, operation: Subscribe, revision: int) -> list[Due]:
     }
     answer = world.chronicle.effects[revision].answer
     if isinstance(answer, dict):
-        # Closes of a batch come in its order, and those of an expiry in that of registration.
-        order = [
-            name
-            for (name, region), outcome in answer.items()
-            if outcome.word == "closed"
-            and (
-                region in (EVERYWHERE, "all", operation.region) or (name, EVERYWHERE) in before.open
-            )
-        ]
+        # The command was a batch of closes, whose events must come in the batch's order.
+        order = []
+        for (name, region), outcome in answer.items():
+            is_global = (name, EVERYWHERE) in before.open
+            reaches_region = is_global or region in (EVERYWHERE, "all", operation.region)
+            if outcome.word == "closed" and reaches_region:
+                order.append(name)
         closed = {name: closed[name] for name in order if name in closed}
     return [*asked, *opened, *closed.values()]
 
@@ -253,24 +268,26 @@ def _due_of_look_ups(
     before, after = chronicle.history[revision - 1 : revision + 1]
     if operation.tags:
         return [], {}
-    asked = [
-        Due(OPEN, name, chronicle.sought_for[revision][name], revision)
-        for wanted in getattr(chronicle.asked.get(revision), "branches", ())
-        if (name := wanted.branch_id) not in after.branches
-        and (search := after.memory.searches.get(name))
-        and service == wanted.service == search.service
-        and region in {*after.memory.regions_of(service)} - {*search.found}
-    ]
+    asked = []
+    for wanted in getattr(chronicle.asked.get(revision), "branches", ()):
+        name, search = wanted.branch_id, after.memory.searches.get(wanted.branch_id)
+        if search is None or name in after.branches:
+            continue
+        is_missing_here = region in after.memory.regions_of(service) and region not in search.found
+        if service == wanted.service == search.service and is_missing_here:
+            asked.append(Due(OPEN, name, chronicle.sought_for[revision][name], revision))
     ended = {}
     for name, search in before.memory.searches.items():
         later = after.memory.searches.get(name)
-        is_over = not later or name in after.branches or region in {*later.found} - {*search.found}
+        is_newly_found = later and region in later.found and region not in search.found
+        is_over = not later or name in after.branches or is_newly_found
         if is_over and search.service == service and name not in before.branches:
             ended[name] = Due(CLOSED, name, chronicle.sought_for[revision - 1][name], revision)
     return asked, ended
 
 
 def _concerns(operation: Subscribe, branch: Branch) -> bool:
+    """Returns whether a branch passes the filters of a subscription."""
     return (
         branch.monitored
         and branch.service == operation.service

@@ -28,12 +28,13 @@ _run = TestCase.run
 
 
 def _run_in_request(test, result):
+    """Runs one of Django's tests as a request, and notes its outcome."""
     failures, errors, skipped = map(len, (result.failures, result.errors, result.skipped))
     with request_for(test.id()):
         _run(test, result)
     error = "".join(text for _, text in result.failures[failures:] + result.errors[errors:])
-    outcome = "failed" if error else "skipped" if result.skipped[skipped:] else "passed"
-    note(test.id(), outcome=outcome, error=error)
+    outcome = "skipped" if result.skipped[skipped:] else "passed"
+    note(test.id(), outcome="failed" if error else outcome, error=error)
 
 
 TestCase.run = _run_in_request
