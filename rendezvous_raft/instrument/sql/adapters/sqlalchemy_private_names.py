@@ -7,7 +7,6 @@ feature, the adapter does without that feature, after `optional` or `warn_of_los
 
 from __future__ import annotations
 
-from functools import cache
 from typing import Any
 
 from rendezvous_raft.system import Logger
@@ -39,10 +38,9 @@ def optional(owner: object, name: str, *, loss: str) -> Any:
         return None
 
 
-@cache
 def warn_of_loss(name: str, loss: str) -> None:
     """Warns once that SQLAlchemy lacks a name, and says what the application loses."""
-    _log.warning(
+    _log.warn_once(
         "This version of SQLAlchemy lacks the private name %s, so %s. Upgrade Rendezvous, or"
         " install an earlier version of SQLAlchemy",
         name,
