@@ -81,8 +81,9 @@ servers = {servers}
 when_late = "primary"
 # How many seconds to wait for the replica first. Raise it in a region far from the primary.
 primary_after = 0
-# How many seconds all reads of one request may wait together.
-timeout = 5
+# How many seconds all reads of one request may wait together. Keep it below the timeouts of
+# callers that run without Rendezvous: httpx gives up after 5 s.
+timeout = 3
 # After the timeout, fail open: read the primary if possible, and risk stale data. That increments
 # rendezvous_reads_without_evidence_total. With "raise", a task or a message fails instead: choose
 # that if your queue retries it. Web requests fail only if [[receive]] also says "raise".

@@ -7,6 +7,7 @@ reverse. A dictionary whose values are None serves as a set that keeps its order
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -46,6 +47,7 @@ class Progress:
         "callers_open",
         "changes",
         "cluster_identity",
+        "deadline_s",
         "deferred",
         "earlier",
         "exports",
@@ -88,7 +90,7 @@ class Progress:
         """Whether the request begins here, so that the context names all of its writes."""
         self.is_private = False
         """Whether nobody else can know the id of the request."""
-        self.began_s = clock.monotonic()
+        self.began_s, self.deadline_s = clock.monotonic(), math.inf  # See `deadline.py`.
         self.has_writes = self.has_ended = False
         self.paths: tuple[str, ...] = ()
         self.task = ""

@@ -32,6 +32,7 @@ from rendezvous_raft.context import (
     current_context,
     current_session,
 )
+from rendezvous_raft.context.deadline import read_timeout
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.context.session import hurry_hooks
 from rendezvous_raft.context.value import Headers
@@ -292,6 +293,7 @@ class IncomingCall:
         """The request to which the call belongs. None: it belongs to none."""
         if self._received is not None:
             self.session = Session.called(self._received)
+            read_timeout(self.session, headers or ())
         elif admission is not None:
             self.session = admission.of_call(is_damaged=is_damaged)
         elif start_request is not None:
@@ -359,8 +361,11 @@ class IncomingCall:
         is_finished, context = session.is_private, session.context_for_cookie()
         if not context.fits:
             context = _fitting(session, session.context)
+        # A read that meets a lost marker finishes its request. See `tracking/lost_markers.py`.
+        earlier = session.earlier.sessions if session.earlier else ()
+        finished = {one.request_id for one in earlier if one.is_private}
         cookie = self._cookie.extend(
-            self._cookies, context, is_secure=is_secure, is_finished=is_finished
+            self._cookies, context, is_secure=is_secure, is_finished=is_finished, finished=finished
         )
         return self._cookie.headers(
             cookie, method, own, self._cookies, has_token=bool(self._tokens), request=self._size

@@ -37,7 +37,7 @@ from __future__ import annotations
 import hmac
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from math import ceil
@@ -176,7 +176,13 @@ class BrowserCookie:
             count_drop("cookie")
 
     def extend(
-        self, header: str, context: RendezvousContext, *, is_secure: bool, is_finished: bool = False
+        self,
+        header: str,
+        context: RendezvousContext,
+        *,
+        is_secure: bool,
+        is_finished: bool = False,
+        finished: Collection[str] = (),
     ) -> str:
         """Returns the `Set-Cookie` header that adds a request to those in a `Cookie` header.
 
@@ -186,6 +192,7 @@ class BrowserCookie:
             is_secure: Whether the request came with HTTPS.
             is_finished: Whether no other service knows the request, so that the context lists all
                 of its writes.
+            finished: The ids of earlier requests about which later reads must not ask a node.
         """
         # The lineage is the context's list of markers. The new line keeps only this request's own
         # markers. Older lines lose the markers that a newer marker has `replaced`.
@@ -197,6 +204,12 @@ class BrowserCookie:
             context = replace(context, lineage=own)
         newest = f"{ceil(time() + self.max_age_s)} {context.encode()}{FINISHED * is_finished}"
         older, cut_until_s, _ = self._read(header)
+        if ended := [
+            one for one in older if one.context.request_id in finished and not one.is_finished
+        ]:
+            # Only a node knew the other writes of those requests, so fresh reads must cover them.
+            cut_until_s = max(cut_until_s, ceil(time()) + CUT_S)
+            older = tuple(one.as_finished() if one in ended else one for one in older)
         lines = [newest, *filter(None, (line.without(replaced) for line in older))]
         value = self._signed(lines, cut_until_s)
         return (
@@ -411,6 +424,10 @@ class _Line:
     def names_writes(self) -> bool:
         """Whether the line still has markers. Without any, only a node can know its writes."""
         return not self.text.endswith(";m=")
+
+    def as_finished(self) -> _Line:
+        """Returns the line with the claim that it lists all writes of its request."""
+        return replace(self, text=self.text + FINISHED, is_finished=True)
 
     def shorter_texts(self) -> Iterator[str]:
         """Yields the line with only the markers of open transactions, and then without markers.

@@ -25,7 +25,8 @@ from typing import Any, TypeAlias, TypeVar
 import grpc
 import grpc.aio
 
-from rendezvous_raft.context import DropHook, Session, current_session, serving
+from rendezvous_raft.context import DropHook, RendezvousContext, Session, current_session, serving
+from rendezvous_raft.context.deadline import note_timeout, timeout_headers
 from rendezvous_raft.propagation.baggage import in_metadata
 from rendezvous_raft.propagation.calls import (
     Admission,
@@ -179,6 +180,8 @@ def _within(call: IncomingCall, function: Handler, *, streams: bool) -> Handler:
 def _answering(call: IncomingCall, context: grpc.ServicerContext) -> Generator[_ServicerContext]:
     """Serves a call within the block. Then returns the context to the caller, also on an error."""
     servicer = _ServicerContext(call, context)
+    if call.session is not None and (timeout_s := context.time_remaining()) is not None:
+        note_timeout(call.session, timeout_s)
     with serving(call.session):
         try:
             yield servicer
@@ -247,7 +250,7 @@ class ClientInterceptor(
         if session is None or context is None:
             return continuation(client_call_details, request)
         with in_metadata(client_call_details.metadata or (), context, adds=self._baggage) as own:
-            call = continuation(_Details((*own, *context.to_headers().items())), request)
+            call = continuation(_Details((*own, *_added(session, context))), request)
         pending = _PendingCall(call, session, self._on_dropped)
         return call if pending.update() else pending
 
@@ -255,6 +258,11 @@ class ClientInterceptor(
     intercept_unary_stream: Any = _intercept
     intercept_stream_unary: Any = _intercept
     intercept_stream_stream: Any = _intercept
+
+
+def _added(session: Session, context: RendezvousContext) -> Iterable[tuple[str, str]]:
+    """Returns the metadata that a call gets. gRPC sends the call's own deadline by itself."""
+    return (context.to_headers() | timeout_headers(session)).items()
 
 
 class _Details(grpc.ClientCallDetails):
@@ -326,7 +334,7 @@ class _AioClientInterceptor:
             details = grpc.aio.ClientCallDetails(
                 client_call_details.method,
                 client_call_details.timeout,
-                grpc.aio.Metadata(*own, *context.to_headers().items()),
+                grpc.aio.Metadata(*own, *_added(session, context)),
                 client_call_details.credentials,
                 client_call_details.wait_for_ready,
             )

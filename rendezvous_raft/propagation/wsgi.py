@@ -26,12 +26,14 @@ from rendezvous_raft.context import (
     _current,
     _detached,
 )
+from rendezvous_raft.context.deadline import TIMEOUT_HEADERS
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
 from rendezvous_raft.propagation.header_limits import RequestSize, combined, uwsgi_buffer_bytes
 from rendezvous_raft.propagation.nested_applications import CallOwner, NestableMiddleware, is_marked
 
 _HEADERS = {"HTTP_RENDEZVOUS_CONTEXT": CONTEXT_HEADER, "HTTP_BAGGAGE": "baggage"}
+_HEADERS |= {f"HTTP_{one.upper().replace('-', '_')}": one for one in TIMEOUT_HEADERS}
 _ADDRESSES = ("REMOTE_ADDR", *(f"HTTP_{one.upper().replace('-', '_')}" for one in ADDRESS_HEADERS))
 _is_sent = re.compile(
     r"HTTP|CONTENT_|DOCUMENT_|PATH_|QUERY_|REMOTE_|REQUEST_|SCRIPT_|SERVER_|SSL_|UWSGI_"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from types import MappingProxyType
+from types import MappingProxyType, SimpleNamespace
 from unittest.mock import ANY, AsyncMock, Mock
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
@@ -19,7 +19,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.httpsession import URLLib3Session
 
 from rendezvous_raft import RendezvousContext, current_context, use_context
-from rendezvous_raft.context import CONTEXT_HEADER
+from rendezvous_raft.context import CONTEXT_HEADER, Session, deadline, use_session
 from rendezvous_raft.instrument.propagate import HTTP_CLIENTS, ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.request.holds import Hold
 from rendezvous_raft.instrument.transports import http_clients
@@ -109,6 +109,14 @@ def get_blocking(client, url, headers, proxies):
             http.get(url, headers=headers, proxies=proxies)
 
 
+WITH_TIMEOUT = {
+    "httpx": lambda url, s: httpx.get(url, timeout=s, follow_redirects=True, verify=False),  # noqa: S501
+    "requests": lambda url, s: requests.get(url, timeout=s),
+    "urllib": lambda url, s: build_opener().open(url, timeout=s).close(),
+    "urllib3": lambda url, s: urllib3.PoolManager().request("GET", url, timeout=s),
+}
+
+
 @pytest.fixture(params=sorted(HTTP_CLIENTS))
 def client(request):
     return request.param
@@ -138,6 +146,47 @@ async def test_a_header_of_the_same_request_is_updated(client, own, sent, revisi
     instrument()
     assert await get(client, f"{server.own}/500", {CONTEXT_HEADER: own}) == revision
     assert server.got() == [sent]
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "deadline_s", "sent"), [(40, None, "40000"), (40, 20, "20000"), (20, 40, "20000")]
+)
+async def test_a_call_says_when_its_client_or_its_own_caller_gives_up(
+    client, server, monkeypatch, timeout_s, deadline_s, sent
+):
+    instrument()
+    monkeypatch.setattr(deadline, "clock", SimpleNamespace(monotonic=lambda: 0.0))
+    url = f"{server.own}/302?{server.foreign}/200"
+    with use_session(Session(CONTEXT)) as session:
+        if deadline_s:
+            deadline.note_timeout(session, deadline_s)
+        if client == "aiohttp":
+            async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(timeout_s)) as http:
+                (await http.get(url)).close()
+        else:
+            WITH_TIMEOUT[client](url, timeout_s)
+    assert server.got("rendezvous-timeout") == [[sent], None]
+
+
+@pytest.mark.parametrize(
+    ("call", "seconds"),
+    [
+        (lambda url: httpx.get(url, verify=False), 5),  # noqa: S501
+        (lambda url: httpx.get(url, verify=False, timeout=None), None),  # noqa: S501, S113
+        (requests.get, None),
+        (lambda url: requests.get(url, timeout=(10, 40)), 40),
+        (lambda url: requests.get(url, timeout=urllib3.Timeout(total=40)), 40),
+        (lambda url: urllib3.PoolManager(timeout=40).request("GET", url), 40),
+        (lambda url: urllib3.PoolManager().request("GET", url), None),
+        (lambda url: build_opener().open(url).close(), None),
+    ],
+)
+def test_each_form_of_a_timeout_is_sent(server, call, seconds):
+    instrument()
+    with use_context(CONTEXT):
+        call(f"{server.own}/200")
+    (sent,) = server.got("rendezvous-timeout")
+    assert (sent and round(int(sent[0]) / 1_000)) == seconds
 
 
 async def test_a_signed_header_stays_as_it_is(client, server):

@@ -6,7 +6,7 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from typing import Any
 
 import grpc
@@ -15,6 +15,7 @@ from web_servers import check_that_waits_cover, run_documented
 
 from rendezvous_raft import Client, RendezvousContext, current_context, use_context
 from rendezvous_raft.context import current_session
+from rendezvous_raft.context.deadline import note_timeout, seconds_to_deadline
 from rendezvous_raft.propagation import calls
 from rendezvous_raft.propagation.grpc import (
     AioServerInterceptor,
@@ -317,3 +318,34 @@ def test_the_documented_thread_pool_writes_to_the_request(client: Client) -> Non
     with ThreadPoolExecutor(2) as pool, client.request():
         branch_ids = run_documented("Threads and thread pools")["write_everywhere"](client, pool)
         check_that_waits_cover(client, *branch_ids)
+
+
+@pytest.mark.parametrize("kind", ["threads", "asyncio", "threads of asyncio"])
+@pytest.mark.parametrize("timeout_s", [None, 1_000])
+async def test_a_handler_learns_the_deadline_of_its_call_and_of_earlier_calls(kind, timeout_s):
+    def left(*_):
+        return str(seconds_to_deadline(current_session())).encode()
+
+    async def left_async(*_):
+        return left()
+
+    handler = grpc.unary_unary_rpc_method_handler(left_async if kind == "asyncio" else left)
+    service = grpc.method_handlers_generic_handler("test", {"left": handler})
+    async with AsyncExitStack() as stack:
+        pool = ThreadPoolExecutor(1)
+        stack.push_async_callback(asyncio.to_thread, pool.shutdown)
+        if kind == "threads":
+            address = stack.enter_context(threaded_server(pool, service))
+        else:
+            server = grpc.aio.server(pool, [service], interceptors=[AioServerInterceptor()])
+            address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+            await server.start()
+            stack.push_async_callback(server.stop, None)
+        channel = grpc.aio.insecure_channel(address, interceptors=aio_client_interceptors())
+        call = (await stack.enter_async_context(channel)).unary_unary("/test/left")
+        with use_context(RendezvousContext("r")):
+            own_s = float(await call(b"", timeout=timeout_s))
+            note_timeout(current_session(), 500)
+            inherited_s = float(await call(b"", timeout=timeout_s))
+    assert own_s == pytest.approx(timeout_s, abs=200) if timeout_s else own_s > 10**6
+    assert 300 < inherited_s <= 500

@@ -7,6 +7,9 @@ A redirect must not take the context to an untrusted host. So the hooks replace 
 send one call to one host, which run again for each redirect. The host is that of the URL, never
 that of a proxy. After a call, the application's headers are as they were.
 
+A call that gets the context also gets its client's timeout, so that the called service stops
+waiting for a replica before this client gives up.
+
 With `hold = true`, a *hold* delays a call, such as a webhook, until the request's writes are
 visible in all regions. The hold happens before the library takes a connection or starts a timeout.
 Otherwise the server could close the idle connection, or the hold could use up the call's timeout.
@@ -20,12 +23,14 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from copy import copy
 from dataclasses import dataclass
+from enum import Enum
 from math import inf
 from typing import Any
 from urllib.parse import urlsplit
 from weakref import WeakSet
 
 from rendezvous_raft.context import CONTEXT_HEADER, RendezvousContext, current_session
+from rendezvous_raft.context.deadline import TIMEOUT_HEADER, timeout_headers
 from rendezvous_raft.instrument.patching.patcher import Hook, Hooks, Library
 from rendezvous_raft.instrument.request.holds import HeldPaths, Hold
 from rendezvous_raft.propagation import baggage, update_context
@@ -40,6 +45,8 @@ _is_handled = ContextVar("rendezvous_call_is_handled", default=False)
 """Whether the hook of a library above urllib3 handles this call, so urllib3's hooks must not."""
 _is_held = ContextVar("rendezvous_call_is_held", default=False)
 """Whether the current call was held already. Its retries and redirects are not held again."""
+_aiohttp_timeout_s = ContextVar("rendezvous_aiohttp_timeout", default=inf)
+"""The timeout of the call that the current task of aiohttp is about to send."""
 _awaited_responses: WeakSet[Any] = WeakSet()
 """The responses of aiohttp whose calls have carried the context."""
 
@@ -96,10 +103,13 @@ class _Call:
         return bool(sent and session and sent.request_id == session.request_id)
 
     @contextmanager
-    def changes(self, context: RendezvousContext | None) -> Generator[dict[str, str]]:
+    def changes(
+        self, context: RendezvousContext | None, timeout_s: object
+    ) -> Generator[dict[str, str]]:
         """Yields the headers to set, by their lower-case names. Send the call within the block.
 
         A header that the application has signed stays unchanged, so that the signature stays valid.
+        `timeout_s` is how long the client waits for the response, if that is a number.
         """
         own, new = self._own, dict(self._own)
         if context is not None:
@@ -107,6 +117,8 @@ class _Call:
                 both = [(CONTEXT_HEADER, text) for text in (context.encode(), own[CONTEXT_HEADER])]
                 context = RendezvousContext.from_headers(both) or context
             new[CONTEXT_HEADER] = context.encode()
+            if (session := current_session()) is not None:
+                new |= timeout_headers(session, timeout_s)
         pairs = [("baggage", own.get("baggage", ""))]
         with baggage.in_metadata(pairs, context, adds=self._adds_baggage) as metadata:
             new["baggage"] = _text(dict(metadata).get("baggage", ""))
@@ -130,7 +142,8 @@ def _send(
     with _setting(_is_handled):
         if (call := hosts.call_to(host, request.headers)) is None:
             return original(http, request, *arguments, **options)
-        with call.changes(context_to_send()) as changes, _changing(request.headers, changes):
+        context, timeout_s = context_to_send(), _read_timeout(request, options)
+        with call.changes(context, timeout_s) as changes, _changing(request.headers, changes):
             response = original(http, request, *arguments, **options)
     update_context(response.headers)
     return response
@@ -142,11 +155,28 @@ async def _send_async(hosts: _Hosts, original: Hook, http: Any, request: Any) ->
         await hold.wait_async()
     if (call := hosts.call_to(host, request.headers)) is None:
         return await original(http, request)
-    context = await context_to_send_async()
-    with call.changes(context) as changes, _changing(request.headers, changes):
+    context, timeout_s = await context_to_send_async(), _read_timeout(request, {})
+    with call.changes(context, timeout_s) as changes, _changing(request.headers, changes):
         response = await original(http, request)
     update_context(response.headers)
     return response
+
+
+def _read_timeout(request: Any, options: Mapping[str, Any]) -> object:
+    """Returns how long a call of httpx or requests waits for its response."""
+    if (extensions := getattr(request, "extensions", None)) is not None:
+        return (extensions.get("timeout") or {}).get("read")
+    timeout = options.get("timeout")
+    return timeout[-1] if isinstance(timeout, tuple) and timeout else _of_urllib3(timeout)
+
+
+def _of_urllib3(timeout: Any) -> object:
+    """Returns the seconds that a `Timeout` of urllib3 allows for a response. A number stays."""
+    try:
+        (own := timeout.clone()).start_connect()  # A total limit counts from this call.
+    except AttributeError:
+        return timeout
+    return own.read_timeout
 
 
 # urllib and urllib3
@@ -161,7 +191,7 @@ def _send_urllib(
     if (call := hosts.call_to(host, dict(request.header_items()))) is None:
         return original(handler, kind, request, **options)
     request = copy(request)  # threads may share it
-    with call.changes(context_to_send()) as changes:
+    with call.changes(context_to_send(), getattr(request, "timeout", None)) as changes:
         request.headers = _changed(request.headers, changes)
         request.unredirected_hdrs = _changed(request.unredirected_hdrs, changes)
         response = original(handler, kind, request, **options)
@@ -183,7 +213,11 @@ def _send_urllib3(
     host, headers = _host_of_pool(hosts, pool, url), options.get("headers") or {}
     if not host or arguments or (call := hosts.call_to(host, headers)) is None:
         return original(pool, connection, method, url, *arguments, **options)
-    with call.changes(context_to_send()) as changes:
+    timeout = options.get("timeout")
+    is_default = isinstance(timeout, Enum) or type(timeout) is object  # as urllib3 2 and 1 say it
+    with call.changes(
+        context_to_send(), _of_urllib3(pool.timeout if is_default else timeout)
+    ) as changes:
         options["headers"] = _changed(headers, changes)
         response = original(pool, connection, method, url, **options)
     # Stand-ins for a connection, which tests install, may return a response without headers.
@@ -225,8 +259,8 @@ async def _send_aiohttp(hosts: _Hosts, original: Hook, request: Any, connection:
     is_for_proxy = request.method == "CONNECT"
     if is_for_proxy or (call := hosts.call_to(_host_of(request.url), request.headers)) is None:
         return await original(request, connection)
-    context = await context_to_send_async()
-    with call.changes(context) as changes, _changing(request.headers, changes):
+    context, timeout_s = await context_to_send_async(), _aiohttp_timeout_s.get()
+    with call.changes(context, timeout_s) as changes, _changing(request.headers, changes):
         response = await original(request, connection)
     _awaited_responses.add(response)
     return response
@@ -249,12 +283,17 @@ async def _hold_aiohttp(
         return await original(http, method, url, **options)
 
 
-async def _hold_redirect(
+async def _connect_aiohttp(
     hosts: _Hosts, original: Hook, connector: Any, request: Any, traces: Any, limits: Any
 ) -> Any:
-    """Holds a redirected call, for at most half of its timeout, which is already running."""
-    if hold := hosts.hold_of(_host_of(request.url), (limits.total or inf) / 2):
+    """Notes the timeout of a call, which `_send_aiohttp` cannot see, and holds a redirected call.
+
+    That hold takes at most half of the timeout, which is already running.
+    """
+    total_s = limits.total or inf
+    if hosts.held and (hold := hosts.hold_of(_host_of(request.url), total_s / 2)):
         await hold.wait_async()
+    _aiohttp_timeout_s.set(min(total_s, limits.sock_read or inf))
     return await original(connector, request, traces, limits)
 
 
@@ -277,7 +316,7 @@ def _changed(headers: Any, changes: Mapping[str, str]) -> Any:
 @contextmanager
 def _changing(headers: Any, changes: Mapping[str, str]) -> Generator[None]:
     """Changes headers during the block only, so that a redirect copies the original ones."""
-    names = (CONTEXT_HEADER, "baggage")
+    names = (CONTEXT_HEADER, TIMEOUT_HEADER, "baggage")
     own = [(name, value) for name, value in headers.items() if name.lower() in names]
     headers.update(changes)
     try:
@@ -311,6 +350,7 @@ SENDERS: dict[str, Hooks] = {
         "httpx:AsyncHTTPTransport.handle_async_request": _send_async,
     },
     "aiohttp": {
+        "aiohttp:BaseConnector.connect": _connect_aiohttp,
         "aiohttp:ClientRequest.send": _send_aiohttp,
         "aiohttp:ClientResponse.start": _receive_aiohttp,
     },
@@ -319,9 +359,6 @@ SENDERS: dict[str, Hooks] = {
 }
 """The methods with which each client sends one call, and their hooks. See `library_of`."""
 _HOLDS: dict[str, Hooks] = {
-    "aiohttp": {
-        "aiohttp:ClientSession._request": _hold_aiohttp,
-        "aiohttp:BaseConnector.connect": _hold_redirect,
-    },
+    "aiohttp": {"aiohttp:ClientSession._request": _hold_aiohttp},
     "urllib3": {"urllib3.connectionpool:HTTPConnectionPool.urlopen": _hold_urllib3},
 }
