@@ -20,11 +20,12 @@ import math
 from concurrent.futures import Future
 from contextlib import suppress as ignore
 from contextvars import ContextVar
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
+from rendezvous_raft.tracking.call_deadlines import within_deadline
 from rendezvous_raft.tracking.read_source import CheckpointWriter, NoCheckpoint, RuleSettings
 
 ANSWER_S = 1.0
@@ -58,12 +59,6 @@ def note_answer() -> None:
         queue.backoff.note_success()
 
 
-def note_primary(identity: str) -> None:
-    """Notes which primary takes the caller's checkpoint. A failover must change the identity."""
-    if (queue := _committing.get()) is not None:
-        queue.primary = identity
-
-
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
     """One attempt to commit a checkpoint."""
@@ -72,8 +67,6 @@ class Checkpoint:
     ended_s: float
     branch_id: str = ""
     failure: NoCheckpoint | None = None
-    primary: str = ""
-    """The identity of the primary that has committed the checkpoint."""
 
     def serves(self, since_s: float) -> bool:
         """Returns whether the checkpoint covers all that was committed before a moment."""
@@ -89,8 +82,8 @@ class CheckpointQueue:
     """The checkpoints for the reads of one rule on one server. Threads and loops can share it.
 
     The queue also remembers how its checkpoints have fared, so that not every request pays to learn
-    that the primary is down (`backoff`), that the replica lags (`is_lagging`), or that the replica
-    is stuck (`overdue`). None of these ever proves that a replica has a write.
+    that the primary is down (`backoff`) or that the replica lags (`is_lagging`). Neither ever
+    proves that a replica has a write.
     """
 
     _latest: Checkpoint = Checkpoint(-math.inf, -math.inf)
@@ -99,11 +92,6 @@ class CheckpointQueue:
     own checkpoint in flight, because a read that blocks its event loop cannot wait for a task."""
     backoff: Backoff = field(default_factory=lambda: Backoff(first_s=0.0))
     """The pause after a failed commit. It does not grow, because reads may be stale meanwhile."""
-    primary: str = ""
-    """The identity that a checkpoint writer has last passed to `note_primary`."""
-    _overdue: dict[int, Checkpoint] = field(default_factory=dict)
-    """Checkpoints that reads have given up on, at most one for each second of the clock. Here,
-    `ended_s` is the time at which the read gave up."""
     _lagging_since_s: float = math.inf
     _lagging_until_s: float = -math.inf
     answered_s: float = -math.inf
@@ -127,8 +115,9 @@ class CheckpointQueue:
             proceeds: Whether the read goes ahead after a failure. Its timeout is then shorter.
             is_async: Whether the driver is one for asyncio.
         """
-        timeout_s = ANSWER_S + rule.primary_after if proceeds else max(ANSWER_S, rule.timeout)
+        usual_s = ANSWER_S + rule.primary_after if proceeds else max(ANSWER_S, rule.timeout)
         while True:
+            timeout_s = within_deadline(usual_s) if proceeds else usual_s
             latest, now_s = self._latest, clock.monotonic()
             if latest.failure is None:
                 if latest.serves(since_s) and latest.is_recent(now_s):
@@ -140,8 +129,7 @@ class CheckpointQueue:
             if (waiting := self._in_flight.setdefault(is_async, own)) is own:
                 token = _committing.set(self)
                 try:
-                    self._latest = latest = await self._commit(writer, rule, timeout_s)
-                    return latest
+                    return await self._commit(writer, rule, timeout_s, usual_s)
                 finally:
                     del self._in_flight[is_async]
                     for one in own:
@@ -153,11 +141,13 @@ class CheckpointQueue:
             waiting.append(other)
             if self._in_flight.get(is_async) is not waiting:  # The checkpoint has just ended.
                 continue
+            patience_s = _STEPS_MAX * usual_s
+            patience_s = within_deadline(patience_s) if proceeds else patience_s
             try:
                 if is_async:
-                    await asyncio.wait_for(asyncio.wrap_future(other), _STEPS_MAX * timeout_s)
+                    await asyncio.wait_for(asyncio.wrap_future(other), patience_s)
                 else:
-                    other.result(_STEPS_MAX * timeout_s)
+                    other.result(patience_s)
             except TimeoutError:
                 if self.answered_s > now_s:
                     continue
@@ -179,43 +169,26 @@ class CheckpointQueue:
         self._lagging_since_s = min(self._lagging_since_s, now_s) if has_fallen_back else math.inf
         self._lagging_until_s = now_s + min(now_s - self._lagging_since_s, SKIP_S_MAX)
 
-    def overdue(self, awaited: Checkpoint) -> list[str]:
-        """Returns ids that reads have given up on. A replica that still lacks them all is stuck.
-
-        Only checkpoints from the same primary as `awaited` count, because a failover may have lost
-        the others. Old checkpoints do not count either, because writers delete old markers.
-        """
-        recent = (one for one in self._overdue.values() if one.is_recent(awaited.ended_s))
-        return [one.branch_id for one in recent if one.primary == awaited.primary]
-
-    def note_overdue(self, checkpoint: Checkpoint, limit_s: float) -> None:
-        """Notes a checkpoint that a read with this time limit has given up on.
-
-        Reads that skip their wait add their checkpoints too, because a flush or an eviction can
-        delete the first one. The queue keeps one checkpoint for each second of the time limit.
-        """
-        known, now_s = self._overdue, clock.monotonic()
-        recent = {second: known[second] for second in known if second + 1 >= now_s - limit_s}
-        self._overdue = {int(now_s): replace(checkpoint, ended_s=now_s)} | recent
-
-    def note_progress(self) -> None:
-        """Notes that the replica has shown an `overdue` checkpoint, and so is not stuck."""
-        self._overdue = {}
-
     async def _commit(
-        self, writer: CheckpointWriter, rule: RuleSettings, timeout_s: float
+        self, writer: CheckpointWriter, rule: RuleSettings, timeout_s: float, usual_s: float
     ) -> Checkpoint:
+        """Commits a checkpoint, and shares the outcome with other reads."""
         began_s = clock.monotonic()
         try:
             with suppress():  # The instrumentation must not track the checkpoint's statements.
                 branch_id = await writer.commit(rule, timeout_s)
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
-            self.backoff.note_failure(clock.monotonic() - began_s)
             # A copy has no traceback, which would keep the application's connection alive.
             failure = NoCheckpoint(str(error), is_silent=getattr(error, "is_silent", False))
-            return Checkpoint(began_s, clock.monotonic(), failure=failure)
+            failed = Checkpoint(began_s, clock.monotonic(), failure=failure)
+            # A timeout that a caller's deadline has shortened says nothing about the primary.
+            if not (failure.is_silent and timeout_s < usual_s):
+                self.backoff.note_failure(failed.ended_s - began_s)
+                self._latest = failed
+            return failed
         self.backoff.note_success()
-        return Checkpoint(began_s, clock.monotonic(), branch_id, primary=self.primary)
+        self._latest = committed = Checkpoint(began_s, clock.monotonic(), branch_id)
+        return committed
 
     def _backs_off(self, failed: Checkpoint) -> bool:
         """Returns whether to skip the checkpoint. Only one read retries an unresponsive primary."""

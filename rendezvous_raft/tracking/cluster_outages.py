@@ -26,6 +26,7 @@ from rendezvous_raft.errors import LimitExceeded, RendezvousError
 from rendezvous_raft.protocol.shard_map import shard_of
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import backoff
+from rendezvous_raft.tracking.call_deadlines import within_deadline
 from rendezvous_raft.tracking.sync_async import resolved
 
 ANSWER_S = 1.0
@@ -98,7 +99,7 @@ class ClusterOutages:
 
         This call gets at most half of `ANSWER_S`, because the request has already waited once.
         """
-        timeout_s = min(self.patience_s(session), ANSWER_S / 2)
+        timeout_s = within_deadline(min(self.patience_s(session), ANSWER_S / 2))
         try:
             with use_session(None):
                 await resolved(client.check_request(session.request_id, timeout=timeout_s))

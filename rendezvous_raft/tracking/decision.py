@@ -51,7 +51,7 @@ class EvidenceGap(Enum):
     DETACHED = auto()
     """The server is a copy of the writer's database, and does not seem to replicate it."""
     OVERDUE = auto()
-    """The server still lacks a cookie's marker or a checkpoint for which a read has timed out."""
+    """The server is a stuck replica. `stuck_replicas.py` has the rule."""
     UNCOMMITTED = auto()
     """The marker's transaction is open, and its owner waits for this read."""
     UNCONFIRMED = auto()
@@ -187,11 +187,16 @@ def _is_futile(evidence: Evidence, policy: Policy, timing: Timing) -> bool:
     no_check = gap in {EvidenceGap.CHECK_FAILED, EvidenceGap.NO_TABLE} and not evidence.has_monitors
     if gap is EvidenceGap.UNCOMMITTED or no_check:
         return True
-    return policy.prefers_primary and (
-        gap in {EvidenceGap.NO_TABLE, EvidenceGap.OVERFLOW}
+    if gap is EvidenceGap.OVERDUE and (policy.rule_proceeds or policy.request_proceeds):
+        return True
+    if not policy.prefers_primary:
+        return False
+    if evidence.is_cookie and timing.age_s >= RECENT_S:
+        return True
+    if gap is EvidenceGap.LOST:
         # The marker may only be delayed, because some are written after their data. So reads still
         # wait until the write is as old as the time limit.
-        or (gap is EvidenceGap.LOST and timing.age_s >= timing.limit_s)
-        or (gap in {EvidenceGap.OVERDUE, EvidenceGap.DETACHED} and policy.never_fails)
-        or (evidence.is_cookie and timing.age_s >= RECENT_S)
-    )
+        return timing.age_s >= timing.limit_s
+    if gap is EvidenceGap.DETACHED:
+        return policy.never_fails
+    return gap in {EvidenceGap.NO_TABLE, EvidenceGap.OVERFLOW}

@@ -52,7 +52,7 @@ class MarkerChecks:
     """
 
     def __init__(self, session: Session, rule: RuleSettings, source: Source) -> None:
-        self._session, self._rule, self._source = session, rule, source
+        self._session, self.rule, self.source = session, rule, source
         self.seen = source.witness or session.reads.seen_by_server.setdefault(
             source.server, SeenMarkers(source.server)
         )
@@ -76,7 +76,7 @@ class MarkerChecks:
 
     def is_on_primary(self, branch_ids: Iterable[str]) -> bool:
         """Returns whether this server has taken one of the writes from this process."""
-        identity = self.seen.identity if self._rule.trust_connection else ""
+        identity = self.seen.identity if self.rule.trust_connection else ""
         return bool(identity) and identity in map(recent_writes.server_of, branch_ids)
 
     def unknown(self, wanted: Mapping[str, str | None]) -> list[str]:
@@ -87,13 +87,13 @@ class MarkerChecks:
     async def absent(self, wanted: Mapping[str, str | None]) -> dict[str, AbsenceReason]:
         """Returns the branches that the connection lacks, each with the reason."""
         missing = self.unknown(wanted)
-        if not missing or not (self._rule.trust_connection or self.in_snapshot):
+        if not missing or not (self.rule.trust_connection or self.in_snapshot):
             return dict.fromkeys(missing, AbsenceReason.UNCHECKED)
         had_failed, token, self.failure = bool(self.failure), suppressed.set(True), None
         try:
             for first in range(0, len(missing), MARKERS_PER_CHECK_MAX):
                 some = missing[first : first + MARKERS_PER_CHECK_MAX]
-                self.found.update(await resolved(self._source.look(self._rule, some)))
+                self.found.update(await resolved(self.source.look(self.rule, some)))
             missing = [one for one in missing if one not in self.found]
             if not missing:
                 return {}
@@ -105,14 +105,22 @@ class MarkerChecks:
             self.may_recover = isinstance(error, ConnectionError) and not had_failed
             absent = dict.fromkeys(self._not_committed_here(missing), AbsenceReason.UNCHECKED)
             if absent and not isinstance(error, RuntimeError | MissingTable):
-                _warn_once(self._source.server, error)
+                _warn_once(self.source.server, error)
         finally:
             suppressed.reset(token)
         return absent
 
+    async def check_others(self, branch_ids: Iterable[str]) -> bool:
+        """Checks for other requests' markers, and adds them to `found`. False: the check failed."""
+        missing = [one for one in branch_ids if one not in self.found]
+        with ignore(Exception), suppress():  # tidy: allow swallowing: the next check reports it
+            self.found.update(await resolved(self.source.look(self.rule, missing)))
+            return True
+        return False
+
     async def misses_own_transaction(self) -> bool:
         """Returns whether this is a replica of data that the request has not committed yet."""
-        pending, source = recent_writes.pending(self._session, self._rule.service), self._source
+        pending, source = recent_writes.pending(self._session, self.rule.service), self.source
         if not pending or not await resolved(source.is_replica()):
             return False
         for branch_id, write in pending:
@@ -127,9 +135,9 @@ class MarkerChecks:
 
         Returns an empty dictionary on success. Otherwise it returns those markers as absent.
         """
-        hold, shown = self._source.hold, [one for one in wanted if one in self.found]
+        hold, shown = self.source.hold, [one for one in wanted if one in self.found]
         try:
-            if hold is None or not shown or await hold(self._rule, shown):
+            if hold is None or not shown or await hold(self.rule, shown):
                 return {}
         except Exception as error:  # noqa: BLE001 - any driver
             self.failure = error
@@ -140,21 +148,21 @@ class MarkerChecks:
     async def has_lost(self, branch_ids: Iterable[str]) -> bool:
         """Returns whether replication is unlikely to bring these markers. A read asks once."""
         if self._has_lost is None:
-            self._has_lost, ask = self.seen.is_primary, self._source.has_lost
+            self._has_lost, ask = self.seen.is_primary, self.source.has_lost
             if ask is not None and not self._has_lost:
                 with ignore(Exception), suppress():  # tidy: allow swallowing: the read then waits
-                    self._has_lost = await ask(self._rule, list(branch_ids)[:MARKERS_PER_CHECK_MAX])
+                    self._has_lost = await ask(self.rule, list(branch_ids)[:MARKERS_PER_CHECK_MAX])
         return self._has_lost
 
     def gap_without_check(self) -> EvidenceGap:
         """Returns why the connection has said nothing about a write."""
-        if isinstance(self.failure, RuntimeError) or not self._rule.trust_connection:
+        if isinstance(self.failure, RuntimeError) or not self.rule.trust_connection:
             return EvidenceGap.CANNOT_CHECK
         keeps_failing = self.failure and not self.may_recover
         return EvidenceGap.CHECK_FAILED if keeps_failing else EvidenceGap.UNCONFIRMED
 
     def _not_committed_here(self, branch_ids: list[str]) -> list[str]:
-        if not ((identity := self.seen.identity) and self._rule.trust_connection):
+        if not ((identity := self.seen.identity) and self.rule.trust_connection):
             return branch_ids
         return [one for one in branch_ids if not recent_writes.is_committed(one, identity)]
 
@@ -165,8 +173,8 @@ class MarkerChecks:
 
     async def _explain(self, missing: Mapping[str, str | None]) -> dict[str, AbsenceReason]:
         """Returns why markers are missing. Leaves out those that the read need not wait for."""
-        source, origins = self._source, {one: text or "" for one, text in missing.items()}
-        absent = dict(await source.explain(self._rule, origins)) if source.explain else {}
+        source, origins = self.source, {one: text or "" for one, text in missing.items()}
+        absent = dict(await source.explain(self.rule, origins)) if source.explain else {}
         if len(absent) < len(origins):
             here = await resolved(source.origin()) if source.origin else ""
             absent = {one: _compare(text, here) for one, text in origins.items()} | absent

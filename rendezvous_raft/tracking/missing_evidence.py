@@ -10,25 +10,16 @@ a marker without data on the primary. A replica that shows a checkpoint has all 
 
 from __future__ import annotations
 
-from collections.abc import Hashable
-
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, VisibilityUnknown
 from rendezvous_raft.protocol.markers import MARKER_TABLE
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.read_source import StaleSnapshot
 
-REMEMBERED_MAX = 1_000
-"""The most keys in an `ExpiringSet`, which bounds its memory. A full set forgets all keys."""
-REMEMBERED_S = 3_600.0
-"""How long an `ExpiringSet` keeps a key."""
-
 OWN_TRANSACTION = "no replica has an uncommitted write. Send such reads to the primary"
 UNWATCHED = "The monitors have found it. If the server is a replica, add it to their endpoints"
-_LOST = (
-    "If a restore or a failover has lost the write, repeat it; the counts end with the cookies and"
-    " tasks that name it. If Redis has evicted its marker, set maxmemory-policy to noeviction"
+NOT_PROVEN_STUCK = (
+    "Reads keep waiting, because the primary cannot confirm that replication is stuck"
 )
 _NO_PRIMARY = (
     "For a checkpoint, the process must reach the primary as a user who may write markers. In SQL,"
@@ -36,13 +27,16 @@ _NO_PRIMARY = (
     " primary, set `primary` in the rule"
 )
 REMEDIES = {
-    EvidenceGap.LOST: _LOST,
+    EvidenceGap.LOST: (
+        "Its marker will not arrive. A switchover can refuse a marker and keep its data, but a"
+        " failover or a restore may have lost both"
+    ),
     EvidenceGap.DETACHED: (
         "The database was copied or restored from that of the write. If both stay in use, give each"
         " a rule with its own `service` and `servers`. If a tool replicates one to the other, set"
         ' when_late = "wait"'
     ),
-    EvidenceGap.OVERDUE: f"Check the replication. {_LOST}",
+    EvidenceGap.OVERDUE: "Check the replication. It has stopped, or lags by more than the timeout",
     EvidenceGap.UNCOMMITTED: (
         "The transaction of the write was still open when this call was made. If the call needs"
         " the write, commit first"
@@ -63,29 +57,6 @@ REMEDIES = {
     EvidenceGap.NO_CHECKPOINT: _NO_PRIMARY,
 }
 """What an operator can do about each cause that affects many requests."""
-
-
-class ExpiringSet:
-    """A bounded set whose keys expire. A race between threads can only forget or repeat a key."""
-
-    def __init__(self) -> None:
-        self._until_s: dict[Hashable, float] = {}
-
-    def __contains__(self, key: Hashable) -> bool:
-        return clock.monotonic() < self._until_s.get(key, 0.0)
-
-    def add(self, key: Hashable) -> bool:
-        """Adds a key, and returns whether it is new."""
-        if key in self:
-            return False
-        if len(self._until_s) >= REMEMBERED_MAX:
-            self.clear()
-        self._until_s[key] = clock.monotonic() + REMEMBERED_S
-        return True
-
-    def clear(self) -> None:
-        """Forgets all keys."""
-        self._until_s = {}
 
 
 def missing(server: str, branch_id: str, detail: str) -> RendezvousError:

@@ -7,10 +7,12 @@ A read can need three kinds of writes, and each kind has its own time limit:
 - The checkpoint of a script, which the application has not asked for, has `PATIENCE_S`.
 
 The first two limits apply to all reads of a request together. `wait_budget.py` keeps those sums.
+A caller's deadline can shorten each limit (`call_deadlines.py`).
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 
 from rendezvous_raft.context import Session
@@ -46,7 +48,10 @@ class ReadLimits:
         self.has_cookie = self._cookie_limit_s is not None
         self.proceeds = session.proceeds or rule.on_timeout == "proceed"
         """Whether the read fails open, by its rule or because all reads of its request do."""
-        self.began_s = clock.monotonic()
+        self.began_s: float = clock.monotonic()
+        budget = self._shared.budget
+        self._end_s = budget.end_s(session, math.inf, self.began_s, proceeds=self.proceeds)
+        """When the read must stop waiting, so that its caller gets an answer in time."""
 
     def is_cookie(self, required: RequiredWrites) -> bool:
         """Returns whether the writes come from the user's cookie."""
@@ -67,10 +72,14 @@ class ReadLimits:
 
     def left_s(self, required: RequiredWrites) -> float:
         """Returns how long the read may still wait for these writes. It may be negative."""
-        if isinstance(required, CheckpointWrites) and is_optional(required):
-            return required.checkpoint.ended_s + self.limit_s(required) - clock.monotonic()
-        spent_s = self._budget(required).spent_s(self.began_s) + self.waited_s()
-        return self.limit_s(required) - spent_s
+        return min(self._left_of_limit_s(required), self._end_s - clock.monotonic())
+
+    def describe_end(self, required: RequiredWrites) -> str:
+        """Returns which limit has ended the wait, for a message."""
+        if self._left_of_limit_s(required) > 0:
+            return "the caller's deadline allows no longer wait"
+        limit = f"its {self.limit_s(required):g} s for the writes of {self._rule.service}"
+        return f"the request has used up {limit}"
 
     def timing(
         self, required: RequiredWrites, lacking: Iterable[str], *, has_paused: bool
@@ -92,6 +101,12 @@ class ReadLimits:
         if not is_free or self._rule.primary_after:
             for budget in {self._budget(one) for one in all_required if not is_optional(one)}:
                 budget.charge(self.began_s, now_s)
+
+    def _left_of_limit_s(self, required: RequiredWrites) -> float:
+        if isinstance(required, CheckpointWrites) and is_optional(required):
+            return required.checkpoint.ended_s + self.limit_s(required) - clock.monotonic()
+        spent_s = self._budget(required).spent_s(self.began_s) + self.waited_s()
+        return self.limit_s(required) - spent_s
 
     def _free_s(self) -> float:
         """Returns the longest successful wait that is not charged."""

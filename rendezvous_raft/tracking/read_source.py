@@ -19,7 +19,7 @@ The interface uses these terms:
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Literal, Protocol, TypeAlias
@@ -120,8 +120,15 @@ class CheckpointWriter(Protocol):
         """Commits a marker after all earlier commits, and returns its id. Raises `NoCheckpoint`.
 
         The write joins no transaction of the application. The timeout applies to each answer of a
-        server. The writer reports its progress to `note_answer` and `note_primary` in
-        `checkpoints.py`.
+        server. The writer reports its progress to `note_answer` in `checkpoints.py`.
+        """
+
+    async def find_markers(
+        self, rule: Any, branch_ids: Sequence[str], timeout_s: float, /
+    ) -> Collection[str]:
+        """Returns the branches whose markers the primary has. Raises `NoCheckpoint`.
+
+        It finds the primary as `commit` does, but writes nothing.
         """
 
 
@@ -272,3 +279,5 @@ class Source:
     """Returns the checkpoint writer for the read's server. None: no checkpoint is possible."""
     is_replica: Callable[[], bool | Awaitable[bool]] = bool
     """Returns whether the server is known to be a replica. Never raises. The default says False."""
+    loss_advice: str = ""
+    """What the log tells an operator if this kind of datastore has lost a marker."""

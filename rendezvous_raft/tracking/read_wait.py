@@ -1,7 +1,8 @@
 """The wait of one read: marker checks, pauses between them, and the fallback to the primary.
 
 `Reader.wait` in `reads.py` creates a `ReadWait` for each rule of a read, and describes the steps.
-This module does the I/O. `decision.py` chooses each next step, and `read_limits.py` keeps the time.
+This module does the I/O. `decision.py` chooses each next step, `read_limits.py` keeps the time, and
+`missing_writes.py` says why a marker is missing.
 
 A read is *counted* if it goes ahead without proof that its server has the writes. A *checkpoint* is
 a marker without data on the primary. A replica that shows a checkpoint has all earlier commits.
@@ -9,29 +10,28 @@ a marker without data on the primary. A replica that shows a checkpoint has all 
 
 from __future__ import annotations
 
-import os
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
-from functools import cache
+from functools import cache, cached_property
 from typing import Any, NamedTuple
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
-from rendezvous_raft.context import UNCONFIRMED, Session
+from rendezvous_raft.context import Session
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.system import clock, once
 from rendezvous_raft.system.callers import place_in_application
-from rendezvous_raft.tracking import missing_evidence, startup_reads, unprotected
+from rendezvous_raft.tracking import lost_markers, missing_evidence, startup_reads, unprotected
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.checkpoints import GRACE_S, CheckpointQueue
 from rendezvous_raft.tracking.decision import Action, Evidence, EvidenceGap, Policy, Timing, decide
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
+from rendezvous_raft.tracking.missing_writes import Lacking, MissingWrites
 from rendezvous_raft.tracking.read_limits import FREE_S, ReadLimits, age_s, is_optional
 from rendezvous_raft.tracking.read_source import (
     AbsenceReason,
-    MissingTable,
     RuleSettings,
     Source,
     policy_of,
@@ -51,9 +51,9 @@ from rendezvous_raft.tracking.required_writes import (
     RequiredWrites,
     requests_of,
 )
+from rendezvous_raft.tracking.server_memory import ServerMemory
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.wait_budget import SharedReadState
-from rendezvous_raft.tracking.writes import recent_writes
 
 PAUSE_SHARE = 0.2
 """The pause between two marker checks, as a share of the time that the read has waited."""
@@ -72,15 +72,10 @@ LAGGING_S = 0.5
 """How long a request's reads keep falling back before they check their replica again. Otherwise
 each of those reads would cost a marker check on the lagging replica."""
 
-_Lacking = dict[str, AbsenceReason]
-"""The branches whose markers a server lacks, each with the reason."""
 _NO_TIME = Timing(limit_s=0.0, left_s=0.0, has_paused=True)
 """Makes `decide` say what a read does once it can wait no longer."""
 fallbacks: Counter[str] = Counter()
 """How many reads of each service have fallen back to a primary."""
-_overdue = missing_evidence.ExpiringSet()
-"""Hashes of a server and a cookie's markers for which a page has timed out. The user's next pages
-need not stall for the same markers."""
 
 
 class _Problem(NamedTuple):
@@ -101,7 +96,8 @@ class ReadWait:
 
     _source: Source
     _checks: MarkerChecks
-    """Only `wait` sets these two, because `wait_for_monitors` uses no connection."""
+    _memory: ServerMemory
+    """Only `wait` sets these three, because `wait_for_monitors` uses no connection."""
 
     def __init__(
         self,
@@ -129,17 +125,17 @@ class ReadWait:
         """The requests that this read *repairs*: its checkpoint covers their unnamed writes."""
         self.problems: list[_Problem] = []
 
-    async def wait(self, source: Source, queue_for: Callable[..., CheckpointQueue]) -> bool:
+    async def wait(self, source: Source, memory: ServerMemory) -> bool:
         """Runs steps 1 to 4 of `reads.py`. Returns whether the read falls back to the primary."""
         checks = MarkerChecks(self._session, self._rule, source)
-        self._source, self._checks = source, checks
+        self._source, self._checks, self._memory = source, checks, memory
         pending: Collection[RequiredWrites] = self._required
         changes, has_asked = self._session.changes, False
         added = None
         misses_own = await checks.misses_own_transaction()
         try:
             if (requirement := self._required_checkpoint()) is not None:
-                added = await self._add_checkpoint(queue_for, requirement)
+                added = await self._add_checkpoint(requirement)
             for required in pending:
                 if required.has_node:
                     is_on_primary = checks.is_on_primary(required.session.markers)
@@ -250,9 +246,7 @@ class ReadWait:
                 self._repairs.append(required)
         return strictest_of(requirements) if requirements else None
 
-    async def _add_checkpoint(
-        self, queue_for: Callable[..., CheckpointQueue], requirement: RequiredCheckpoint
-    ) -> CheckpointWrites | None:
+    async def _add_checkpoint(self, requirement: RequiredCheckpoint) -> CheckpointWrites | None:
         """Adds a checkpoint to the required writes, unless the read's server is the primary.
 
         Raises:
@@ -261,8 +255,7 @@ class ReadWait:
         rule, added = self._rule, CheckpointWrites(self._session, self._rule, requirement.cause)
         if self._source.upstream is not None and rule.trust_connection:
             writer = self._source.upstream()
-            # A forked process must not wait for a checkpoint that its parent has in flight.
-            queue = queue_for(os.getpid(), writer.key, id(rule))
+            queue = self._memory.queue_of(writer, rule)
             state = self._server_state(queue)
             if (choice := choose(requirement, state)) is CheckpointChoice.ASK_ROLE:
                 with suppress():
@@ -318,7 +311,7 @@ class ReadWait:
 
     async def _check_once(
         self, pending: Collection[RequiredWrites]
-    ) -> dict[RequiredWrites, _Lacking]:
+    ) -> dict[RequiredWrites, Lacking]:
         """Checks for the markers. Returns the writes that the read keeps waiting for."""
         by_request = {one: one.wanted(in_snapshot=self._checks.in_snapshot) for one in pending}
         wanted = {branch: origin for one in by_request.values() for branch, origin in one.items()}
@@ -331,7 +324,7 @@ class ReadWait:
             absent = await self._checks.hold(wanted)
         if not (absent or any(one.needs_wait for one in pending)):
             return {}
-        blocked = {}
+        blocked: dict[RequiredWrites, Lacking] = {}
         for required, own in by_request.items():
             lacking = {one: absent[one] for one in own if one in absent}
             if self._checks.in_snapshot and (stale := list(filter(required.has_marker, lacking))):
@@ -344,54 +337,34 @@ class ReadWait:
         for required, lacking in list(blocked.items()):
             if _grace_s(required) > 0 and self._checks.failure is None:
                 continue
-            gap = await self._gap(required, lacking)
-            if await self._decide(required, gap, lacking) is not Action.WAIT:
-                self._give_up(required, gap, blocked.pop(required))
+            if not await self._keeps_waiting(required, lacking):
+                del blocked[required]
         return blocked
 
-    async def _gap(self, required: RequiredWrites, lacking: _Lacking) -> EvidenceGap:
-        """Returns why these branches block the read."""
-        if required.is_refused:
-            return EvidenceGap.REFUSED
-        awaited = [one for one in lacking if not self._stays_uncommitted(required, one)]
-        if awaited == [UNCONFIRMED]:
-            return EvidenceGap.OVERFLOW
-        if lacking and isinstance(self._checks.failure, MissingTable) and required.names(lacking):
-            return EvidenceGap.NO_TABLE
-        if lacking and not awaited:
-            return EvidenceGap.UNCOMMITTED
-        if all(lacking[one] is AbsenceReason.UNCHECKED for one in awaited):
-            return self._checks.gap_without_check()
-        return await self._why_missing(required, awaited)
+    async def _keeps_waiting(self, required: RequiredWrites, lacking: Lacking) -> bool:
+        """Returns whether the read keeps waiting for these markers, or raises `_FellBack`."""
+        gap = await self._missing.gap(required, lacking)
+        action = await self._decide(required, gap, lacking)
+        # Only a read that has not fallen back needs to know more, which can cost queries.
+        if gap is EvidenceGap.LAGGING:
+            gap = await self._missing.examine_lag(required, lacking)
+            if gap is not EvidenceGap.LAGGING:
+                action = await self._decide(required, gap, lacking)
+        if action is Action.WAIT:
+            return True
+        self._give_up(required, gap, lacking)
+        if gap is EvidenceGap.LOST and self._limits.is_cookie(required):
+            await self._replace_lost(required, lacking)
+        return False
 
-    async def _why_missing(self, required: RequiredWrites, awaited: list[str]) -> EvidenceGap:
-        """Returns the likely reason why a check has not found these markers."""
-        if isinstance(required, CheckpointWrites):
-            if required.queue and (overdue := required.queue.overdue(required.checkpoint)):
-                self._checks.checkpoints.update(overdue)
-                if set(await self._checks.absent(dict.fromkeys(overdue, ""))) == set(overdue):
-                    return EvidenceGap.OVERDUE
-                required.queue.note_progress()
-            return EvidenceGap.LAGGING
-        if self._checks.seen.detached.issuperset(awaited):
-            return EvidenceGap.DETACHED
-        is_committed = required.names(awaited) and not required.session.others_open
-        # Ordinary lag is not worth a question to the server.
-        if is_committed and age_s(awaited) > FREE_S and await self._checks.has_lost(awaited):
-            return EvidenceGap.LOST
-        is_overdue = (
-            self._limits.is_cookie(required) and hash((self._source.server, *awaited)) in _overdue
-        )
-        return EvidenceGap.OVERDUE if is_overdue else EvidenceGap.LAGGING
-
-    def _stays_uncommitted(self, required: RequiredWrites, branch_id: str) -> bool:
-        """Returns whether the transaction of a marker stays open while this read waits."""
-        if self._limits.is_cookie(required):
-            return recent_writes.is_left_open(branch_id, is_async=self._is_async)
-        return branch_id in required.session.callers_open
+    @cached_property
+    def _missing(self) -> MissingWrites:
+        """Explains missing markers. Most reads find all markers, and never need this object."""
+        progress = self._memory.progress_of(self._source, self._rule)
+        return MissingWrites(self._checks, self._limits, progress, is_async=self._is_async)
 
     async def _decide(
-        self, required: RequiredWrites, gap: EvidenceGap, lacking: _Lacking | None = None
+        self, required: RequiredWrites, gap: EvidenceGap, lacking: Lacking | None = None
     ) -> Action:
         """Raises `_FellBack`, or returns what the read does on its own server.
 
@@ -427,7 +400,7 @@ class ReadWait:
         self._has_tried_fallback = True
         return await choose_primary(self._rule, max(map(self._limits.left_s, blockers)))
 
-    async def _pause(self, blocked: Mapping[RequiredWrites, _Lacking]) -> None:
+    async def _pause(self, blocked: Mapping[RequiredWrites, Lacking]) -> None:
         """Waits at the node if a monitor's report can unblock the read, and sleeps otherwise."""
         self._has_paused = True
         left_s = 0.0 if self._is_last_chance else max(min(map(self._limits.left_s, blocked)), 0.0)
@@ -447,35 +420,33 @@ class ReadWait:
             if required.may_have_more(is_on_primary=False):
                 await required.ask(left_s, is_blocked=True)
 
-    def _give_up(self, required: RequiredWrites, gap: EvidenceGap, lacking: _Lacking) -> None:
+    def _give_up(self, required: RequiredWrites, gap: EvidenceGap, lacking: Lacking) -> None:
         """Notes the problem of a request for whose writes the read does not wait any longer."""
-        first = next(iter(lacking), "of a request that the cluster no longer holds")
-        is_unchecked = set(lacking.values()) == {AbsenceReason.UNCHECKED}
-        limit_s, has_time = self._limits.limit_s(required), self._limits.left_s(required) > 0
-        if gap is EvidenceGap.REFUSED and required.error:
-            error = required.error
-        elif is_unchecked and (not required.has_node or (self._checks.failure and has_time)):
-            reason = Reason.UNAVAILABLE if required.error else Reason.CANNOT_KNOW
-            cause = required.error or self._checks.failure
-            error = missing_evidence.unseen(self._source.server, first, cause, reason)
-        else:
-            limit = f"its {limit_s:g} s for the writes of {self._rule.service}"
-            detail = "" if has_time else f", and the request has used up {limit}"
-            if gap is not EvidenceGap.LOST and required.is_closed(first):
-                detail += f". {missing_evidence.UNWATCHED}"
-            error = missing_evidence.missing(self._source.server, first, detail)
-        is_lagging = gap is EvidenceGap.LAGGING
-        if isinstance(required, CheckpointWrites):
-            has_waited = is_lagging and self._limits.waited_s() >= limit_s
-            if required.queue and (has_waited or gap is EvidenceGap.OVERDUE):
-                required.queue.note_overdue(required.checkpoint, limit_s)
-        # The age check keeps a forged context from marking a future write as overdue.
-        elif is_lagging and self._limits.is_cookie(required) and age_s(lacking) >= limit_s:
-            _overdue.add(hash((self._source.server, *lacking)))
-            gap = EvidenceGap.OVERDUE
+        error = self._missing.error(required, gap, lacking)
+        if gap in {EvidenceGap.LAGGING, EvidenceGap.OVERDUE}:
+            self._missing.note_missed(required, lacking)
+            # Every page of the user meets this write, and only `OVERDUE` is logged just once.
+            if self._limits.is_cookie(required) and age_s(lacking) >= self._limits.limit_s(
+                required
+            ):
+                gap = EvidenceGap.OVERDUE
         self.problems.append(_Problem(required, gap, error))
 
-    def _note_unclear_server(self, required: RequiredWrites, lacking: _Lacking) -> None:
+    async def _replace_lost(self, required: RequiredWrites, lacking: Lacking) -> None:
+        """Replaces a cookie's lost markers by a checkpoint, so that only this page is counted."""
+        session, upstream = self._session, self._source.upstream
+        # A checkpoint cannot stand for a write that may have gone to another database.
+        lost = [one for one in lacking if lacking[one] is AbsenceReason.LAGGING]
+        if upstream is None or not (lost and self._decides) or session.has_ended:
+            return
+        writer, now_s = upstream(), clock.monotonic()
+        checkpoint = await self._memory.queue_of(writer, self._rule).take(
+            writer, self._rule, now_s, proceeds=True, is_async=self._is_async
+        )
+        if checkpoint.failure is None:
+            lost_markers.replace_in_cookie(session, required, lost, checkpoint.branch_id)
+
+    def _note_unclear_server(self, required: RequiredWrites, lacking: Lacking) -> None:
         """Reports a server that lacks a write, but may hold other data."""
         server = self._source.server
         if nameless := [one for one in lacking if lacking[one] is AbsenceReason.PROBABLY_FOREIGN]:

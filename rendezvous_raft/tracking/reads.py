@@ -21,8 +21,8 @@ earlier commits.
 The invariant: a read has evidence, raises an error, or is *counted*, which means that it increments
 `rendezvous_reads_without_evidence_total`.
 
-All reads of a request share one time limit. For example, with `timeout = 5` and a stuck replica, a
-request's first read waits for 5 s, and its second read checks only once.
+All reads of a request share one time limit. For example, with `timeout = 3` and a long lag, a
+request's first read waits for 3 s, and its second read checks only once.
 
 A `Session` is what this process knows about one request. A request can *follow* earlier requests
 (`Session.earlier`), such as those in the user's cookie, and then needs their writes too. Code
@@ -35,7 +35,6 @@ The same coroutines serve synchronous drivers: `resolved` awaits a result only i
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.client import evidence
@@ -43,7 +42,6 @@ from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import observations, startup_reads
-from rendezvous_raft.tracking.checkpoints import CheckpointQueue
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.observed_reads import observe
 from rendezvous_raft.tracking.read_source import (
@@ -59,14 +57,12 @@ from rendezvous_raft.tracking.required_writes import (
     ClusterAccess,
 )
 from rendezvous_raft.tracking.script_session import ScriptSession
+from rendezvous_raft.tracking.server_memory import ServerMemory
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.wait_budget import read_state_of
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client
-
-QUEUES_MAX = 1_000
-"""Checkpoint queues that a `Reader` keeps. This bounds the memory if addresses keep changing."""
 
 
 def moved_reads() -> dict[str, int]:
@@ -84,7 +80,7 @@ class Reader:
         rules: Iterable[RuleSettings] = (),
     ) -> None:
         self._fresh_rules = [one for one in rules if one.fresh]
-        self._queue_for = lru_cache(QUEUES_MAX)(lambda *_key: CheckpointQueue())
+        self._memory = ServerMemory()
         # Log the number of counted reads periodically. Only instrumented processes need that,
         # because code that calls a client itself sees the outcome of each wait.
         evidence._totals.is_on = True  # noqa: SLF001 - the module is public, and this is not
@@ -153,7 +149,7 @@ class Reader:
                 read = ReadWait(session, rule, cluster, startup, is_async=is_async, decides=decides)
                 if source is None:
                     await read.wait_for_monitors()
-                elif has_fallen_back := await read.wait(source, self._queue_for):
+                elif has_fallen_back := await read.wait(source, self._memory):
                     break
                 if decides and read.problems:
                     read.conclude()

@@ -48,6 +48,7 @@ from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
+from rendezvous_raft.tracking.call_deadlines import within_deadline
 from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
 from rendezvous_raft.tracking.cluster_outages import ANSWER_S, NO_ANSWER, ClusterOutages
 from rendezvous_raft.tracking.decision import EvidenceGap
@@ -272,6 +273,10 @@ class RequiredWrites:
         """Returns whether all these branches are markers of the context."""
         return all(one in self._named for one in branch_ids)
 
+    def has_committed(self, branch_ids: Iterable[str]) -> bool:
+        """Returns whether the context names all these markers, and reports no open transaction."""
+        return self.names(branch_ids) and not self.session.others_open
+
     @property
     def is_refused(self) -> bool:
         """Whether the node has refused the names of the rule."""
@@ -295,7 +300,9 @@ class RequiredWrites:
         self._again_s = clock.monotonic() + ASK_AGAIN_S
         assert self._cluster is not None  # noqa: S101 - for the type checker
         outage = self._cluster.outage
-        timeout_s = outage.patience_s(session) if self._can_do_without() else max(left_s, ANSWER_S)
+        timeout_s = max(left_s, ANSWER_S)
+        if self._can_do_without():
+            timeout_s = within_deadline(outage.patience_s(session))
         answer = self._answer = await self._call(self._describe, timeout_s)
         if answer is None:
             return
@@ -434,6 +441,10 @@ class CheckpointWrites(RequiredWrites):
         """Sets the checkpoint, which may have failed, and the queue that it came from."""
         self.checkpoint, self.queue = checkpoint, queue
         self._named = {checkpoint.branch_id: ""} if checkpoint.branch_id else {}
+
+    def has_committed(self, branch_ids: Iterable[str]) -> bool:
+        """Returns whether this is the checkpoint, whatever transactions the request has open."""
+        return self.names(branch_ids)
 
 
 def requests_of(session: Session) -> list[Session]:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import cast
 
 from rendezvous_raft.context import Session
+from rendezvous_raft.tracking.call_deadlines import allowance_s
 from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
 from rendezvous_raft.tracking.read_source import SeenMarkers
 from rendezvous_raft.tracking.required_writes import NodeAnswers
@@ -32,6 +33,11 @@ class WaitBudget:
     def spent_s(self, now_s: float) -> float:
         """Returns the seconds that are used up at `now_s`, which is 0 once a renewal is due."""
         return self._spent_s if now_s < self._renewal_s else 0.0
+
+    def end_s(self, session: Session, limit_s: float, now_s: float, *, proceeds: bool) -> float:
+        """Returns when a wait that begins at `now_s` must end, by its limit or by the deadline."""
+        spent_s = self.spent_s(now_s)
+        return now_s + min(limit_s, allowance_s(session, spent_s, proceeds=proceeds)) - spent_s
 
     def charge(self, began_s: float, now_s: float) -> None:
         """Adds a wait that has ended."""

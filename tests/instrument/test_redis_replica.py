@@ -16,7 +16,6 @@ import redis
 import redis.asyncio
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
-from support.checkpoint_log import record_primaries
 from support.generated_rules import Costs, generated
 from support.process_state import forget
 from support.redis_markers import marked
@@ -845,16 +844,29 @@ def test_a_fresh_read_sees_the_writes_of_other_clients(servers, instrument, conn
             assert servers.finish(replica.get("key")) == value
 
 
-def test_checkpoints_reveal_a_failover(servers, instrument, connect, monkeypatch):
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_reads_stop_waiting_only_if_the_primary_has_what_the_replica_lacks(
+    servers, instrument, connect, monkeypatch, caplog, is_lost
+):
+    def pauses():
+        before = costs.pauses
+        with use_context(context):
+            assert servers.finish(replica.get("key")) is None
+        return costs.pauses - before
+
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
-    instrument(timeout=60)
-    replica, primaries = connect(1), record_primaries(monkeypatch)
-    for has_failover in (False, False, True):
-        if has_failover:
-            servers.promote_again()
-        with fresh():
-            servers.finish(replica.get("key"))
-    assert primaries[0] == primaries[1] != primaries[2]
+    instrument(timeout=0.5, on_timeout="proceed")
+    replica, costs = connect(1), Costs(monkeypatch, caplog)
+    servers.pause()
+    with use_session(new_request()) as session:
+        servers.finish(connect().set("key", "new"))
+        context = session.context_for_cookie()
+    if is_lost:
+        with suppress():
+            servers.primary.delete(*servers.primary.keys("rendezvous:counter:*"))
+    pauses()
+    assert (pauses() > 0) == is_lost
+    assert costs.counted == {"timeout": 2}
 
 
 def test_a_replica_names_the_primary_for_checkpoints_that_stay_small(servers, instrument, connect):

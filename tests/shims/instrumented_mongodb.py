@@ -28,8 +28,7 @@ from pymongo.read_preferences import SecondaryPreferred
 from pymongo.server_api import ServerApi
 from pymongo.server_type import SERVER_TYPE
 from pymongo.synchronous.pool import Connection
-from support.checkpoint_log import record_primaries
-from support.generated_rules import fix_backoffs
+from support.generated_rules import Costs, fix_backoffs
 from support.waiting import until_sync
 
 from rendezvous_raft import (
@@ -675,21 +674,19 @@ class InstrumentationContract:
         marked = [name for name, (branch, *_) in retries.items() if branch in members.markers()]
         assert marked == [*([] if hello else [None]), "majority", "aborted"]
 
-    @pytest.mark.long
-    @synchronous
     @in_thread
-    def test_checkpoints_reveal_an_election(self, members, monkeypatch, request):
+    def test_only_one_read_waits_for_a_stuck_secondary(self, members, monkeypatch, request, caplog):
         monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
-        patches = MongoDbInstrumentor([replace(POSTS, timeout=60)], standalone=True)
-        request.addfinalizer(patches.instrument().uninstrument)
-        items = members.primary.with_options(read_concern=ReadConcern("majority"))
-        primaries = record_primaries(monkeypatch)
-        for has_election in (False, False, True):
-            if has_election:
-                members.elect_again()
-            with fresh():
-                assert items.find_one(0)
-        assert primaries[0] == primaries[1] != primaries[2]
+        rule = replace(POSTS, timeout=0.5, on_timeout="proceed")
+        request.addfinalizer(MongoDbInstrumentor([rule], standalone=True).instrument().uninstrument)
+        costs = Costs(monkeypatch, caplog)
+        with members.paused():
+            for key in (5, 6):
+                with use_session(new_request()):
+                    members.run(members.primary.insert_one({"_id": key}))
+                    before = costs.pauses
+                    assert members.run(members.secondary.find_one(key)) is None
+        assert (costs.pauses - before, costs.counted) == (0, {"timeout": 2})
 
     @in_thread
     def test_a_fresh_read_sees_the_writes_of_other_clients(self, client, members, monkeypatch):

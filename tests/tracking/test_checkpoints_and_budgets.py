@@ -11,9 +11,9 @@ from types import SimpleNamespace
 import pytest
 from tracking_bench import FALLBACK, LENIENT, STRICT, Server, answering, request
 
-from rendezvous_raft.tracking import checkpoints, missing_evidence
+from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.blocks import is_suppressed
-from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
+from rendezvous_raft.tracking.checkpoints import CheckpointQueue
 from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX, NoCheckpoint, SeenMarkers
 from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.tracking.wait_budget import WaitBudget
@@ -168,23 +168,15 @@ def test_a_child_process_and_another_server_get_their_own_checkpoint(server, mon
     sessions, counts = [request().fresh_from_now() for _ in range(4)], []
     for server.key, pid in ("a", 1), ("b", 1), ("a", 1), ("a", 2):
         monkeypatch.setattr(
-            "rendezvous_raft.tracking.read_wait.os", SimpleNamespace(getpid=pid.__int__)
+            "rendezvous_raft.tracking.server_memory.os", SimpleNamespace(getpid=pid.__int__)
         )
         server.read(sessions.pop())
         counts.append(len(server.checkpoints))
     assert counts == [1, 2, 2, 3]
 
 
-def test_a_stuck_server_is_asked_for_one_checkpoint_of_each_recent_second(world):
-    queue = CheckpointQueue()
-    for number in range(400):
-        world.sleep(0.25)
-        queue.note_overdue(last := Checkpoint(0, world.now_s, f"shop-{number}"), 5)
-    assert len(queue.overdue(last)) == 6
-
-
 def test_the_number_of_queues_is_bounded(world, monkeypatch):
-    monkeypatch.setattr("rendezvous_raft.tracking.reads.QUEUES_MAX", 2)
+    monkeypatch.setattr("rendezvous_raft.tracking.server_memory.SERVERS_MAX", 2)
     server, sessions, counts = Server(world), [request().fresh_from_now() for _ in range(5)], []
     for rule in STRICT, LENIENT, STRICT, FALLBACK, LENIENT:
         server.read(sessions.pop(), rule)
@@ -214,15 +206,6 @@ def test_a_budget_counts_overlaps_once_and_is_renewed(waits, now_s, spent_s):
     for wait in waits:
         budget.charge(*wait)
     assert budget.spent_s(now_s) == spent_s
-
-
-def test_a_cause_is_news_again_after_an_hour_or_after_many_others(world, monkeypatch):
-    monkeypatch.setattr(missing_evidence, "REMEMBERED_MAX", 2)
-    recent = missing_evidence.ExpiringSet()
-    assert list(map(recent.add, "abaca")) == [True, True, False, True, True]
-    for pause_s, is_known in (3599.5, True), (0.5, False):
-        world.sleep(pause_s)
-        assert ("a" in recent) == is_known
 
 
 @pytest.mark.parametrize(

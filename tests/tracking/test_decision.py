@@ -40,7 +40,8 @@ LAGGING       cookie             over  | proceed proceed proceed   proceed   pro
 LOST          -                  early | wait    wait    wait      wait      wait      wait
 LOST          -                  aged  | wait    wait    wait      proceed   proceed   proceed
 DETACHED      -                  early | wait    wait    wait      wait      proceed   proceed
-OVERDUE       cookie             early | wait    wait    wait      wait      proceed   proceed
+OVERDUE       -                  early | wait    proceed wait      proceed   proceed   proceed
+OVERDUE       cookie             early | wait    proceed wait      proceed   proceed   proceed
 UNCOMMITTED   -                  early | wait    proceed wait      proceed   proceed   proceed
 UNCOMMITTED   fall_back          early | wait    proceed fall_back fall_back fall_back fall_back
 UNCONFIRMED   monitors,fall_back later | wait    wait    wait      wait      wait      wait

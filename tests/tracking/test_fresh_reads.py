@@ -47,7 +47,10 @@ class Replica:
     def sleep(self, seconds):
         self.now_s += seconds
 
-    def find_markers(self, rule, branch_ids):
+    async def find_markers(self, rule, branch_ids, timeout_s):
+        return branch_ids
+
+    def check(self, rule, branch_ids):
         self.checks += 1
         return [one for one in branch_ids if self.now_s >= self.committed_s[one] + self.lag_s]
 
@@ -71,7 +74,7 @@ class Replica:
         """Returns how long a read has waited."""
         began_s, self.checks = self.now_s, 0
         more = {"upstream": lambda: self, "is_replica": lambda: True}
-        source = Source("replica", self.find_markers, move=fall_back, explain=self.explain, **more)
+        source = Source("replica", self.check, move=fall_back, explain=self.explain, **more)
         run_now(self.reader.wait([rule], source, is_async=False))
         return self.now_s - began_s
 

@@ -175,4 +175,4 @@ def test_the_time_of_a_fallback_is_charged_to_the_request(monkeypatch):
     with use_context(RendezvousContext.decode("1;r=r;m=;u=+")):
         for _ in range(3):
             run_now(Reader(None, None).wait([GENERATED], source, is_async=False))
-    assert budgets == [5, 2, -1]
+    assert budgets == [3, 0, -3]

@@ -141,10 +141,13 @@ def test_a_persistent_cause_is_logged_once_and_an_error_names_its_remedy(server,
     assert server.error.__notes__ == [remedy]
 
 
-def test_a_request_has_one_time_limit_and_one_warning(server, caplog):
-    for session in (request(new_id()), request(new_id())):
+def test_a_request_has_one_time_limit_and_one_warning(server, world, caplog):
+    for lag_s in (1.2, 1.3):
+        world.sleep(1)
+        session = request(server.write(lag_s))
         assert [server.read(session, LENIENT) for _ in "12"] == [("timeout", 1), ("timeout", 0)]
-    assert [one.endswith("its 1 s for the writes of shop") for one in caplog.messages] == [True] * 2
+    ends = [one.rpartition("its 1 s for the writes of shop")[2][:23] for one in caplog.messages]
+    assert ends == ["", ". Check the replication", ""]
 
 
 @pytest.mark.parametrize(
@@ -227,14 +230,14 @@ def test_nobody_waits_for_a_write_that_cannot_arrive(server):
 
 
 @pytest.mark.parametrize(
-    ("age_s", "waits_s"), [(1, [0.5, 0]), (59, [0.5, 0]), (-5, [0.5, 0.5]), (60, [0, 0])]
+    ("age_s", "waits_s"), [(1, [0.5, 0]), (59, [0.5, 0]), (-5, [0.5, 0]), (60, [0, 0])]
 )
 def test_only_one_page_waits_in_vain_for_its_cookie(server, age_s, waits_s):
-    marker = new_id(age_s)
+    marker = server.write(inf, age_s)
     assert [server.read(page_after(marker), FALLBACK) for _ in "12"] == [
         ("cookie", s) for s in waits_s
     ]
-    assert server.read(request(marker), FALLBACK) == ("timeout", 1)
+    assert server.read(request(marker), FALLBACK) == ("timeout", 1 - waits_s[0])
 
 
 @pytest.mark.parametrize(("rule", "left_s"), [(STRICT, 1), (LENIENT, 0.5)])
@@ -458,7 +461,7 @@ def test_the_queries_of_a_wait_do_not_wait_themselves(server):
             {},
             "lacks the write {}, and the request has used up its 1 s for the writes of shop",
         ),
-        (FALLBACK, {"has_lost": YES}, "lacks the write {}. If a restore"),
+        (FALLBACK, {"has_lost": YES}, "lacks the write {}. Its marker will not arrive"),
         (LENIENT, {"hold": answering(OSError("gone"))}, "cannot show the write {}: gone"),
     ],
 )
@@ -485,15 +488,17 @@ def test_a_write_whose_id_has_no_time_never_counts_as_lost(server):
 
 
 def test_the_youngest_missing_write_decides_how_long_a_page_waits(server):
-    assert server.read(page_after(new_id(90), new_id(1)), FALLBACK) == ("cookie", 0.5)
+    assert server.read(page_after(server.write(inf, 90), server.write(inf, 1)), FALLBACK) == (
+        "cookie",
+        0.5,
+    )
     assert not server.checkpoints
 
 
-def test_a_page_remembers_only_a_lagging_write_as_overdue(server):
-    marker = new_id(5)
+def test_a_failed_check_does_not_make_a_write_overdue(server):
+    marker = server.write(inf, 5)
     server.errors = [OSError()]
     assert server.read(page_after(marker), FALLBACK) == ("cookie", 0)
-    assert server.read(request(marker), FALLBACK) == ("timeout", 1)
     assert server.read(page_after(marker), FALLBACK) == ("cookie", 0.5)
 
 

@@ -196,26 +196,6 @@ def test_reads_wait_once_for_a_stuck_replica_and_again_when_it_recovers(
     assert read() == ("read", 0.3)
 
 
-@pytest.mark.parametrize("pause_s", [0, 5])
-def test_checkpoints_that_a_failover_has_lost_end_no_wait(server, world, pause_s):
-    server.lag_s = inf
-    assert [server.read(fresh(), FALLBACK)[1] for _ in "123"] == [1, 0, 0]
-    server.lag_s, server.primary = 0.3, "second primary"
-    world.sleep(pause_s)
-    assert server.read(fresh(), FALLBACK) == ("read", 0.3)
-
-
-@pytest.mark.parametrize("pauses", [[60], [1, 0.5], [0.125] * 12], ids=["idle", "calm", "busy"])
-def test_reads_wait_again_after_the_primary_has_deleted_a_checkpoint(server, world, pauses):
-    server.lag_s = inf
-    server.read(fresh(), FALLBACK)
-    server.lag_s = 0.3
-    for pause_s in pauses:
-        world.sleep(pause_s)
-        outcome = server.read(fresh(), FALLBACK)
-    assert outcome == ("read", 0.3)
-
-
 def test_a_replica_whose_checks_fail_does_not_count_as_stuck(server):
     server.errors = [OSError()] * 1_000
     assert server.read(fresh(), rule := replace(FALLBACK, on_timeout="raise"))[1] == 1

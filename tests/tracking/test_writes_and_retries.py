@@ -126,9 +126,7 @@ def test_a_write_replaces_nothing_after_a_failover(identity, markers):
 def test_a_write_checks_for_the_markers_of_others_to_replace_them(server, make, count, replaced):
     session = make(new_id(service="mail"), *(server.write() for _ in range(count)))
     for _ in "12":
-        run_now(
-            writes.find_earlier_markers(session, STRICT, HERE, server.seen, server.find_markers)
-        )
+        run_now(writes.find_earlier_markers(session, STRICT, HERE, server.seen, server.check))
     assert len(server.checks) == bool(replaced)
     assert len(begin_write(session, witness=server.seen)[0].replaces) == replaced
 
@@ -305,9 +303,7 @@ def test_a_write_does_not_check_for_the_markers_whose_end_it_knows(server):
     for end in Write.committed, Write.stays_open:
         end(write := begin_write(session, "replica")[0])
     run_now(
-        writes.find_earlier_markers(
-            session, STRICT, HERE, server.seen, server.find_markers, at_least=1
-        )
+        writes.find_earlier_markers(session, STRICT, HERE, server.seen, server.check, at_least=1)
     )
     assert (server.checks, write.is_pending) == ([[other]], True)
 

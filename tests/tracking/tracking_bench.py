@@ -19,7 +19,6 @@ from rendezvous_raft.instrument import Rule
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import clock, once
 from rendezvous_raft.tracking import read_wait, reads, writes
-from rendezvous_raft.tracking.checkpoints import note_primary
 from rendezvous_raft.tracking.read_source import SeenMarkers, Source
 from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.types import Status, Verdict
@@ -126,7 +125,7 @@ def answering(answer, calls=None):
 class Server:
     """One connection to a replica, and its `CheckpointWriter`."""
 
-    key, primary = "replica", "first primary"
+    key = "replica"
 
     def __init__(self, world, node=None):
         # An instrumentor has both clients, and must use the one that suits the driver.
@@ -134,13 +133,20 @@ class Server:
         self.world, self.reader, self.seen = world, reads.Reader(*clients), SeenMarkers("replica")
         self.arrivals_s, self.checks, self.errors, self.checkpoints = {}, [], [], []
         self.lag_s, self.is_primary, self.error = 0, answering(False), None
+        self.on_primary, self.questions = set(), []
 
     def write(self, lag_s=0, age_s=0):
         """Returns a marker that arrives after this time."""
         self.arrivals_s[marker := new_id(age_s)] = self.world.now_s + lag_s
+        self.on_primary.add(marker)
         return marker
 
-    def find_markers(self, rule, markers):
+    async def find_markers(self, rule, markers, timeout_s):
+        """Answers for the primary."""
+        self.questions.append(list(markers))
+        return self.on_primary.intersection(markers)
+
+    def check(self, rule, markers):
         self.checks.append(list(markers))
         if self.errors:
             raise self.errors.pop(0)
@@ -148,12 +154,11 @@ class Server:
 
     async def commit(self, rule, timeout_s):
         self.checkpoints.append(timeout_s)
-        note_primary(self.primary)
         return self.write(self.lag_s)
 
     def source(self, **fields):
         usual = {"origin": lambda: HERE, "witness": self.seen, "is_replica": lambda: True}
-        usual |= {"look": self.world.sync_or_async(self.find_markers), "upstream": lambda: self}
+        usual |= {"look": self.world.sync_or_async(self.check), "upstream": lambda: self}
         return Source("db:2", **usual | fields)
 
     def read(self, session, rule=STRICT, *, decides=True, has_markers=True, **fields):

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterator, Sequence
 from concurrent.futures import Future
 from contextvars import copy_context
 from dataclasses import dataclass, replace
@@ -38,7 +38,7 @@ from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.system import start_daemon
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.checkpoints import note_answer, note_primary
+from rendezvous_raft.tracking.checkpoints import note_answer
 from rendezvous_raft.tracking.primary_liveness import EXTENSION_S_MAX, wait_for_login
 from rendezvous_raft.tracking.read_source import NoCheckpoint
 from rendezvous_raft.tracking.sync_async import resolved, run_now
@@ -79,12 +79,32 @@ class MongoDbCheckpointWriter:
 
     async def commit(self, rule: Rule, timeout_s: float) -> str:
         """Commits a checkpoint and returns its branch id, or raises `NoCheckpoint`."""
+        return await self._on_primary(rule, partial(self._write, rule), timeout_s)
+
+    async def find_markers(
+        self, rule: Rule, branch_ids: Sequence[str], timeout_s: float
+    ) -> set[str]:
+        """Returns the branches whose markers the primary has, or raises `NoCheckpoint`."""
+        return await self._on_primary(
+            rule, lambda one: one.find_markers(rule, branch_ids), timeout_s
+        )
+
+    async def _on_primary(
+        self, rule: Rule, step: Callable[[MarkerCollection], Awaitable[ResultT]], timeout_s: float
+    ) -> ResultT:
+        """Runs a step on the markers of the reader's primary, or raises `NoCheckpoint`."""
+
+        async def run(client: Any, member: Any) -> ResultT | None:
+            markers = MarkerCollection(client, member, self.read.database)
+            is_same_data = markers.origin_text() == self.read.origin_text()
+            return await step(markers) if is_same_data and member.description.is_writable else None
+
         failures: list[NoCheckpoint] = []
         for client in self._candidates(rule):
             try:
-                write = partial(self._write, rule, client)
-                if branch_id := await on_primary(client, self.read.member, write, timeout_s):
-                    return branch_id
+                result = await on_primary(client, self.read.member, partial(run, client), timeout_s)
+                if result is not None:
+                    return result
             except PyMongoError as error:
                 # `is_silent` tells the read that a fallback to this primary would stall too.
                 failures.append(NoCheckpoint(f"{error!s:.200}", is_silent=error.timeout))
@@ -106,18 +126,14 @@ class MongoDbCheckpointWriter:
                 if any(rule.serves(f"{host}:{port}/{database}") for host, port in members):
                     yield client
 
-    async def _write(self, rule: Rule, client: Any, member: Any) -> str:
-        """Commits a checkpoint. Returns no id if the member is not the reader's primary."""
-        markers = MarkerCollection(client, member, self.read.database)
-        if markers.origin_text() != self.read.origin_text() or not member.description.is_writable:
-            return ""
+    async def _write(self, rule: Rule, markers: MarkerCollection) -> str:
+        """Commits a checkpoint on the primary, and returns its id."""
         notes = await self.notes_of(markers)
         branch_id = branch_prefix(rule.service) + notes.clock.ulid()
         # In a small replica set, a majority read sees the checkpoint only after the primary has
         # synced its journal. Requesting that sync avoids waiting for the periodic one.
         journals = notes.needs_journal and self.is_majority
         await replace(markers, journals=journals).insert([branch_id])
-        note_primary(str(member.description.election_id))  # A new id reveals a failover.
         if not notes.is_tidy:  # The deletion of old markers is due.
             note_answer()
             await markers.tidy(notes)

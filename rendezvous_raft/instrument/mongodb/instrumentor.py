@@ -69,6 +69,7 @@ from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.backoff import Backoff
+from rendezvous_raft.tracking.call_deadlines import within_deadline
 from rendezvous_raft.tracking.read_source import SeenMarkers
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
@@ -333,7 +334,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         answered_s = self._answered_s.setdefault(session, {})
         if id(client) in answered_s and clock.monotonic() < answered_s[id(client)] + ATTEMPT_S_MIN:
             return True
-        began_s, limit_s = clock.monotonic(), max(left_s, ATTEMPT_S_MIN)
+        began_s, limit_s = clock.monotonic(), max(left_s, within_deadline(ATTEMPT_S_MIN))
         try:
             await on_primary(
                 client, reader, lambda one: MarkerCollection(client, one, "admin").ping(), limit_s

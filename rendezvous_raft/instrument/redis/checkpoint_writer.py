@@ -22,20 +22,20 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 import redis
 
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
-from rendezvous_raft.instrument.redis.markers import MarkerPlace, Role, history_of
+from rendezvous_raft.instrument.redis.markers import MarkerPlace, Role, find_markers, history_of
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import NO_CLUSTER
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking.checkpoints import note_answer, note_primary
+from rendezvous_raft.tracking.checkpoints import note_answer
 from rendezvous_raft.tracking.read_source import NoCheckpoint
 from rendezvous_raft.tracking.sync_async import run_now
 
@@ -45,6 +45,9 @@ so the choice must expire. Confirming it each time would add two round trips to 
 CONNECTIONS_MAX = 100
 """Bounds the idle primary connections of a process, which pile up if addresses keep changing."""
 _LOGIN = ("username", "password", "credential_provider", "protocol")
+
+ResultT = TypeVar("ResultT")
+_Step = Callable[["_PrimaryConnection"], Coroutine[Any, Any, ResultT]]
 
 
 @dataclass(slots=True)
@@ -60,7 +63,6 @@ class _PrimaryConnection:
         """Commits a checkpoint and returns its branch id. Raises if the primary has changed.
 
         `note_answer` tells the waiting reads that the primary is alive, so that they keep waiting.
-        `note_primary` records which primary has the checkpoint, so that a failover is noticed.
         """
         borrowed, place = BorrowedConnection(self.connection), MarkerPlace.of(rule)
         history = history_of(f"{self.role.histories[0]}/{borrowed.database}")
@@ -81,10 +83,13 @@ class _PrimaryConnection:
         role = Role.of(facts)
         if role.is_replica or role.histories[:1] != self.role.histories[:1]:
             raise NoCheckpoint("it is no longer the primary")  # Connections outlast a switchover.
-        note_primary(role.histories[0])
         counter.listed_in.add(place)
         history.give_back(counter)
         return branch_id
+
+    async def find_markers(self, rule: Rule, branch_ids: Sequence[str]) -> list[str]:
+        """Returns the branches whose markers this server has."""
+        return await find_markers(BorrowedConnection(self.connection), rule, branch_ids)
 
 
 @dataclass(slots=True)
@@ -129,7 +134,19 @@ class RedisCheckpointWriter:
         return self.is_write
 
     async def commit(self, rule: Rule, timeout_s: float) -> str:
-        """Commits a checkpoint and returns its branch id, or raises `NoCheckpoint`.
+        """Commits a checkpoint and returns its branch id, or raises `NoCheckpoint`."""
+        return await self._on_primary(rule, lambda one: one.commit(rule), timeout_s)
+
+    async def find_markers(
+        self, rule: Rule, branch_ids: Sequence[str], timeout_s: float
+    ) -> list[str]:
+        """Returns the branches whose markers the primary has, or raises `NoCheckpoint`."""
+        return await self._on_primary(
+            rule, lambda one: one.find_markers(rule, branch_ids), timeout_s
+        )
+
+    async def _on_primary(self, rule: Rule, step: _Step[ResultT], timeout_s: float) -> ResultT:
+        """Runs a step on the primary of the read's server, or raises `NoCheckpoint`.
 
         An address that has not answered within `timeout_s` is not tried with another login.
         """
@@ -137,8 +154,8 @@ class RedisCheckpointWriter:
         failures: list[NoCheckpoint] = []
         silent: set[str] = set()
 
-        def attempt(primary: _PrimaryConnection, reader: Role | None) -> str:
-            """Commits a checkpoint and returns its id, or records the failure and returns "".
+        def attempt(primary: _PrimaryConnection, reader: Role | None) -> ResultT | None:
+            """Returns the result of the step, or records the failure and returns None.
 
             With `reader`, the role of the read's server, it first checks that this server
             replicates `primary`.
@@ -149,19 +166,19 @@ class RedisCheckpointWriter:
                     primary.connection.connect()
                     note_answer()
                     primary.role = run_now(_role_of_primary(borrowed, reader))
-                branch_id = run_now(primary.commit(rule))
+                result = run_now(step(primary))
             except (redis.RedisError, NoCheckpoint) as error:
                 primary.connection.disconnect()
                 is_silent = isinstance(error, redis.TimeoutError)
                 silent.update([borrowed.address] * is_silent)
                 failures.append(NoCheckpoint(f"{borrowed.address}: {error}", is_silent=is_silent))
-                return ""
+                return None
             if len(self.known.idle) >= CONNECTIONS_MAX:
                 self.known.close()
             self.known.idle[key] = primary
-            return branch_id
+            return result
 
-        async def run(primary: _PrimaryConnection, reader: Role | None) -> str:
+        async def run(primary: _PrimaryConnection, reader: Role | None) -> ResultT | None:
             if self.is_async:
                 return await asyncio.to_thread(attempt, primary, reader)
             return attempt(primary, reader)
@@ -169,16 +186,15 @@ class RedisCheckpointWriter:
         if (last := self.known.idle.pop(key, None)) is not None:
             if is_due := clock.monotonic() >= last.until_s:
                 last.until_s = clock.monotonic() + CHOICE_S
-            if branch_id := await run(last, await self.ask_role() if is_due else None):
-                return branch_id
+            if (result := await run(last, await self.ask_role() if is_due else None)) is not None:
+                return result
         if not (role := await self.ask_role()).histories:
             raise NoCheckpoint("the server does not answer INFO replication")
         for connection in self._candidates(rule, role, timeout_s):
             primary = _PrimaryConnection(connection, clock.monotonic() + CHOICE_S)
-            if BorrowedConnection(connection).address not in silent and (
-                branch_id := await run(primary, role)
-            ):
-                return branch_id
+            is_silent = BorrowedConnection(connection).address in silent
+            if not is_silent and (result := await run(primary, role)) is not None:
+                return result
         raise NoCheckpoint.of_all(failures)
 
     def _candidates(self, rule: Rule, role: Role, timeout_s: float) -> Iterator[Any]:

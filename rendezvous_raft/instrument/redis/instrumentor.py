@@ -494,6 +494,7 @@ class RedisInstrumentor(OrderedInstrumentor):
             has_lost=has_lost,
             upstream=checkpoint_writer,
             is_replica=lambda: self._peer(borrowed).role.is_replica,
+            loss_advice="If Redis has evicted the marker, set maxmemory-policy to noeviction",
         )
 
     def _command_in_cluster(

@@ -143,7 +143,7 @@ class Hold:
         self._changes, shared = session.changes, read_state_of(session)
         budget, began_s = shared.other_budgets.setdefault("", WaitBudget()), clock.monotonic()
         try:
-            deadline_s = began_s + self._timeout_s - budget.spent_s(began_s)
+            deadline_s = budget.end_s(session, self._timeout_s, began_s, proceeds=True)
             problem = await self._find_problem(session, deadline_s, is_async=is_async)
         except RendezvousError as error:
             problem = str(error)

@@ -264,7 +264,9 @@ class Work:
         # All waits of a request for this `Work` share one timeout. The budget sums their time.
         budget = shared.other_budgets.setdefault(self.name, WaitBudget())
         began_s = clock.monotonic()
-        deadline_s = began_s + self._timeout_s - budget.spent_s(began_s)
+        # `session.proceeds` says that every read of this request fails open.
+        proceeds = session.proceeds or self._on_timeout == "proceed"
+        deadline_s = budget.end_s(session, self._timeout_s, began_s, proceeds=proceeds)
         try:
             problem = await self._first_problem(session, deadline_s, is_async=is_async)
         finally:
@@ -275,8 +277,7 @@ class Work:
             return True
         error, is_cookie = problem
         advice = LATE_JOB_ADVICE if _is_late(error) else f"The work is {self.name!r}"
-        # `session.proceeds` says that every read of this request fails open.
-        if not (is_cookie or session.proceeds or self._on_timeout == "proceed"):
+        if not (is_cookie or proceeds):
             error.add_note(advice)
             raise error
         reason = evidence.Reason.COOKIE if is_cookie else evidence.reason_of(error)

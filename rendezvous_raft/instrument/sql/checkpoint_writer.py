@@ -34,7 +34,7 @@ import math
 import os
 import re
 import threading
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from contextlib import suppress as ignore
 from contextvars import copy_context
@@ -276,21 +276,34 @@ class SqlCheckpointWriter:
         """
         if (facts := self._internal.catalog.known_facts) and facts.is_unordered_group:
             raise NoCheckpoint(_SEVERAL_PRIMARIES)
+        identity, branch_id = await self._on_primary(rule, lambda one: one.commit(rule), timeout_s)
+        self._known.note_marker(identity, rule.service, branch_id)
+        return branch_id
+
+    async def find_markers(
+        self, rule: Rule, branch_ids: Sequence[str], timeout_s: float
+    ) -> list[str]:
+        """Returns the branches whose markers the primary has, or raises `NoCheckpoint`."""
+        rows = await self._on_primary(
+            rule, lambda one: one.internal.find_markers(rule, branch_ids), timeout_s
+        )
+        return [row[0] for row in rows]
+
+    async def _on_primary(self, rule: Rule, step: _Step[ResultT], timeout_s: float) -> ResultT:
+        """Runs a step on the most likely primary on which it succeeds, or raises `NoCheckpoint`."""
         self._timeout_s, key = timeout_s, (self.key, rule.service)
         failures: dict[Target, NoCheckpoint] = {}
         last, until_s = self._known.chosen.get(key, (None, 0.0))
         recent = last if clock.monotonic() < until_s else None
         while target := recent or await self._choose(rule, last, failures):
             try:
-                identity, branch_id = await self._on(target, lambda one: one.commit(rule))
+                result = await self._on(target, step)
             except NoCheckpoint as error:
                 failures[target], recent = error, None
                 continue
             if recent is None:
                 self._known.chosen[key] = target, clock.monotonic() + CHOICE_S
-            self._known.note_marker(identity, rule.service, branch_id)
-            checkpoints.note_primary(identity)
-            return branch_id
+            return result
         raise NoCheckpoint.of_all(failures.values())
 
     async def rival_of(

@@ -13,6 +13,7 @@ import freezegun
 import pytest
 from sql_rig import BOTH, BUMP, INSERT, READ, ROWS, is_held, using
 from support.generated_rules import Costs, generated
+from support.waiting import until_sync
 
 from rendezvous_raft import RendezvousContext, current_context
 from rendezvous_raft.context import serving
@@ -23,6 +24,7 @@ from rendezvous_raft.propagation import context_headers, update_context
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.cookie import BrowserCookie
 from rendezvous_raft.propagation.edge import http_headers
+from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.writes import recent_writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
@@ -108,6 +110,8 @@ def test_a_page_does_not_wait_for_the_outer_transaction_of_a_test(rig, costs):
 def test_a_missing_table_costs_one_warning(rig, costs):
     rig.instrument(standalone=True, is_in_driver=True, **generated())
     rig.sql("ALTER TABLE rendezvous_branches RENAME TO renamed")
+    if rig.driver != "asyncpg":  # A thread that still retried would keep the next test's log empty.
+        rig.callback(until_sync, rig.servers.markers)
     rig.callback(rig.sql, "ALTER TABLE renamed RENAME TO rendezvous_branches")
     rig.servers.replicate()
     _, message = post(rig.connect())
@@ -146,15 +150,57 @@ def test_nobody_waits_for_a_write_that_the_primary_has_lost(rig, costs):
     assert "restore" in warning
 
 
-@using(BOTH)
-def test_without_a_way_to_the_primary_only_one_page_waits_for_a_lost_write(rig, costs):
-    rig.instrument(standalone=True, **generated())
-    cookie, _ = lose_write(rig)
+@using([*BOTH, "asyncpg", "postgresql+psycopg", "mysql+pymysql"])
+def test_a_marker_that_the_primary_lacks_is_counted_once_and_leaves_the_cookie(
+    rig, costs, monkeypatch
+):
+    monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
+    rig.instrument(
+        standalone=True, is_in_driver=True, pairs=rig.servers.needed_pairs, **generated()
+    )
+    with called():  # The first write gives the database the id that later origins name.
+        rig.connect().execute(BUMP)
+    cookie, _ = post(rig.connect())
+    rig.sql("DELETE FROM rendezvous_branches WHERE branch_id LIKE 'shop%'")  # as if it was refused
+    recent_writes.__init__()
+    costs.age_writes(5)
+    reader = rig.connect("us")
+    rig.servers.replicate()
+    with called(cookies=cookie) as call:
+        assert reader.execute(READ) == ROWS
+        cookie = http_headers(call, is_secure=False)[0][1].partition(";")[0]
+    rig.servers.replicate()
     for _ in range(2):
-        costs.pauses = 0
         with called(cookies=cookie):
-            assert rig.connect("us").execute(READ) == []
-    assert (costs.pauses, costs.counted, len(costs.warnings)) == (0, {"cookie": 2}, 1)
+            assert reader.execute(READ) == ROWS
+    assert costs.counted == {"cookie": 1}
+    (warning,) = costs.warnings
+    assert "switchover" in warning
+    assert "maxmemory" not in warning
+
+
+@using([*BOTH, "psycopg2", "asyncpg"])
+def test_reads_stop_waiting_for_a_stuck_replica_but_not_after_a_lost_write(rig, costs, monkeypatch):
+    def pauses(message):
+        before = costs.pauses
+        with receiving(message):
+            assert reader.execute(READ) == []
+        return costs.pauses - before
+
+    monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
+    rig.instrument(standalone=True, **generated() | {"timeout": 1})
+    reader = rig.connect("us")
+    pauses(lose_write(rig)[1])
+    _, message = post(rig.connect())
+    assert pauses(message) > 0
+    assert pauses(message) == 0
+    assert costs.counted == {"timeout": 3}
+    rig.servers.replicate()
+    with called():
+        rig.connect().execute("DELETE FROM items")
+        before = costs.pauses
+        assert reader.execute(READ) == ROWS
+    assert costs.pauses > before
 
 
 @using(["psycopg"])

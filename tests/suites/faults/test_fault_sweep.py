@@ -13,6 +13,7 @@ import pytest
 from fault_scenarios import Datastore, Neighbours, Probes, Reads
 from fault_sweep import side_by_side, sweep
 from pymongo import AsyncMongoClient
+from redis import Redis
 from support import ordinary_stores
 
 from rendezvous_raft.lab.stores.geo import GeoStoreError
@@ -106,6 +107,9 @@ async def lagging(name, directory, *, is_stuck=False):
             ports = store.link.port, int(hello["me"].rpartition(":")[2])
         # A secondary of MongoDB asks for each batch, so it crosses the link twice.
         store.link.one_way_s = LAG_S / 2 if ports else LAG_S
+        if is_stuck and name == "redis":  # The store's replica would refuse reads without its link.
+            with Redis.from_url(store.server("us").url) as replica:
+                replica.config_set("replica-serve-stale-data", "yes")
         if is_stuck:
             store.link.cut()
         yield Datastore(store.name, urls, store.probe_settings("us"), ports)

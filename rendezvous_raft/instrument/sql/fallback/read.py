@@ -69,6 +69,7 @@ from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX
 from rendezvous_raft.tracking.blocks import is_suppressed, suppress
+from rendezvous_raft.tracking.call_deadlines import within_deadline
 from rendezvous_raft.tracking.read_source import SeenMarkers
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
@@ -255,7 +256,7 @@ class FallbackRead:
         internal = _internal_statements(self._owner, primary.link, is_private=True)
         marker_check, is_sent = SqlMarkerCheck(self._owner, primary.link, internal), False
         try:
-            with primary.within(self._step_s() + ATTEMPT_S_MIN):
+            with primary.within(self._step_s() + within_deadline(ATTEMPT_S_MIN)):
                 await marker_check.wait(self._rules, None, is_lazy=False)
             progress = ProgressChecks(primary, deadline_s=self._deadline_s, step_s=ATTEMPT_S_MIN)
             with progress.running(), suppress():
@@ -346,7 +347,8 @@ class FallbackRead:
             if not await self._examine(rule):
                 self._obstacle = NO_REPLICA if self._identity is None else ""
                 return False
-            self._deadline_s = max(now_s + left_s, clock.monotonic() + ATTEMPT_S_MIN)
+            least_s = within_deadline(ATTEMPT_S_MIN)
+            self._deadline_s = max(now_s + left_s, clock.monotonic() + least_s)
             for address, route in open_routes.items():
                 if clock.monotonic() < self._deadline_s and await self._try(rule, address, route):
                     return True
@@ -633,7 +635,7 @@ class FallbackRead:
 
     def _step_s(self) -> float:
         """Returns the timeout of a step. The minimum keeps a busy server from seeming dead."""
-        return max(self._deadline_s - clock.monotonic(), ATTEMPT_S_MIN)
+        return max(self._deadline_s - clock.monotonic(), within_deadline(ATTEMPT_S_MIN))
 
     def _note_exhausted(self, address: Address, route: Route) -> None:
         route.cause = f"{address.server}: {BudgetExhausted()}"

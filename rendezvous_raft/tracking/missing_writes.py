@@ -1,0 +1,144 @@
+"""Finds out why a read's server lacks a marker, so that the read does not wait in vain.
+
+`read_wait.py` creates one `MissingWrites` when a marker check has blocked a read. `gap` names the
+cause from what the read's own server says. Most often that cause is lag, and the read falls back to
+the primary. If the read stays, `examine_lag` also considers a stuck replica and a lost marker.
+
+A cause is only a guess. It can shorten the wait of a read that fails open, and is never evidence.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from rendezvous_raft.client.evidence import Reason
+from rendezvous_raft.context import UNCONFIRMED
+from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.tracking import missing_evidence
+from rendezvous_raft.tracking.decision import RECENT_S, EvidenceGap
+from rendezvous_raft.tracking.marker_checks import MarkerChecks
+from rendezvous_raft.tracking.read_limits import FREE_S, ReadLimits, age_s
+from rendezvous_raft.tracking.read_source import AbsenceReason, MissingTable
+from rendezvous_raft.tracking.required_writes import CheckpointWrites, RequiredWrites
+from rendezvous_raft.tracking.stuck_replicas import ReplicaProgress
+from rendezvous_raft.tracking.writes import recent_writes
+
+Lacking = Mapping[str, AbsenceReason]
+"""The branches whose markers a server lacks, each with the reason."""
+
+
+class MissingWrites:
+    """Explains the markers that block one read."""
+
+    def __init__(
+        self,
+        checks: MarkerChecks,
+        limits: ReadLimits,
+        progress: ReplicaProgress,
+        *,
+        is_async: bool,
+    ) -> None:
+        self._checks, self._limits = checks, limits
+        self._progress, self._is_async = progress, is_async
+        self._on_primary: dict[RequiredWrites, bool] = {}
+        """Whether the primary has any of a request's missing markers. A read asks only once."""
+
+    async def gap(self, required: RequiredWrites, lacking: Lacking) -> EvidenceGap:
+        """Returns why these branches block the read."""
+        if required.is_refused:
+            return EvidenceGap.REFUSED
+        awaited = [one for one in lacking if not self._stays_uncommitted(required, one)]
+        if awaited == [UNCONFIRMED]:
+            return EvidenceGap.OVERFLOW
+        if lacking and isinstance(self._checks.failure, MissingTable) and required.names(lacking):
+            return EvidenceGap.NO_TABLE
+        if lacking and not awaited:
+            return EvidenceGap.UNCOMMITTED
+        if all(lacking[one] is AbsenceReason.UNCHECKED for one in awaited):
+            return self._checks.gap_without_check()
+        if isinstance(required, CheckpointWrites):
+            return EvidenceGap.LAGGING
+        if self._checks.seen.detached.issuperset(awaited):
+            return EvidenceGap.DETACHED
+        # Ordinary lag is not worth a question to the server.
+        may_be_lost = required.has_committed(awaited) and age_s(awaited) > FREE_S
+        if may_be_lost and await self._checks.has_lost(awaited):
+            return EvidenceGap.LOST
+        return EvidenceGap.LAGGING
+
+    async def examine_lag(self, required: RequiredWrites, lacking: Lacking) -> EvidenceGap:
+        """Returns `OVERDUE` for a stuck replica, `LOST` for lost markers, and else `LAGGING`.
+
+        It sends no query unless some marker is as old as the read's time limit.
+        """
+        limits, progress = self._limits, self._progress
+        is_cookie, limit_s = limits.is_cookie(required), limits.limit_s(required)
+        if not (limits.proceeds or is_cookie) or not _checked(lacking):
+            return EvidenceGap.LAGGING
+        if limits.proceeds and await progress.is_stuck(self._checks, limit_s):
+            return EvidenceGap.OVERDUE
+        if isinstance(required, CheckpointWrites) or not self._is_late(required, lacking):
+            return EvidenceGap.LAGGING
+        if required not in self._on_primary:
+            answer = await progress.has_primary(self._checks, lacking)
+            if answer is not None:
+                self._on_primary[required] = answer
+        if self._on_primary.get(required) is False and required.has_committed(lacking):
+            return EvidenceGap.LOST
+        # Without the primary, nothing proves that the replica is stuck. But once a read has timed
+        # out, a user's pages must not keep stalling for a write that is older than their limit.
+        if is_cookie and progress.failure and progress.overdue(limit_s, self._checks.found):
+            return EvidenceGap.OVERDUE
+        return EvidenceGap.LAGGING
+
+    def note_missed(self, required: RequiredWrites, lacking: Lacking) -> None:
+        """Tells later reads that this read has given up on a lagging replica."""
+        # The marker of an open transaction is missing everywhere, and says nothing about a replica.
+        is_committed = required.has_committed(lacking) or self._on_primary.get(required)
+        if is_committed and (markers := _checked(lacking)):
+            self._progress.note_missed(min(markers), self._limits.began_s, self._checks.rule)
+
+    def error(
+        self, required: RequiredWrites, gap: EvidenceGap, lacking: Lacking
+    ) -> RendezvousError:
+        """Returns the error for writes that the read does not wait for any longer."""
+        if gap is EvidenceGap.REFUSED and required.error:
+            return required.error
+        first = next(iter(lacking), "of a request that the cluster no longer holds")
+        server, has_time = self._checks.source.server, self._limits.left_s(required) > 0
+        is_unchecked = set(lacking.values()) == {AbsenceReason.UNCHECKED}
+        if is_unchecked and (not required.has_node or (self._checks.failure and has_time)):
+            reason = Reason.UNAVAILABLE if required.error else Reason.CANNOT_KNOW
+            cause = required.error or self._checks.failure
+            return missing_evidence.unseen(server, first, cause, reason)
+        detail = "" if has_time else f", and {self._limits.describe_end(required)}"
+        if gap is not EvidenceGap.LOST and required.is_closed(first):
+            detail += f". {missing_evidence.UNWATCHED}"
+        if gap is EvidenceGap.LOST and self._checks.source.loss_advice:
+            detail += f". {self._checks.source.loss_advice}"
+        if gap is EvidenceGap.LAGGING and self._progress.failure:
+            detail += f". {missing_evidence.NOT_PROVEN_STUCK}: {self._progress.failure}"
+        return missing_evidence.missing(server, first, detail)
+
+    def _is_late(self, required: RequiredWrites, lacking: Lacking) -> bool:
+        """Returns whether the markers have been missing for so long that they may be lost."""
+        timing = self._limits.timing(required, lacking, has_paused=True)
+        if self._limits.waited_s() >= timing.limit_s:
+            return True
+        if not self._limits.is_cookie(required):
+            return False
+        # An id has the time at which its transaction began. After a long transaction, the id is old
+        # although the lag is ordinary, so the page must also have waited for a moment.
+        is_old = timing.age_s >= timing.limit_s and timing.waited_s >= FREE_S
+        return is_old or timing.age_s >= RECENT_S
+
+    def _stays_uncommitted(self, required: RequiredWrites, branch_id: str) -> bool:
+        """Returns whether the transaction of a marker stays open while this read waits."""
+        if self._limits.is_cookie(required):
+            return recent_writes.is_left_open(branch_id, is_async=self._is_async)
+        return branch_id in required.session.callers_open
+
+
+def _checked(lacking: Lacking) -> list[str]:
+    """Returns the markers that a check has missed, without those that no check could look for."""
+    return [one for one in lacking if lacking[one] is not AbsenceReason.UNCHECKED]

@@ -1,0 +1,33 @@
+"""What the reads of a process share about each server: its checkpoints, and its progress."""
+
+from __future__ import annotations
+
+import os
+from functools import lru_cache
+
+from rendezvous_raft.tracking.checkpoints import CheckpointQueue
+from rendezvous_raft.tracking.read_source import CheckpointWriter, RuleSettings, Source
+from rendezvous_raft.tracking.stuck_replicas import ReplicaProgress
+
+SERVERS_MAX = 1_000
+"""The servers that a `ServerMemory` keeps. This bounds the memory if addresses keep changing."""
+
+
+class ServerMemory:
+    """Keeps one object of each kind for each server and rule.
+
+    The keys include the process id. A forked process must not wait for a checkpoint, or for an
+    answer of the primary, that its parent has in flight.
+    """
+
+    def __init__(self) -> None:
+        self._queues = lru_cache(SERVERS_MAX)(lambda *_key: CheckpointQueue())
+        self._progress = lru_cache(SERVERS_MAX)(lambda *_key: ReplicaProgress())
+
+    def queue_of(self, writer: CheckpointWriter, rule: RuleSettings) -> CheckpointQueue:
+        """Returns the queue for the checkpoints of a writer."""
+        return self._queues(os.getpid(), writer.key, id(rule))
+
+    def progress_of(self, source: Source, rule: RuleSettings) -> ReplicaProgress:
+        """Returns the markers that the server of a read has lacked."""
+        return self._progress(os.getpid(), source.server, id(rule))

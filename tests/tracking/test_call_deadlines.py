@@ -1,0 +1,89 @@
+"""The waits of a call end before its caller gives up. The servers and the clock are stand-ins."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from math import inf
+
+import pytest
+from tracking_bench import FALLBACK, STRICT, Server, context, request
+
+from rendezvous_raft.context.deadline import timeout_headers
+from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
+from rendezvous_raft.tracking.read_source import NoCheckpoint
+
+PATIENT = replace(FALLBACK, timeout=30)
+
+
+def called(marker, headers):
+    details = CallDetails([*context(marker).to_headers().items(), *headers.items()])
+    return IncomingCall(details, on_dropped=None, start_request=None).session
+
+
+@pytest.mark.parametrize(
+    ("headers", "waited_s"),
+    [
+        ({"rendezvous-timeout": "5000"}, 3),
+        ({b"Rendezvous-Timeout": b" 1000 "}, 0.6),
+        ({"x-envoy-expected-rq-timeout-ms": "2000", "rendezvous-timeout": "5000"}, 1.2),
+        ({"rendezvous-timeout": "100000"}, 30),
+        *(({"rendezvous-timeout": one}, 30) for one in ("", "0", "-1", "1.5", "²", "9" * 9_000)),
+    ],
+)
+def test_a_read_leaves_its_handler_time_to_answer(server, headers, waited_s):
+    assert server.read(called(server.write(inf), headers), PATIENT) == ("timeout", waited_s)
+
+
+def test_many_reads_share_that_time(server):
+    session = called(server.write(inf), {"rendezvous-timeout": "5000"})
+    assert [server.read(session, PATIENT)[1] for _ in range(5)] == [3, 0, 0, 0, 0]
+
+
+def test_a_handler_that_has_worked_for_long_still_waits_for_ordinary_lag(server, world):
+    session = called(server.write(4.3), {"rendezvous-timeout": "5000"})
+    world.sleep(4)
+    assert server.read(session, PATIENT) == ("read", 0.3)
+
+
+def test_a_read_that_fails_closed_waits_longer_and_names_the_deadline(server):
+    session = called(server.write(inf), {"rendezvous-timeout": "1000"})
+    assert server.read(session, replace(STRICT, timeout=30)) == ("DeadlineExceeded", 0.9)
+    assert "the caller's deadline allows no longer wait" in str(server.error)
+
+
+def test_a_chain_of_services_answers_within_the_first_timeout(world):
+    began_s, headers = world.now_s, {"rendezvous-timeout": "5000"}
+    for server in [Server(world) for _ in range(4)]:
+        server.read(session := called(server.write(inf), headers), PATIENT)
+        headers = timeout_headers(session, 5)
+    assert 4 < world.now_s - began_s < 5
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_work_that_outlasts_its_call_has_the_whole_time_limit(server, world, has_ended):
+    session = called(server.write(5), {"rendezvous-timeout": "1000"})
+    if has_ended:
+        session.end()
+    else:
+        world.sleep(2)
+    assert server.read(session, PATIENT)[0] == "read"
+
+
+def test_a_silent_primary_fails_no_short_call_and_that_call_harms_no_other(server, world):
+    async def stay_silent(_rule, timeout_s):
+        world.sleep(timeout_s)
+        raise NoCheckpoint("no answer", is_silent=True)
+
+    commit, server.commit = server.commit, stay_silent
+    session = called(server.write(), {"rendezvous-timeout": "500"}).fresh_from_now()
+    outcome, waited_s = server.read(session, PATIENT)
+    assert (outcome, waited_s <= 0.3) == ("no_checkpoint", True)
+    server.commit = commit
+    assert server.read(request().fresh_from_now(), PATIENT) == ("read", 0)
+
+
+def test_a_silent_node_fails_no_short_call(world, node):
+    server, node.is_silent = Server(world, node), True
+    outcome, waited_s = server.read(called(server.write(), {"rendezvous-timeout": "500"}), PATIENT)
+    assert outcome == "unavailable"
+    assert waited_s < 0.5
