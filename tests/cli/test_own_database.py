@@ -466,7 +466,7 @@ async def test_doctor_says_what_follows_from_refused_functions(store, monkeypatc
     assert "falls back to the primary [django+psycopg]" in await command("doctor", *urls)
     functions = "set_config, txid_current_snapshot"  # only fallbacks and checkpoints need them
     await administer(store, f"REVOKE EXECUTE ON FUNCTION {functions} FROM PUBLIC")
-    RULES.write_text(RULES.read_text().replace("timeout = 5", "timeout = 0.2"))
+    RULES.write_text(RULES.read_text().replace("timeout = 3", "timeout = 0.2"))
     lines = (await command("doctor", *urls, status=1)).splitlines()[2:]
     assert [line.split()[0] for line in lines] == ["ok", "ok", "failed", "warning"], lines
     assert "gets no checkpoint; without primary fallback, it may be stale" in lines[2]

@@ -51,7 +51,7 @@ def init(*words):
     """Generates the rules. Only their timeout changes, so that a busy machine is no fault."""
     RULES.unlink(missing_ok=True)
     command("init", "--standalone", "--apply-schema", *words)
-    RULES.write_text(RULES.read_text().replace("\ntimeout = 5\n", "\ntimeout = 60\n"))
+    RULES.write_text(RULES.read_text().replace("\ntimeout = 3\n", "\ntimeout = 60\n"))
 
 
 def doctor(*urls):
