@@ -18,7 +18,7 @@ from typing import Protocol
 
 from rendezvous_raft.client.arguments import OnTimeout
 from rendezvous_raft.errors import LimitExceeded, RendezvousError, RequestExpired, VisibilityUnknown
-from rendezvous_raft.system import Logger, once, start_daemon
+from rendezvous_raft.system import Logger, once, start_daemon, tracing
 
 TOTALS_S = 60.0
 """How often an instrumented process logs its totals, if they have changed without a warning."""
@@ -135,6 +135,7 @@ def count(reason: Reason, warning: str = "") -> None:
 
 
 def _increment(reason: Reason) -> None:
+    tracing.note_unproven(reason.value)
     with _lock:
         _counts[reason.value] = _counts.get(reason.value, 0) + 1
         counter = prometheus_counter() if "prometheus_client" in sys.modules else None

@@ -46,6 +46,7 @@ from rendezvous_raft.shims.branch_list import INSTRUMENTED_ATTEMPTS_MAX, Pruner,
 from rendezvous_raft.shims.dynamodb import mark, mark_update, write_together
 from rendezvous_raft.shims.dynamodb_expressions import EMPTY_LIST, modernize
 from rendezvous_raft.system import Logger
+from rendezvous_raft.tracking.unprotected import count_in_trace
 
 WRITES = {"PutItem": "Item", "UpdateItem": "Key"}
 """The operations that write, and their argument with the key of the item."""
@@ -326,7 +327,7 @@ class DynamoDbInstrumentor(Instrumentor):
         """Returns the options of a read that returns the newest items of configured tables."""
 
         def strengthen(own: Options, table: str, index: str | None = None) -> Options:
-            if not self.matching([_name(table)]):
+            if not (rules := self.matching([_name(table)])):
                 return own
             if index:
                 local = self._describe(store, table).get("LocalSecondaryIndexes", ())
@@ -335,7 +336,7 @@ class DynamoDbInstrumentor(Instrumentor):
                     # If the request may have writes (it is not `is_blank`), the read increments
                     # `rendezvous_reads_without_evidence_total`.
                     if (session := entered_session()) is not None and not session.is_blank:
-                        evidence.count(evidence.Reason.UNWATCHED_SERVER)
+                        count_in_trace(evidence.Reason.UNWATCHED_SERVER, rules[0].service)
                     return own
             # Libraries such as PynamoDB send False if the application says nothing.
             return {**own, "ConsistentRead": True}

@@ -1,9 +1,10 @@
 """Writes checkpoints, and lets concurrent reads share them, like Raft's ReadIndex.
 
 A checkpoint is a marker without data. A replica that shows it has everything that the primary had
-committed when the checkpoint began. `reads.py` takes a checkpoint when a read needs writes that no
-context names. That is the case if a context was too large or unreadable, and in a *fresh* request,
-which must see all commits before its start. The datastore's `CheckpointWriter` does the I/O.
+committed when the checkpoint began. `read_wait.py` takes a checkpoint when a read needs writes that
+no context names. That is the case if a context was too large or unreadable, and in a *fresh*
+request, which must see all commits before its start. The datastore's `CheckpointWriter` does the
+I/O.
 
 The invariant: a read only gets a checkpoint that began after the moment that the read names. For
 example, request A begins a checkpoint, and requests B and C arrive while it is in flight. That

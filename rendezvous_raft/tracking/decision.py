@@ -1,7 +1,7 @@
 """Decides what a read does next, from its evidence, the policy and the time. It does no I/O.
 
-*Evidence* is proof that the server of a read has the writes that the read needs. `reads.py` calls
-`decide` whenever a read lacks evidence. `decide` answers three questions in order:
+*Evidence* is proof that the server of a read has the writes that the read needs. `read_wait.py`
+calls `decide` whenever a read lacks evidence. `decide` answers three questions in order:
 
 1. Can waiting still bring the evidence? Then the read waits.
 2. If not, does the policy accept a read without evidence? Then the read proceeds, or else it fails.

@@ -1,7 +1,7 @@
 """Checks which markers a read's connection lacks, and finds out why each one is missing.
 
-`reads.py` creates one `MarkerChecks` for each read and rule. The read's `Source` sends the queries,
-and `suppress` keeps the instrumentation from tracking them.
+`read_wait.py` creates one `MarkerChecks` for each read and rule. The read's `Source` sends the
+queries, and `suppress` keeps the instrumentation from tracking them.
 
 A missing marker does not always mean lag. For example, a request writes to shard 1, and then reads
 a replica of shard 2. That replica will never get the marker, and the read need not wait. The

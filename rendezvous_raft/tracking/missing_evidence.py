@@ -1,8 +1,8 @@
 """The errors that say why a read has no evidence, and the remedies that go with them.
 
-`reads.py` raises such an error if the read fails closed, and logs it if the read fails open. Some
-causes, such as a missing marker table, affect every request until an operator acts. A process logs
-such a cause once an hour, with its entry of `REMEDIES`.
+`read_wait.py` raises such an error if the read fails closed, and logs it if the read fails open.
+Some causes, such as a missing marker table, affect every request until an operator acts. A process
+logs such a cause once an hour, with its entry of `REMEDIES`.
 
 *Evidence* is proof that the server of a read has the writes that the read needs. A *checkpoint* is
 a marker without data on the primary. A replica that shows a checkpoint has all earlier commits.

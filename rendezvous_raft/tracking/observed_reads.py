@@ -8,6 +8,7 @@ from __future__ import annotations
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session
+from rendezvous_raft.system import tracing
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import missing_evidence, observations
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
@@ -70,7 +71,9 @@ def _observe_at_node(cluster: ClusterAccess, requests: list[Session], rule: Rule
     def ask() -> None:
         for request in requests:
             required = RequiredWrites(request, rule, cluster, NodeAnswers())
-            if error := run_now(required.wait_for_monitors(0.0)):
+            with tracing.delay(tracing.READ):  # Nobody waits, so the call to the node gets no span.
+                error = run_now(required.wait_for_monitors(0.0))
+            if error:
                 is_lagging = evidence.reason_of(error) is Reason.TIMEOUT
                 finding = Finding.STALE if is_lagging else Finding.UNKNOWN
                 observations.note(finding, rule.service, place, str(error))

@@ -113,8 +113,10 @@ class ReadWait:
         self._decides, self._startup = decides, startup
         self._shared: SharedReadState = session.reads
         self._limits = ReadLimits(session, rule)
+        self._began_s = self._limits.began_s  # A slow checkpoint moves the start of the limits.
         self._has_paused = self._has_tried_fallback = self._is_last_chance = False
         """`_is_last_chance` means that the read pauses only to ask the monitors once."""
+        self._asks_monitors = False
         self._earlier = session.earlier
         answers = self._shared.node_answers
         self._required = [
@@ -184,7 +186,7 @@ class ReadWait:
 
     async def wait_for_monitors(self) -> None:
         """Waits at the node until the branches are closed."""
-        session, earlier = self._session, self._earlier
+        session, earlier, self._asks_monitors = self._session, self._earlier, True
         for required in (one for one in self._required if not self._is_passed_on(one.session)):
             key = required.session, self._rule.service, ""
             # `awaited` lists the failed waits for a cookie's writes, which are not repeated.
@@ -225,6 +227,17 @@ class ReadWait:
         reason = Reason.NO_REQUEST if is_optional(required) else reason
         evidence.count(reason or Reason.UNAVAILABLE, warning)
         self._shared.has_warned = True
+
+    def elapsed_s(self) -> float:
+        """Returns the time since the read began, including that of its checkpoint."""
+        return clock.monotonic() - self._began_s
+
+    def has_delayed(self) -> bool:
+        """Returns whether the read has waited for longer than a healthy replica needs."""
+        has_checkpoint = any(isinstance(one, CheckpointWrites) for one in self._required)
+        if has_checkpoint or self._asks_monitors:
+            return self.elapsed_s() >= GRACE_S
+        return self._has_paused
 
     def _required_checkpoint(self) -> RequiredCheckpoint | None:
         """Returns why the read needs a checkpoint and how recent it must be, or None.

@@ -34,13 +34,13 @@ The same coroutines serve synchronous drivers: `resolved` awaits a result only i
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.protocol.ids import branch_prefix
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.tracking import observations, startup_reads
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.observed_reads import observe
@@ -131,30 +131,16 @@ class Reader:
         """
         session, has_fallen_back = current_session(), False
         if session is not None and not self.is_idle(session):
-            read_state_of(session)
-            rules, cluster, startup = tuple(rules), self._clusters[is_async], None
-            if source is not None and (script := self._startup_session(session)):
-                is_replica = await resolved(source.is_replica())
-                startup = startup_reads.StartupRead(script, source, is_replica=is_replica)
-            needs_checkpoint = startup is not None and startup.since_s is not None
-            seen = source.witness if source and not (source.snapshot or needs_checkpoint) else None
-            for rule in rules:
-                # An earlier read on this connection may have found all that the request needs.
-                if seen and rule.trust_connection and seen.is_settled(session, rule.service):
-                    continue
-                if self.observes:
-                    if decides:
-                        await observe(session, rule, source, self._clusters[False])
-                    continue
-                read = ReadWait(session, rule, cluster, startup, is_async=is_async, decides=decides)
-                if source is None:
-                    await read.wait_for_monitors()
-                elif has_fallen_back := await read.wait(source, self._memory):
-                    break
-                if decides and read.problems:
-                    read.conclude()
-            if startup is not None:
-                startup.end(rules, is_final=decides, has_fallen_back=has_fallen_back)
+            rules, shared = tuple(rules), read_state_of(session)
+            with tracing.delay(tracing.READ) as delay:
+                if delay.is_traced:
+                    services = (one.service for one in rules)
+                    delay.describe(services, self._region(rules), session.request_id)
+                    delay.extend(shared.undecided_s)
+                    shared.undecided_s = 0.0
+                has_fallen_back = await self._wait_for_rules(
+                    session, rules, source, delay, is_async=is_async, decides=decides
+                )
         snapshot = source.snapshot if source and decides and not has_fallen_back else None
         if snapshot and not snapshot.is_taken:
             snapshot.taken_s = clock.monotonic()
@@ -203,6 +189,53 @@ class Reader:
     ) -> None:
         """Checks for markers without waiting. The connection remembers them for later reads."""
         await MarkerChecks(session, rule, source).absent(markers)
+
+    async def _wait_for_rules(
+        self,
+        session: Session,
+        rules: Sequence[RuleSettings],
+        source: Source | None,
+        delay: tracing.Delay,
+        *,
+        is_async: bool,
+        decides: bool,
+    ) -> bool:
+        """Waits for the data of each rule in turn. Returns whether the read falls back."""
+        cluster, startup, has_fallen_back = self._clusters[is_async], None, False
+        if source is not None and (script := self._startup_session(session)):
+            is_replica = await resolved(source.is_replica())
+            startup = startup_reads.StartupRead(script, source, is_replica=is_replica)
+        needs_checkpoint = startup is not None and startup.since_s is not None
+        seen = source.witness if source and not (source.snapshot or needs_checkpoint) else None
+        for rule in rules:
+            # An earlier read on this connection may have found all that the request needs.
+            if seen and rule.trust_connection and seen.is_settled(session, rule.service):
+                continue
+            if self.observes:
+                if decides:
+                    await observe(session, rule, source, self._clusters[False])
+                continue
+            read = ReadWait(session, rule, cluster, startup, is_async=is_async, decides=decides)
+            if source is None:
+                await read.wait_for_monitors()
+            elif has_fallen_back := await read.wait(source, self._memory):
+                delay.note(tracing.Outcome.FALLBACK)
+                break
+            if read.problems and decides:
+                read.conclude()
+            elif read.problems:  # The read's next wait decides, and its span includes this time.
+                session.reads.undecided_s += read.elapsed_s()
+            elif delay.is_traced and read.has_delayed():
+                delay.note(tracing.Outcome.VISIBLE)
+        if startup is not None:
+            startup.end(rules, is_final=decides, has_fallen_back=has_fallen_back)
+        return has_fallen_back
+
+    def _region(self, rules: Sequence[RuleSettings]) -> str:
+        """Returns the region of this process, for a span."""
+        if (cluster := self._clusters[False]) is not None:
+            return str(cluster.client.region)
+        return tracing.own_region({region for rule in rules for region in rule.regions})
 
     def _startup_session(self, session: Session) -> ScriptSession | None:
         """Returns the session if it is that of a script, or of a server that is still starting."""

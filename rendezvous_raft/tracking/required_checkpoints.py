@@ -1,7 +1,7 @@
 """Chooses whether a read needs a new checkpoint. It does no I/O and reads no clock.
 
 A checkpoint is an empty write on the primary. A replica that has it also has every earlier commit.
-`reads.py` calls this module for a read that needs writes which no context names. `strictest_of`
+`read_wait.py` calls this module for a read that needs writes which no context names. `strictest_of`
 says after which moment the checkpoint must begin, and `choose` says where the read gets it.
 
 A *fresh* read must see all commits before the start of its request or `fresh()` block.

@@ -9,8 +9,8 @@ name that write, so B asks its node for the request's branches, and checks for A
 
 A context can say that its request has *unnamed* writes, for which it lists no marker. The
 invariant: if neither a node nor a checkpoint covers those writes, `RequiredWrites.uncertainty`
-returns an error. `reads.py`, which builds these objects for each read, then has no *evidence*: no
-proof that the server has the writes.
+returns an error. `read_wait.py`, which builds these objects for each read, then has no *evidence*:
+no proof that the server has the writes.
 
 Further terms:
 

@@ -34,7 +34,7 @@ from rendezvous_raft.tracking.script_session import ScriptSession
 from rendezvous_raft.tracking.wait_budget import read_state_of
 
 PATIENCE_S = 2.0
-"""How long `reads.py` lets a startup read wait for its checkpoint to reach the replica. The limit
+"""How long a startup read waits for its checkpoint to reach the replica. The limit
 keeps a stuck replica from stalling a script."""
 SERVERS_MAX = 1_000
 """Replicas whose budget a session remembers. This bounds the memory if addresses keep changing."""

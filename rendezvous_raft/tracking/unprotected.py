@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session, claim_missing_context, current_session
-from rendezvous_raft.system import once
+from rendezvous_raft.system import once, tracing
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.read_source import RuleSettings
@@ -80,4 +80,13 @@ def count(reason: Reason, service: str, detail: str = "") -> None:
             f"the code at {place} reads {service!r} {_CAUSES[reason]}, and {detail or _UNKNOWN}."
             f" Further reads there are only counted; see docs/{_PAGES.get(reason, _PAGE)}"
         )
-    evidence.count(reason, warning)
+    count_in_trace(reason, service, warning)
+
+
+def count_in_trace(reason: Reason, service: str, warning: str = "") -> None:
+    """Counts a read that does not wait, and gives it a span."""
+    with tracing.delay(tracing.READ) as delay:
+        if delay.is_traced:
+            request_id = session.request_id if (session := current_session()) else ""
+            delay.describe([service], tracing.own_region(), request_id)
+        evidence.count(reason, warning)

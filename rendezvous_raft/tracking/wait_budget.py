@@ -66,6 +66,8 @@ class SharedReadState:
     earlier commits. A failed one is kept too, so that the request does not try again."""
     last_used: Checkpoint | None = None
     """The last checkpoint whose outcome the request has reported to `CheckpointQueue.note_use`."""
+    undecided_s: float = 0.0
+    """How long a read has waited in vain while it chose its server. Its span includes that time."""
     has_warned: bool = False
     """Whether the request has reported a read that may be stale. This limits its warnings."""
 

@@ -24,6 +24,7 @@ from rendezvous_raft.instrument.ordered import OrderedInstrumentor
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.redis.commands import Command, effects_of, keys_of
 from rendezvous_raft.system import Logger, once
+from rendezvous_raft.tracking import unprotected
 
 _UNCOVERED = (
     "Sentinel has chosen %s for %r, but no rule covers that server, so reads may be stale. To cover"
@@ -51,7 +52,7 @@ class SentinelCoverage:
         if self._instrumentor.rules_of(server):
             covered.add(group)
         elif group in covered or (not pool.is_master and self._reads_rule_data(commands, database)):
-            evidence.count(evidence.Reason.UNWATCHED_SERVER)
+            unprotected.count_in_trace(evidence.Reason.UNWATCHED_SERVER, pool.service_name)
             if once.is_first(_UNCOVERED, server, hourly=True):
                 _log.warning(_UNCOVERED, server, pool.service_name, database)
 

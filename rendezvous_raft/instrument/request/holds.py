@@ -27,7 +27,7 @@ from rendezvous_raft.context.session import EarlierRequests
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.instrument.request import cluster_client
 from rendezvous_raft.instrument.rule import is_name_list
-from rendezvous_raft.system import clock, once
+from rendezvous_raft.system import clock, once, tracing
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.blocks import is_tracked
 from rendezvous_raft.tracking.sync_async import run_now
@@ -140,6 +140,13 @@ class Hold:
         is_idle = not session.has_writes if self._is_response else is_blank
         if is_idle or session.changes == self._changes or observations.is_on():
             return self._is_visible
+        with tracing.delay(tracing.HOLD) as delay:
+            delay.describe((), "", session.request_id)
+            is_visible = await self._wait_within_budget(session, is_async=is_async)
+            delay.note(tracing.Outcome.VISIBLE if is_visible else tracing.Outcome.UNPROVEN)
+        return is_visible
+
+    async def _wait_within_budget(self, session: Session, *, is_async: bool) -> bool:
         self._changes, shared = session.changes, read_state_of(session)
         budget, began_s = shared.other_budgets.setdefault("", WaitBudget()), clock.monotonic()
         try:

@@ -42,7 +42,7 @@ from rendezvous_raft.instrument.request import cluster_client
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.limits import NAME_BYTES_MAX, REQUIRED_BRANCHES_MAX
-from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.system import Logger, clock, tracing
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.decision import RECENT_S
 from rendezvous_raft.tracking.observations import Finding
@@ -247,7 +247,8 @@ class Work:
         from rendezvous_raft.client import background  # noqa: PLC0415 - loads gRPC
 
         def check() -> None:
-            problem = run_now(self._first_problem(session, 0.0, is_async=False))
+            with tracing.delay(tracing.WORK):  # Nobody waits, so the calls to a node get no span.
+                problem = run_now(self._first_problem(session, 0.0, is_async=False))
             if problem is None:
                 observations.note(Finding.FRESH, self.name)
             else:
@@ -259,6 +260,13 @@ class Work:
             background.run_in_thread(cluster_client.close_waiter(is_async=False).client, check)
 
     async def _wait(self, session: Session, *, is_async: bool) -> bool:
+        """Waits within one span. Returns whether all jobs have ended."""
+        with tracing.delay(tracing.WORK) as delay:
+            delay.describe([self.name], tracing.own_region(), session.request_id)
+            delay.note(tracing.Outcome.VISIBLE)  # A count or an error corrects that.
+            return await self._wait_within_budget(session, is_async=is_async)
+
+    async def _wait_within_budget(self, session: Session, *, is_async: bool) -> bool:
         """Waits within the request's time budget. Returns whether all jobs have ended."""
         shared = read_state_of(session)
         # All waits of a request for this `Work` share one timeout. The budget sums their time.
