@@ -203,7 +203,7 @@ class Neighbours(_Scenario):
     @staticmethod
     def is_fault_point(trip):
         """Selects the faults that a call does not meet without Rendezvous."""
-        return trip.server == "primary" and trip.step.endswith("call")
+        return trip.server == "primary" and trip.step == "call"
 
     def _play(self):
         urls = list(map(self._through_proxy, ("primary", "replica"), self._datastore.urls))
@@ -213,8 +213,9 @@ class Neighbours(_Scenario):
         self._start_service(rules)
         self._threads = self.enter_context(ThreadPoolExecutor())
         first, second = self._write(), self._write()
-        self._call("first call", *first)
-        self._call_beside_bystander("second call", *second)
+        # Either call may be the first to ask the primary, so both belong to one step.
+        self._call("call", *first)
+        self._call_beside_bystander("call", *second)
         if self._recover():
             self._call_beside_bystander("later", *self._write())
 
@@ -253,8 +254,9 @@ class Neighbours(_Scenario):
             trips = list(self.proxies.trips.items())
             return sum(n for trip, n in trips if (trip.step, trip.server) == (step, "replica"))
 
+        waiting = requests_to_replica() + POLLS_MIN
         call = self._threads.submit(self._call, step, key, context)
-        self._await(lambda: call.done() or requests_to_replica() >= POLLS_MIN, "the call hangs")
+        self._await(lambda: call.done() or requests_to_replica() >= waiting, "the call hangs")
         answer = self._http.get("other")
         call.result()
         # Only the primary can prove that the replica is stuck, so a fault there excuses a wait.
