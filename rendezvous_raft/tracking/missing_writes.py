@@ -39,7 +39,7 @@ class MissingWrites:
         is_async: bool,
     ) -> None:
         self._checks, self._limits = checks, limits
-        self._progress, self._is_async = progress, is_async
+        self.progress, self._is_async = progress, is_async
         self._on_primary: dict[RequiredWrites, bool] = {}
         """Whether the primary has any of a request's missing markers. A read asks only once."""
 
@@ -71,7 +71,7 @@ class MissingWrites:
 
         It sends no query unless some marker is as old as the read's time limit.
         """
-        limits, progress = self._limits, self._progress
+        limits, progress = self._limits, self.progress
         is_cookie, limit_s = limits.is_cookie(required), limits.limit_s(required)
         if not (limits.proceeds or is_cookie) or not _checked(lacking):
             return EvidenceGap.LAGGING
@@ -96,7 +96,7 @@ class MissingWrites:
         # The marker of an open transaction is missing everywhere, and says nothing about a replica.
         is_committed = required.has_committed(lacking) or self._on_primary.get(required)
         if is_committed and (markers := _checked(lacking)):
-            self._progress.note_missed(min(markers), self._limits.began_s, self._checks.rule)
+            self.progress.note_missed(min(markers), self._limits.began_s, self._checks.rule)
 
     def error(
         self, required: RequiredWrites, gap: EvidenceGap, lacking: Lacking
@@ -116,8 +116,8 @@ class MissingWrites:
             detail += f". {missing_evidence.UNWATCHED}"
         if gap is EvidenceGap.LOST and self._checks.source.loss_advice:
             detail += f". {self._checks.source.loss_advice}"
-        if gap is EvidenceGap.LAGGING and self._progress.failure:
-            detail += f". {missing_evidence.NOT_PROVEN_STUCK}: {self._progress.failure}"
+        if gap is EvidenceGap.LAGGING and self.progress.failure:
+            detail += f". {missing_evidence.NOT_PROVEN_STUCK}: {self.progress.failure}"
         return missing_evidence.missing(server, first, detail)
 
     def _is_late(self, required: RequiredWrites, lacking: Lacking) -> bool:

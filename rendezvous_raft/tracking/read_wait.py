@@ -360,6 +360,8 @@ class ReadWait:
         action = await self._decide(required, gap, lacking)
         # Only a read that has not fallen back needs to know more, which can cost queries.
         if gap is EvidenceGap.LAGGING:
+            if self._shared.primary_backoff.is_active:
+                self._missing.progress.note_silent_primary()
             gap = await self._missing.examine_lag(required, lacking)
             if gap is not EvidenceGap.LAGGING:
                 action = await self._decide(required, gap, lacking)
@@ -410,8 +412,11 @@ class ReadWait:
         choose_primary = self._source.move
         if not (choose_primary and self._can_fall_back()) or all(map(is_optional, blockers)):
             return False
-        self._has_tried_fallback = True
-        return await choose_primary(self._rule, max(map(self._limits.left_s, blockers)))
+        self._has_tried_fallback, began_s = True, clock.monotonic()
+        if await choose_primary(self._rule, max(map(self._limits.left_s, blockers))):
+            return True
+        self._shared.note_failed_fallback(clock.monotonic() - began_s)
+        return False
 
     async def _pause(self, blocked: Mapping[RequiredWrites, Lacking]) -> None:
         """Waits at the node if a monitor's report can unblock the read, and sleeps otherwise."""

@@ -152,6 +152,7 @@ class Reader:
             shared, now_s = read_state_of(session), clock.monotonic()
             shared.budget.charge(began_s, now_s)
             shared.cookie_budget.charge(began_s, now_s)
+            shared.note_failed_fallback(now_s - began_s)
 
     def sufficient_markers(self, session: Session, rule: RuleSettings) -> list[str] | None:
         """Returns the markers whose presence on the server is enough evidence for a read.

@@ -81,6 +81,12 @@ class ReplicaProgress:
         self._missed = dict(sorted(missed.items(), reverse=True)[:MISSED_MAX])
         self._forget_s = clock.monotonic() + FORGET_S
 
+    def note_silent_primary(self) -> None:
+        """Postpones the next question, because the primary has just not answered a fallback."""
+        if not self._backoff.is_active:
+            self._backoff.note_timeout()
+            self.failure = "it has not answered a fallback"
+
     def overdue(self, limit_s: float, found: Collection[str]) -> list[str]:
         """Returns the markers that have been missing for `limit_s`, and follow all `found` ones."""
         behind = takewhile(lambda one: one.branch_id not in found, self._recent().values())

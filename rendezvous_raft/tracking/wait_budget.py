@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 from typing import cast
 
 from rendezvous_raft.context import Session
-from rendezvous_raft.tracking.call_deadlines import allowance_s
+from rendezvous_raft.tracking.backoff import Backoff
+from rendezvous_raft.tracking.call_deadlines import allowance_s, within_deadline
 from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
 from rendezvous_raft.tracking.read_source import SeenMarkers
 from rendezvous_raft.tracking.required_writes import NodeAnswers
@@ -66,10 +67,17 @@ class SharedReadState:
     earlier commits. A failed one is kept too, so that the request does not try again."""
     last_used: Checkpoint | None = None
     """The last checkpoint whose outcome the request has reported to `CheckpointQueue.note_use`."""
+    primary_backoff: Backoff = field(default_factory=Backoff)
+    """Active after a fallback has failed slowly. Asking that primary again would only add delay."""
     undecided_s: float = 0.0
     """How long a read has waited in vain while it chose its server. Its span includes that time."""
     has_warned: bool = False
     """Whether the request has reported a read that may be stale. This limits its warnings."""
+
+    def note_failed_fallback(self, cost_s: float) -> None:
+        """Notes how long an attempt has taken. A quick failure says nothing about the primary."""
+        if cost_s >= within_deadline(ATTEMPT_S_MIN) / 4:
+            self.primary_backoff.note_timeout()
 
 
 def read_state_of(session: Session) -> SharedReadState:

@@ -150,6 +150,16 @@ def test_without_the_primary_a_users_pages_stall_only_once_for_one_write(server)
     assert pages == [("cookie", 0.5), ("cookie", 0.1), ("cookie", 0.1)]
 
 
+def test_a_primary_that_has_not_answered_a_fallback_gets_no_question(server, world):
+    async def fall_back(_rule, left_s):
+        world.sleep(max(left_s, 0))
+        return False
+
+    for _ in range(3):
+        assert server.read(request(server.write(inf)), FALLBACK, move=fall_back) == ("timeout", 1)
+    assert not server.questions
+
+
 def test_one_failed_question_does_not_make_reads_wait_again(server):
     server.lag_s = inf
     waits(server, "task", 2)
