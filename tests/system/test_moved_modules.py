@@ -14,6 +14,8 @@ from support.released import CURRENT
 
 from rendezvous_raft.system.moved import places_of
 
+RELEASES = ["6c9b43bc", "2bd8a627"]
+
 
 @pytest.mark.parametrize(
     ("old", "new"),
@@ -49,10 +51,11 @@ def test_the_program_of_the_released_manifest_runs_by_its_old_name():
 
 
 @pytest.mark.slow
-def test_each_released_module_of_the_instrumentation_is_found(released):
+@pytest.mark.parametrize("release", RELEASES)
+def test_each_released_module_of_the_instrumentation_is_found(released, release):
     names = [
         name
-        for name in modules_of(released("6c9b43bc"))
+        for name in modules_of(released(release))
         if re.match(r"rendezvous_raft\.(instrument|tracking|propagation)\b", name)
     ]
     assert names
@@ -60,8 +63,9 @@ def test_each_released_module_of_the_instrumentation_is_found(released):
 
 
 @pytest.mark.slow
-def test_a_move_renames_no_logger(released):
-    old, new = loggers_of(released("6c9b43bc")), loggers_of(CURRENT)
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_move_renames_no_logger(released, release):
+    old, new = loggers_of(released(release)), loggers_of(CURRENT)
     old_names = set().union(*old.values())
     assert {"rendezvous_raft.instrument.work", "rendezvous_raft.shims.tracking"} <= old_names
     assert old_names - set().union(*new.values()) == set()
