@@ -29,6 +29,7 @@ from __future__ import annotations
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from contextlib import suppress as ignore
+from dataclasses import replace
 from functools import partial
 
 from rendezvous_raft.context import Session, current_session
@@ -248,6 +249,8 @@ class Call:
             return
         if state.is_unsure and internal.is_free():
             await self._ask_is_open()
+        if statement.has_source and await self._may_read_stale(statement, rules):
+            self._statement = statement = replace(statement, reads=True)
         in_transaction = state.is_open or not self._had_autocommit
         has_waited = False
         if in_transaction and not state.snapshot.is_taken and state.takes_snapshot(statement):
@@ -291,6 +294,18 @@ class Call:
                 await possible.prepare(internal, is_pooled=tracked.peer.seen.is_pooled)
         if tracked.writes and in_transaction and statement.only_kind is Kind.UNKNOWN:
             await internal.set_commit_probe()
+
+    async def _may_read_stale(self, statement: Statement, rules: Sequence[Rule]) -> bool:
+        """Returns whether a write such as UPDATE ... FROM may run on a server that lacks a write.
+
+        A primary has every committed write. A marker check there would only add round trips, and
+        behind a pooler, it cannot share the transaction of a write with autocommit.
+        """
+        if self.tracked.is_settled(self._owner):
+            return False
+        if (await self._internal.facts()).is_read_only:  # A proxy may still find a primary.
+            return not await self._can_write(statement, rules[0], has_changed=True)
+        return await self._marker_check.may_be_writable_replica(rules)
 
     async def _can_write(self, statement: Statement, rule: Rule, *, has_changed: bool) -> bool:
         """Returns False if the statement goes to a replica, which must not get a marker.

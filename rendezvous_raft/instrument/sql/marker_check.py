@@ -27,7 +27,7 @@ from typing import Any
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.checkpoint_writer import SqlCheckpointWriter
-from rendezvous_raft.instrument.sql.connection import marker_table, two_phase
+from rendezvous_raft.instrument.sql.connection import marker_table, replication_proof, two_phase
 from rendezvous_raft.instrument.sql.connection.driver_interface import Link, Status
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
@@ -186,6 +186,17 @@ class SqlMarkerCheck:
             # `role` ends with the value of `in_hot_standby`, which PostgreSQL reports at the login.
             return self._tracked.address.role.endswith(" on")
         return facts.may_lag
+
+    async def may_be_writable_replica(self, rules: Sequence[Rule]) -> bool:
+        """Returns whether a server that takes writes may also apply those of another server."""
+        internal, catalog, address = self._internal, self._internal.catalog, self._tracked.address
+        if await self.is_replica() or catalog.known_facts is None:
+            return True
+        if any(replication_proof.is_named_as_replica(rule, address) for rule in rules):
+            return True
+        if self._link.dialect.is_mysql and catalog.replicates is None and internal.is_free():
+            catalog.replicates = await replication_proof.as_replica(internal, rules[0]) is not None
+        return bool(catalog.replicates)
 
     async def identify(self) -> SeenMarkers:
         """Returns the markers seen on the connection, with the server's identity filled in.

@@ -72,6 +72,73 @@ def test_only_a_write_that_selects_from_a_table_reads(write):
         assert describe(write.format(sources), is_mysql=True).reads, sources
 
 
+WITH_SOURCE_IN_POSTGRES = """
+UPDATE a SET n = b.n FROM b WHERE a.id = b.id
+UPDATE ONLY s.a x SET (n, m) = (1, 2) FROM (VALUES (1)) AS v (n), b RETURNING *
+UPDATE a SET n = (SELECT max(n) FROM b)
+WITH v AS (VALUES (1)) UPDATE a SET n = 1 FROM b
+WITH gone AS (DELETE FROM a USING b RETURNING 1) SELECT 1
+WITH v AS (SELECT * FROM unnest($1)) MERGE INTO a USING b ON true WHEN MATCHED THEN DELETE
+DELETE FROM a USING b WHERE a.id = b.id
+MERGE INTO a USING b ON a.id = b.id WHEN NOT MATCHED THEN INSERT VALUES (b.id)
+SELECT * INTO a FROM b
+COPY (SELECT * FROM b) TO STDOUT
+COPY (UPDATE a SET n = 1 FROM b RETURNING 1) TO STDOUT
+CREATE TABLE a AS SELECT * FROM b
+CREATE UNLOGGED TABLE IF NOT EXISTS a (n) AS TABLE b
+CREATE TABLE temp AS EXECUTE query
+CREATE TEMP TABLE a AS TABLE b
+CREATE MATERIALIZED VIEW a AS WITH c AS (TABLE b) SELECT * FROM c
+REFRESH MATERIALIZED VIEW CONCURRENTLY a
+EXPLAIN ANALYZE UPDATE a SET n = 1 FROM b
+EXPLAIN ANALYZE EXECUTE query
+BEGIN; DELETE FROM a USING b; COMMIT
+"""
+WITH_SOURCE_IN_MYSQL = """
+UPDATE a JOIN b USING (id) SET a.n = b.n
+UPDATE a STRAIGHT_JOIN b ON a.id = b.id SET a.n = b.n
+UPDATE LOW_PRIORITY IGNORE `assets`, b SET n = 1
+UPDATE (a, b) SET a.n = b.n
+UPDATE a SET n = 1 WHERE id IN (SELECT id FROM b)
+WITH v AS (VALUES ROW(1)) UPDATE a, b SET n = 1
+DELETE a FROM a LEFT JOIN b ON a.id = b.id
+DELETE QUICK a.* FROM a, b
+DELETE FROM a USING a, b
+REPLACE INTO a SELECT * FROM b
+INSERT INTO a TABLE b
+CREATE TABLE a (n int) SELECT n FROM b
+CREATE OR REPLACE TABLE a AS SELECT * FROM b
+CREATE TABLE a TABLE b
+"""
+WITHOUT_SOURCE = """
+INSERT INTO a VALUES (1, 2) ON DUPLICATE KEY UPDATE n = 1, m = 2
+INSERT INTO a SELECT 1
+UPDATE a SET n = 1, m = 'from b, set'
+UPDATE shop.a x SET n = 1, m = 2 WHERE n IS DISTINCT FROM 1
+DELETE FROM shop.a WHERE n = 1
+DELETE LOW_PRIORITY FROM a
+COPY a FROM STDIN
+LOAD DATA INFILE 'f' INTO TABLE a
+CREATE TABLE a PARTITION OF b FOR VALUES FROM (1) TO (2)
+CREATE TABLE a (n int REFERENCES b ON UPDATE CASCADE ON DELETE SET NULL)
+CREATE VIEW a AS SELECT * FROM b
+CREATE INDEX ON a USING gin (n)
+GRANT SELECT ON TABLE a TO app
+"""
+
+
+@pytest.mark.parametrize("is_mysql", [False, True])
+def test_a_write_that_takes_rows_from_another_table_can_wait(is_mysql):
+    def can_wait(text):
+        statement = describe(text, is_mysql=is_mysql)
+        return statement.reads or statement.has_source
+
+    texts = (WITH_SOURCE_IN_MYSQL if is_mysql else WITH_SOURCE_IN_POSTGRES).strip().splitlines()
+    assert [text for text in texts if not can_wait(text)] == []
+    others = [one for one in WITHOUT_SOURCE.splitlines() if is_mysql or "LOAD" not in one]
+    assert list(filter(can_wait, others)) == []
+
+
 def test_the_word_table_can_stand_for_a_select():
     assert describe("INSERT INTO a TABLE b", is_mysql=False).reads
     assert describe("INSERT INTO a SELECT 1 UNION TABLE b", is_mysql=False).reads

@@ -117,7 +117,7 @@ class TransactionState:
     def takes_snapshot(self, statement: Statement) -> bool:
         """Returns whether a statement would take the transaction's snapshot at REPEATABLE READ."""
         if self._is_mysql and statement.only_kind in {Kind.CHANGE, Kind.DEFINITION}:
-            return "select" in statement.words
+            return statement.reads or "select" in statement.words
         return not (DATA_KINDS.isdisjoint(statement.kinds) or self._has_no_table(statement))
 
     def note_snapshot(self) -> None:

@@ -159,6 +159,8 @@ class Catalog:
         them."""
         self.is_split = False
         """Whether a proxy sends queries to a replica, and writes to a primary."""
+        self.replicates: bool | None = None
+        """Whether a MySQL server without `read_only` follows another. None: nobody has asked."""
         self.has_checked = False
         """Whether the last marker check has run without an error, so that the next one is expected
         to succeed too."""

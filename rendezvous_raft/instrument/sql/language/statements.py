@@ -87,6 +87,9 @@ class Statement:
     """Whether it is one statement that creates or drops a temporary object."""
     keeps_state: bool = False
     """Whether it is a query that is tied to its connection by a lock, a cursor or a variable."""
+    has_source: bool = False
+    """Whether it is a write that takes rows from another table although `reads` is false, as UPDATE
+    ... FROM and CREATE TABLE ... AS do. `call.py` treats it as a read only on a replica."""
 
     @property
     def only_kind(self) -> Kind | None:
@@ -304,7 +307,8 @@ def _scan(text: str, *, is_mysql: bool) -> Statement:
     is_plain = kinds == [Kind.QUERY] and not (_names(calls) or sets or (is_mysql and variables))
     is_temporary = len(parts) == 1 and _is_temporary(parts[0])
     keeps_state = kinds == [Kind.QUERY] and _keeps_state(parts[0], is_mysql=is_mysql)
-    details = sets_isolation, subject, variables, is_plain, is_temporary, keeps_state
+    has_source = not reads and any(_has_source(one, text, is_mysql=is_mysql) for one in parts)
+    details = sets_isolation, subject, variables, is_plain, is_temporary, keeps_state, has_source
     return Statement(tuple(kinds), reads, names, _names(calls), *details)
 
 
@@ -323,6 +327,10 @@ _GIVEN_ROWS = re.compile(
 """Matches the `_outline` of a FROM clause whose only source is rows that the statement supplies.
 ORMs insert many rows into PostgreSQL that way. Any other FROM clause may read a table. The scanner
 drops commas, so an alias without AS looks like a second source, and costs a marker check."""
+_MODIFIERS = _set("low_priority quick ignore")
+"""The words that MySQL accepts between UPDATE or DELETE and the first table."""
+_COMMA_BEFORE_SET = re.compile(r"[^,]*+,.*\bset\b", re.IGNORECASE | re.DOTALL)
+"""Tells `UPDATE a, b SET` from `UPDATE shop.a SET`, which have the same number of words."""
 _VARIABLE = re.compile(
     r"""\bset\s++(?:local\s++|session\s++)?("?\w++"?\.[\w."]++)"""
     r"|\b(?:set_config|current_setting)\s*+\(\s*+(?:'([\w.]++)'(?:::text)?\s*+[,)])?",
@@ -402,6 +410,35 @@ def _reads(kind: Kind, part: list[str], *, is_mysql: bool) -> bool:
     if "table" in part or "join" in query or query.count("from") > 1:
         return True
     return "from" in query and not _GIVEN_ROWS.match(_outline(query[query.index("from") :]))
+
+
+def _has_source(part: list[str], text: str, *, is_mysql: bool) -> bool:
+    """Returns whether one statement of the text writes rows that depend on another table.
+
+    A doubt gives True, which only costs a marker check on a replica.
+    """
+    kind = _kind_of(part, is_mysql=is_mysql)
+    if kind is Kind.DEFINITION:
+        created = next((word for word in part[1:4] if word in {"table", "materialized"}), "")
+        has_query = not {"select", "table", "execute"}.isdisjoint(_after(created, part))
+        return part[0] == "refresh" or (part[0] == "create" and has_query)
+    if kind is not Kind.CHANGE or part[0] == "load":
+        return False
+    words = [word for word in part if word not in _MODIFIERS]
+    updated, deleted = _after("update", words), _after("delete", words)
+    if "using" in deleted or "using" in _after("merge", words) or "execute" in words:
+        return True
+    if not is_mysql:
+        return any(word == "from" and last != "distinct" for last, word in pairwise(updated))
+    tables = updated[: updated.index("set")] if "set" in updated else []
+    is_list = len(tables) > 1 and _COMMA_BEFORE_SET.match(text) is not None
+    is_join = "join" in tables or "straight_join" in tables
+    names_target = "from" in deleted and deleted[0] != "from"  # as in DELETE a FROM a, b
+    return is_list or is_join or names_target or "table" in words
+
+
+def _after(word: str, words: list[str]) -> list[str]:
+    return words[words.index(word) + 1 :] if word in words else []
 
 
 def _outline(words: list[str]) -> str:
