@@ -59,11 +59,11 @@ on_timeout = "proceed"
 
 [[propagate]]
 # These libraries pass the context on, so that tasks, consumers and other services see the writes.
-# Add "grpcio" for gRPC, and "boto3" for SNS and SQS, where it takes one of ten message attributes.
+# Add "boto3" for SNS and SQS, where it takes one of ten message attributes.
 clients = [
   "celery", "rq", "dramatiq", "huey", "arq", "django-tasks",
   "confluent-kafka", "aiokafka", "aio-pika", "stomp.py", "threads",
-  "requests", "httpx", "aiohttp", "urllib", "urllib3",
+  "requests", "httpx", "aiohttp", "urllib", "urllib3", "grpcio",
 ]
 # Only these hosts get the context over HTTP and gRPC. Add your own services, such as "orders" or
 # "*.corp.example.com", and no third party.
@@ -76,8 +76,9 @@ service = {service}
 regions = {regions}
 # The primary and all replicas, as the application addresses them.
 servers = {servers}
-# If the replica lags behind the request's writes, fall back to the primary, provided that the
-# application has a connection to it. With "wait", the read always waits for the replica.
+# If the replica lags behind the request's writes, fall back to the primary. That needs Django,
+# SQLAlchemy or pymongo, with a connection to the primary. Reads through a bare SQL driver or
+# redis-py always wait for the replica. With "wait", all reads do.
 when_late = "primary"
 # How many seconds to wait for the replica first. Raise it in a region far from the primary.
 primary_after = 0

@@ -23,6 +23,7 @@ match it.
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass
@@ -204,16 +205,19 @@ def _connect_async(trusted: Pattern, original: Hook, *arguments: Any, **options:
 
 def _match_target(trusted: Pattern, arguments: Mapping[str, Any]) -> re.Match[str] | None:
     """Returns a match if a channel of gRPC leads to a host that may see the context."""
-    from rendezvous_raft.client.transport import CHANNEL_OPTIONS
-
+    # Importing the SDK would load protobuf. Without the SDK, no channel is one of its own.
+    own = getattr(sys.modules.get("rendezvous_raft.client.transport"), "CHANNEL_OPTIONS", None)
+    if own is not None and arguments.get("options") is own:
+        return None
+    target = arguments["target"]
+    target = target.decode(errors="replace") if isinstance(target, bytes) else target
     # Targets are `posts:50051`, `dns:posts:50051` or `dns://8.8.8.8/posts:50051`.
-    address = re.sub(r"^(dns|ipv4|ipv6|xds):(//[^/]*/)?", "", arguments["target"])
+    address = re.sub(r"^(dns|ipv4|ipv6|xds):(//[^/]*/)?", "", target)
     try:
         host = split_url(f"//{address}").hostname or ""
     except ValueError:  # gRPC accepts any target, and reports a wrong one at the first call.
         host = ""
-    is_for_rendezvous = arguments.get("options") is CHANNEL_OPTIONS
-    return None if is_for_rendezvous else trusted.match(host)
+    return trusted.match(host)
 
 
 CLIENTS: dict[str, Hooks] = {
