@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
 
 from rendezvous_raft.admin.findings import Finding
 from rendezvous_raft.instrument import automatic
-from rendezvous_raft.instrument.warnings import unsupported_queues
+from rendezvous_raft.instrument.warnings import unsupported_libraries, unsupported_queues
 from rendezvous_raft.protocol.markers import MARKER_TABLE
 
 ALEMBIC_WITH_PLUGINS = (1, 18)
@@ -23,6 +24,28 @@ def check_adapters(rules: Path) -> Iterator[Finding]:
             detail = f"the adapter for version {one.version} does not load: {one.problem}"
             advice = "install a supported version; until then, reads may be stale"
             yield Finding("failed", one.library, detail, advice)
+
+
+def check_drivers(tables: Collection[str]) -> Iterator[Finding]:
+    """Warns of installed drivers that the tables of the rules, such as `mysql`, do not cover."""
+    for module, table, remedy in unsupported_libraries.uncovered_drivers(tables):
+        if _is_installed(module):
+            detail = (
+                f"{module} is installed, but [[{table}]] does not cover it. If the application uses"
+                " it, its writes are not tracked and its reads do not wait"
+            )
+            yield Finding("warning", "drivers", detail, remedy)
+
+
+def check_grpc(clients: set[str]) -> Iterator[Finding]:
+    """Warns if gRPC calls get no context. `clients` are those of the rules."""
+    if "grpcio" not in clients and _is_installed("grpc"):
+        detail = (
+            "gRPC calls get no context. If the application calls a service by gRPC, each of them"
+            " can miss the other's writes"
+        )
+        advice = 'add "grpcio" to `clients` in [[propagate]], and those services to `hosts`'
+        yield Finding("warning", "grpcio", detail, advice)
 
 
 def check_queues(clients: set[str]) -> Iterator[Finding]:
@@ -58,3 +81,11 @@ def alembic_notes(kind: str | None) -> list[str]:
         f' (kind, name) != ("table", "{MARKER_TABLE}")'
     )
     return [warning]
+
+
+def _is_installed(module: str) -> bool:
+    try:
+        spec = find_spec(module)
+    except (ImportError, ValueError):  # as for `mysql.connector` without the package `mysql`
+        return False
+    return spec is not None and spec.origin is not None  # A mere directory has no origin.

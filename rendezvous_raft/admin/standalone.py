@@ -14,13 +14,19 @@ from uuid import uuid4
 
 from rendezvous_raft.admin.failures import Cause, OperationFailed
 from rendezvous_raft.admin.findings import Finding
-from rendezvous_raft.admin.libraries import alembic_notes, check_adapters, check_queues
+from rendezvous_raft.admin.libraries import (
+    alembic_notes,
+    check_adapters,
+    check_drivers,
+    check_grpc,
+    check_queues,
+)
 from rendezvous_raft.admin.rehearsal.report import rehearse
 from rendezvous_raft.admin.rules import plan_rules
 from rendezvous_raft.admin.servers import Server, members_of, parse_servers
 from rendezvous_raft.admin.trial import Trial, behind_alias, covers
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument.automatic import RULES_FILE, load_rules
+from rendezvous_raft.instrument.automatic import INSTRUMENTORS, RULES_FILE, load_rules
 from rendezvous_raft.instrument.instrumentor import Rule
 from rendezvous_raft.monitor.primaries import DATABASES
 from rendezvous_raft.protocol.markers import DOCTOR_PREFIX
@@ -148,7 +154,10 @@ def read_rules(file: Path) -> tuple[list[Finding], list[tuple[str | None, Rule]]
         if isinstance(rule, Rule)
     ]
     every = [rule for _, rules in tables for rule in rules]
-    findings = list(check_queues({one for rule in every for one in getattr(rule, "clients", ())}))
+    clients = {one for rule in every for one in getattr(rule, "clients", ())}
+    findings = [*check_queues(clients), *check_grpc(clients)]
+    names = {place.partition(":")[2]: name for name, (place, _) in INSTRUMENTORS.items()}
+    findings += check_drivers([names.get(patcher.__name__, "") for patcher, one in tables if one])
     notes = {note for kind, _ in found for note in alembic_notes(kind)}
     findings += (Finding("warning", "alembic", note) for note in notes)
     if any(getattr(rule, "start_requests", False) for rule in every):

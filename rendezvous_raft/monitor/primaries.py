@@ -202,7 +202,8 @@ class _Sql(Database):
             )
         risk = (
             "writes to these tables are not protected, because they are not replicated as a part"
-            f" of their transaction: {', '.join(unsafe)}"
+            f" of their transaction: {', '.join(unsafe)}. Read them only on the primary, or run"
+            f" there for each: ALTER TABLE ... {self.make_safe}"
         )
         return [risk] if unsafe else []
 

@@ -23,6 +23,7 @@ from rendezvous_raft.cli.app import app
 from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.errors import Unavailable
 from rendezvous_raft.instrument.patching import versions
+from rendezvous_raft.instrument.warnings import unsupported_libraries
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.lab.stores.redis import connect
 from rendezvous_raft.monitor.checkpoints import CheckpointWriter
@@ -79,6 +80,7 @@ async def store(request, tmp_path, monkeypatch, unused_tcp_port):
     # Each library costs `doctor` a process. The tests that are about libraries choose others.
     monkeypatch.setattr(report, "MAPPERS", ())
     monkeypatch.setattr(DATABASES["postgres"], "drivers", {"psycopg": "psycopg"})
+    monkeypatch.setattr(unsupported_libraries, "DRIVERS", {})  # Other tests need some of them.
     store = resolve_name(DATASTORES[request.param].dev_store)(tmp_path, one_way_s=0)
     try:
         await store.start()
@@ -106,6 +108,10 @@ async def command(*words, status=0):
 async def faults(*words):
     lines = (await command("doctor", "--timeout", "1", *words, status=1)).splitlines()
     return "\n".join(line for line in lines if line.startswith("failed"))
+
+
+def warnings_in(said):
+    return [line for line in said.splitlines() if line.startswith("warning")]
 
 
 async def output_of(*words):
@@ -166,7 +172,9 @@ async def test_from_one_url_to_a_standalone_application(store):
     assert "takes no writes" in await command(*STANDALONE, replica, status=1)
     await command(*STANDALONE, primary)
     said = await command("doctor", primary, replica)
-    assert [line.split()[0] for line in said.splitlines()[1:]] == ["ok"] * 5
+    last = "ok" if store.name == "redis" else "warning"  # MongoDB could with another URL.
+    assert [line.split()[0] for line in said.splitlines()[1:]] == ["ok"] * 4 + [last]
+    assert "a read cannot fall back to the primary" in said
     application = (sys.executable, "-c", APPLICATION.format(driver=DRIVERS[store.name]))
     store.link.one_way_s = 0.4
     assert await output_of(*PROGRAM, "run", *application, primary, replica) == "found"
@@ -189,7 +197,8 @@ async def test_each_driver_sets_up_and_checks_a_standalone_application(store, mo
         assert "the table rendezvous_branches is missing" in await faults(*owner)
         assert "takes no writes" in await command(*STANDALONE, owner[1], status=1)
         await command(*STANDALONE, owner[0])
-        assert "warning" not in await command("doctor", *owner)
+        (warning,) = warnings_in(await command("doctor", *owner))
+        assert "cannot fall back to the primary without Django or SQLAlchemy" in warning
         if is_postgres:  # MySQL keeps the rights of a table that is dropped
             assert "permission is missing" in await faults(*urls)
         rights = "INSERT, SELECT" if is_postgres else "INSERT, UPDATE, SELECT"
@@ -232,6 +241,15 @@ async def test_a_missing_table_or_permission_is_named(store):
         await administer(store, "GRANT UPDATE ON rendezvous_branches TO app")
     [only] = (await faults()).splitlines()
     assert "cluster" in only
+
+
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+async def test_the_remedy_for_an_unlogged_table_works(store):
+    await administer(store, "CREATE UNLOGGED TABLE carts (id int)")
+    await command(*STANDALONE, primary := urls_of(store)[0])
+    remedy = re.search(r"carts\..*(ALTER TABLE [A-Z. ]+)", await command("doctor", primary))[1]
+    await administer(store, remedy.replace("...", "carts"))
+    assert "carts" not in await command("doctor", primary)
 
 
 @pytest.mark.parametrize("store", ["redis"], indirect=True)
@@ -561,7 +579,7 @@ async def test_doctor_demands_a_rule_for_each_host_of_a_multi_host_url(store):
     assert "pairs" not in RULES.read_text()
     said = await command("doctor", "--timeout", "60", *urls)
     assert "(prefer-standby) gets its checkpoint" in said
-    assert "warning" not in said
+    assert ["without Django" in one for one in warnings_in(said)] == [True]
     replica = urlsplit(urls_of(store)[1]).port
     RULES.write_text(RULES.read_text().replace('["*/', f'["*:{replica}/'))
     assert "which the driver can choose" in await command("doctor", *urls, status=1)

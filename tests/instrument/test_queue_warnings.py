@@ -32,6 +32,10 @@ def warnings(folder, program, rules=RULES):
     return done.stderr.splitlines()
 
 
+def findings(file, subject):
+    return [one for one in read_rules(file)[0] if one.subject == subject]
+
+
 def test_the_import_of_another_queue_warns_once(tmp_path):
     install(tmp_path, "django-q2", "django_q")
     install(tmp_path, "taskiq", "taskiq")  # is not imported
@@ -56,8 +60,31 @@ def test_doctor_names_installed_queues_without_a_context(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     others = [name for name in unsupported_queues.COVERED if name != "huey"]
     (file := tmp_path / "rules.toml").write_text(f"{RULES}[[propagate]]\nclients = {others}\n")
-    details = [one.detail.partition(",")[0] for one in read_rules(file)[0]]
+    details = [one.detail.partition(",")[0] for one in findings(file, "queues")]
     assert details == ["tasks of huey get no context", "tasks of saq are not covered"]
+
+
+@pytest.mark.parametrize(("client", "count"), [("httpx", 1), ("grpcio", 0)])
+def test_doctor_says_when_grpc_calls_get_no_context(client, count, tmp_path):
+    file = tmp_path / "rules.toml"
+    file.write_text(f'{RULES}[[propagate]]\nclients = ["{client}"]\nhosts = ["orders"]\n')
+    assert ['add "grpcio"' in one.next for one in findings(file, "grpcio")] == [True] * count
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("tables", "named"),
+    [(["mysql"], {"cymysql"}), (["redis"], {"aredis"}), (["mysql", "sqlalchemy"], set())],
+)
+def test_doctor_names_installed_drivers_that_no_rule_covers(tables, named, tmp_path, monkeypatch):
+    for name in ("cymysql", "aredis"):
+        install(tmp_path, name, name)
+    (tmp_path / "mariadb").mkdir()  # such as the settings of a container
+    monkeypatch.syspath_prepend(tmp_path)
+    file = tmp_path / "rules.toml"
+    file.write_text(RULES + "".join(f'[[{one}]]\nservice = "{one}"\n' for one in tables))
+    found = {one.detail.split()[0] for one in findings(file, "drivers")}
+    assert found - {"asyncmy"} == named  # The tests of SQL need that driver.
 
 
 def test_the_light_tables_match_the_hooks():

@@ -42,6 +42,10 @@ _SUCCESSES = {
     Step.CHECKPOINT: "a fresh read of {} gets its checkpoint",
     Step.FALLBACK: "if {} lags, a read falls back to the primary",
 }
+_MAPPED = (
+    "if {} lags, a read through the bare driver waits, and one through Django or SQLAlchemy falls"
+    " back to the primary"
+)
 
 
 def rehearse(table: str, rule: Rule, servers: Sequence[Server], timeout_s: float) -> list[Finding]:
@@ -138,9 +142,10 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
         ending = "raises, unless [[receive]] lets it proceed"
     waits = f"waits for up to {rule.timeout:g} s, and then {ending}"
     if verdict is Verdict.WORKS:
-        return Finding("ok", service, _SUCCESSES[step].format(name))
+        needs_mapper = step is Step.FALLBACK and DATABASES[server.kind].has_tables
+        return Finding("ok", service, (_MAPPED if needs_mapper else _SUCCESSES[step]).format(name))
     if verdict is Verdict.WAITS:
-        return Finding("ok", service, f"if {name} lags, a read {waits}")
+        return _without_fallback(rule, server.kind, name, waits)
     if verdict is Verdict.LAGGING:
         return not_arrived(service, name, timeout_s)
     if verdict is Verdict.SKIPPED:
@@ -185,3 +190,21 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
     )
     detail = f"{effect}: {why.detail}"
     return Finding("warning" if is_optional else "failed", service, detail, why.next)
+
+
+def _without_fallback(rule: Rule, kind: str, name: str, waits: str) -> Finding:
+    """Says that reads wait. Warns if the rule asks for a fallback that the user could enable."""
+    detail = f"if {name} lags, a read cannot fall back to the primary"
+    if rule.when_late != "primary":
+        return Finding("ok", rule.service, f'{detail} with when_late = "wait", so it {waits}')
+    if kind == "redis":
+        return Finding("ok", rule.service, f"{detail}, as always with Redis, so it {waits}")
+    cause = "over a connection to one member"
+    advice = "connect with the URL of the replica set, and choose secondaries with readPreference"
+    if DATABASES[kind].has_tables:
+        cause = "without Django or SQLAlchemy"
+        advice = (
+            "if the application uses this driver directly, send reads that must not wait to the"
+            " primary, and allow for waiting reads in the size of the replica's pool"
+        )
+    return Finding("warning", rule.service, f"{detail} {cause}, so it {waits}", advice)

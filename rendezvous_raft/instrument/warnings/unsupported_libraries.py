@@ -10,7 +10,7 @@ the instrumented drivers increment the metric for each read of a replica.
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from functools import partial
 
 from rendezvous_raft.instrument.patching.imports import after_import
@@ -60,13 +60,18 @@ def warn_after_import(tables: Collection[str]) -> None:
     `automatic.py` passes the names of the tables in the rules file, such as "redis". Drivers of
     other datastores cause no warning.
     """
+    for module, table, advice in uncovered_drivers(tables):
+        after_import(module, partial(_report_driver, module, table, advice))
+    for module in FRAMEWORKS:
+        after_import(module, partial(_log.warning, _FRAMEWORK, module.partition(".")[0]))
+
+
+def uncovered_drivers(tables: Collection[str]) -> Iterator[tuple[str, str, str]]:
+    """Yields the module of each driver that these tables leave out, its table, and a remedy."""
     for table in tables:
         is_sql = table in {"postgres", "mysql"}
         for module in () if is_sql and "sqlalchemy" in tables else DRIVERS.get(table, ()):
-            advice = _WITH_SQL if is_sql else _OTHERWISE
-            after_import(module, partial(_report_driver, module, table, advice))
-    for module in FRAMEWORKS:
-        after_import(module, partial(_log.warning, _FRAMEWORK, module.partition(".")[0]))
+            yield module, table, _WITH_SQL if is_sql else _OTHERWISE
 
 
 def _report_driver(module: str, table: str, advice: str) -> None:

@@ -97,7 +97,9 @@ def follow(steps, visits, tmp_path, monkeypatch):
                 output = process.communicate()[0]
                 assert process.returncode == 0, output
                 if "doctor" in command:
-                    assert {row.split()[0] for row in output.splitlines()[1:]} == {"ok"}, output
+                    # Other tests need pg8000, which the tutorial does not install.
+                    rows = [row for row in output.splitlines()[1:] if "pg8000" not in row]
+                    assert {row.split()[0] for row in rows} == {"ok"}, output
                 if "visit.py" in command:
                     counts.append(output)
                     sys.stdout.write(output)

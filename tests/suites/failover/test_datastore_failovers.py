@@ -21,6 +21,7 @@ from support.command_line import invoke
 from support.waiting import until_sync
 
 from rendezvous_raft.admin.rehearsal import report
+from rendezvous_raft.instrument.warnings import unsupported_libraries
 from rendezvous_raft.monitor.primaries import DATABASES
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
@@ -37,6 +38,7 @@ def processes(tmp_path, monkeypatch):
     # Each library costs `doctor` a process. The application covers SQLAlchemy.
     monkeypatch.setattr(report, "MAPPERS", ("django",))
     monkeypatch.setattr(DATABASES["postgres"], "drivers", {"psycopg": "psycopg"})
+    monkeypatch.setattr(unsupported_libraries, "DRIVERS", {})  # Other tests need some of them.
     with Processes(tmp_path) as processes:
         yield processes
 
