@@ -77,7 +77,7 @@ def test_generated_rules_never_fail_a_web_request(words):
     assert (receive.on_timeout, receive.cookie_max_age) == ("proceed", 600)
     assert receive.browser_cookie() is not None
     assert (rule.when_late, rule.primary_after) == ("primary", 0)
-    assert (rule.timeout, rule.on_timeout) == (5, "proceed")
+    assert (rule.timeout, rule.on_timeout) == (3, "proceed")
     RULES.unlink()
     command("init", *words)
     assert rules()["receive"][0]["cookie_fallback_secret"] != receive.cookie_fallback_secret

@@ -453,8 +453,9 @@ def test_the_machine_finds_a_planted_fault(name, monkeypatch):
         phases=[Phase.generate],
         report_multiple_bugs=False,
     )
+    machine = FaultyWithLosses if owner is read_wait else Faulty
     with pytest.raises(AssertionError, match=wanted):
-        run_state_machine_as_test(FaultyWithLosses if owner is reads else Faulty, settings=search)
+        run_state_machine_as_test(machine, settings=search)
 
 
 # The size of a context
