@@ -33,3 +33,12 @@ def test_no_released_number_is_used_again():
         f"{released[0]} is released: raise the version in pyproject.toml,"
         " and begin a section for it in CHANGELOG.md"
     )
+
+
+def test_each_release_addresses_applications_and_operators_and_says_what_to_check():
+    *later, first = re.findall(r"^## \d.*?(?=^## )", read("CHANGELOG.md"), re.MULTILINE | re.DOTALL)
+    readers = ["For applications", "For operators"]
+    assert len(later) == len(LISTED)
+    for section in later:
+        assert re.findall(r"^### (.*)", section, re.MULTILINE) == [*readers, "What to check"]
+    assert re.findall(r"^### (.*)", first, re.MULTILINE) == readers
