@@ -7,10 +7,10 @@ from functools import cache
 
 from rendezvous_raft.monitor.monitor import MonitorStatistics
 from rendezvous_raft.monitor.ports import EndpointReport, MonitorObserver, Selection
-from rendezvous_raft.observability.metrics import MetricsRegistry
+from rendezvous_raft.observability.metrics import MetricsRegistry, duration_buckets
 
 _BATCH = (1, 2, 4, 8, 16, 32, 64, 128, 256)
-_LAG = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 3600)
+_LAG = duration_buckets(3_600)
 
 
 class MonitorMetrics:

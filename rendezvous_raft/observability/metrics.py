@@ -57,11 +57,33 @@ ANY_REGION = "any"
 _WAIT_RESULTS = dict.fromkeys(("immediate", "blocked"), OK) | dict.fromkeys(
     ("timed_out", "deadline"), TIMED_OUT
 )
-_FAST = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5)
-_CALL = (*_FAST, 5.0, 10.0, 30.0, 60.0, 300.0)
+_DECADE = (10, 12, 14, 17, 21, 25, 30, 35, 42, 50, 60, 70, 85)
+_DURATION_EDGES = (
+    *(0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.0075),
+    *(1.05, 3.15, 5.25, 10.5, 31.5),
+    *(edge_ms * 10**power / 1_000 for power in range(6) for edge_ms in _DECADE),
+)
+"""The bucket edges of all durations, in seconds.
+
+`histogram_quantile` can answer with any value of a bucket. So from 10 ms on, each edge is less
+than 25 % above the previous one. Many calls end just after a usual timeout, so a further edge lies
+5 % above each of those.
+"""
 _ENTRY = (1, 2, 4, 8, 16, 32, 64, 128, 256)
 _PROPOSAL_OUTCOMES = ("applied", "unknown", "proposal_timeout", "leader_changed", "disconnected")
 """Success, and the errors after which nobody knows whether the write happened."""
+_TIMED_PROPOSALS = frozenset((*_PROPOSAL_OUTCOMES, "rejected", "cancelled"))
+"""The other outcomes are refusals. They take no time, and would make an outage look fast."""
+
+
+def duration_buckets(longest_s: float) -> tuple[float, ...]:
+    """Returns the buckets for durations. No percentile can show more than `longest_s`."""
+    return (*sorted(edge for edge in _DURATION_EDGES if edge < longest_s), longest_s)
+
+
+_STEP = duration_buckets(60)
+_CALL = duration_buckets(350)
+"""Covers a wait that ends at the longest timeout, 300 s."""
 
 
 class Histogram(PlainHistogram):
@@ -146,7 +168,7 @@ class MetricsRegistry:
         text: str,
         labels: Sequence[str] = (),
         *,
-        buckets: Sequence[float] = _FAST,
+        buckets: Sequence[float] = _STEP,
     ) -> Histogram:
         """Creates a histogram. Its unit is seconds unless the name says otherwise."""
         return Histogram(
@@ -372,7 +394,8 @@ class NodeMetrics:
     def proposal_done(self, outcome: str, seconds: float, count: int = 1) -> None:
         """Proposed commands ended."""
         self._proposals[outcome].inc(count)
-        self._proposal_seconds.record(seconds, count)
+        if outcome in _TIMED_PROPOSALS:
+            self._proposal_seconds.record(seconds, count)
 
     def wait_done(self, outcome: str, seconds: float, region: str, *, prevented: bool) -> None:
         """A wait ended."""
@@ -694,8 +717,14 @@ class CallCounters:
         self._started = [parent.tally(parent.started.labels(service, method))]
         if wire:
             self._started.append(parent.tally(parent.compat.labels(wire, method)))
-        self.seconds = parent.seconds.labels(service, method)
+        if self._operation:  # Prometheus does not see the first event of a new series
+            parent.seconds.labels(service, method)
         self._handled: dict[str, _Tally] = {}
+
+    @cached_property
+    def seconds(self) -> Histogram:
+        """The durations. Their many buckets cost nothing for a rare method that nobody calls."""
+        return self._parent.seconds.labels(*self._labels)
 
     def started(self) -> None:
         """A call began."""

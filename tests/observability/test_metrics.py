@@ -257,6 +257,15 @@ def test_calls(registry: MetricsRegistry) -> None:
     assert seen.value("event_loop_lag_seconds_sum") == 0.02
 
 
+def test_refused_writes_do_not_make_commits_look_fast(registry: MetricsRegistry) -> None:
+    observer = NodeMetrics(registry, names_max=1)
+    observer.proposal_done("no_leader", 0.0, 50)
+    observer.proposal_done("proposal_timeout", 3.0)
+    seen = Exposition(registry)
+    assert seen.value("raft_proposals_total", outcome="no_leader") == 50
+    assert seen.value("raft_proposal_duration_seconds_count") == 1
+
+
 def test_names_follow_the_conventions(registry: MetricsRegistry) -> None:
     """One prefix and base units. One process can hold the metrics of several nodes."""
     for each in (registry, MetricsRegistry()):

@@ -165,7 +165,7 @@ class RpcHandlers:
     ) -> Behaviour:
         """Surrounds a method with its deadline, metrics, size limit and error translation."""
         counters = self._metrics.call_counters(service=service, method=method, wire=wire)
-        started, seconds, handled = counters.started, counters.seconds, counters.handled
+        started, handled = counters.started, counters.handled
         monotonic_s, ids, reporter = self._node.clock.monotonic_s, self._node.ids, self._reporter
         call_method, duration_max_s, name = rpc.method, rpc.duration_max_s, f"{service}/{method}"
 
@@ -200,7 +200,7 @@ class RpcHandlers:
                         handled("OK")
                     return response
                 finally:
-                    seconds.record(time.perf_counter() - began_s)
+                    counters.seconds.record(time.perf_counter() - began_s)
             if not aborts:
                 return error
             metadata = reporter.trailing_metadata(error, request)
