@@ -3,7 +3,7 @@
 
 `--check` writes nothing and fails if a dashboard is out of date.
 
-In the queries, `[RATE]` is the interval of `rate`, and every metric has a selector, at least `{}`.
+In the queries, `RATE` is the interval of `rate`, and every metric has a selector, at least `{}`.
 The generator adds the cluster that the user has chosen to each selector. A further shard is a
 `cluster` such as shop/s2. On a dashboard with `all_shards`, the choice shop includes it. So a
 query there takes replicated values once for each `cluster`, and a node's name is not unique.
@@ -40,7 +40,8 @@ APPLICATION_METRICS = (
 """Applications belong to no cluster, so the user's choice does not apply to these metrics."""
 APPLICATIONS_REPORT = '(python_info{job!="rendezvous"} or rendezvous_reads_without_evidence_total)'
 """The counter appears with its first event. `prometheus_client` itself exports `python_info`."""
-NO_DATA = {"text": "no data", "color": "orange"}
+NO_DATA = {APPLICATIONS_REPORT: "no application", MONITORS_REPORT: "no monitor"}
+"""What a tile says instead of "no data" while these metrics are missing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +63,10 @@ class Panel:
     red_from: float = 0.0
     color_of_0: str = "red"
     stacked: bool = False
+    from_zero: bool = True
+    """Whether the axis begins at 0, which would hide small changes of a large number."""
+    no_value: str = ""
+    """Replaces Grafana's "No data". It must also hold for one line, and if nobody reports."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,12 +96,35 @@ def quantile(share: float, metric: str, by: str, selector: str = "{}") -> str:
     return f"histogram_quantile({share}, {buckets}) >= 0"  # without events, it is not a number
 
 
-def durations(metric: str, by: str, selector: str = "{}") -> dict[str, str]:
+def durations(metric: str, by: str, selector: str = "{}", *, prefix: str = "") -> dict[str, str]:
     """Returns the queries for the median and the 99th percentile of a histogram, by one label."""
     return {
-        f"{{{{{by}}}}} p99": quantile(0.99, metric, by, selector),
-        f"{{{{{by}}}}} median": quantile(0.5, metric, by, selector),
+        f"{prefix}{{{{{by}}}}} p99": quantile(0.99, metric, by, selector),
+        f"{prefix}{{{{{by}}}}} median": quantile(0.5, metric, by, selector),
     }
+
+
+def events(metric: str, by: str, selector: str = "{}") -> str:
+    """Returns the events per second that are above 0, for a counter that begins with an event.
+
+    `rate` misses the first value of a series, and so all of a single failover. If the process
+    answered one interval ago without the series, its whole value counts.
+    """
+    series, process = f"rendezvous_{metric}{selector}", "(job, instance)"
+    seconds = f"max by {process} (time() - timestamp(up offset RATE) and up offset RATE == 1)"
+    first = f"({series} unless {series} offset RATE) / on {process} group_left {seconds}"
+    return f"sum by ({by}) ({first} or rate({series}[RATE])) > 0"
+
+
+def whole_increase(metric: str, by: str) -> str:
+    """Returns the whole number of events in an interval. `increase` would extrapolate 1 to 1.3."""
+    series = f"rendezvous_{metric}{{}}"
+    return f"sum by ({by}) (clamp_min({series} - {series} offset RATE, 0))"
+
+
+def any_region(query: str) -> str:
+    """Gives a name to the series of the branches and waits that name no region."""
+    return f'label_replace({query}, "region", "any", "region", "")'
 
 
 def of_shards(query: str, by: str) -> str:
@@ -152,9 +180,26 @@ def stale_reads(window: str) -> str:
     return f"({rates.replace('[5m]', window)})"
 
 
-def faults(legend: str, query: str, reports: str = NODES_REPORT) -> dict[str, str]:
-    """Returns the queries for rare events, with a line at 0 while `reports` has data."""
-    return {legend: f"{query} > 0", "reporting": f"0 * count({reports})"}
+def faults(
+    metric: str, by: str, selector: str = "{}", *, reports: str = NODES_REPORT
+) -> dict[str, str]:
+    """Returns the query for rare events. Without any, "none" is 0 while `reports` has data."""
+    labels = by.split(", ")
+    none = f'label_replace(0 * count({reports}), "{labels[0]}", "none", "", "")'
+    legend = " ".join(f"{{{{{label}}}}}" for label in labels)
+    return {legend: f"{events(metric, by, selector)} or on () {none}"}
+
+
+def calls(selector: str) -> Panel:
+    """Returns the panel for the load of the selected processes."""
+    return Panel(
+        "Calls",
+        "ops",
+        "The load by method. Execute counts the streams that carry the other calls. Each retry"
+        " counts, so an outage can raise the load. If it drops, check the applications.",
+        {"{{grpc_method}}": rate("grpc_server_handled_total", "grpc_method", selector) + " > 0"},
+        stacked=True,
+    )
 
 
 def alarm(
@@ -177,6 +222,7 @@ def alarm(
         width=width,
         height=4,
         red_from=red_from,
+        no_value=NO_DATA.get(reports, "no data"),
     )
 
 
@@ -197,16 +243,18 @@ NODES_FULL = (
 WAIT_DURATION = Panel(
     "Duration of waits",
     "s",
-    "How long readers wait before they read. The median is near 0 if most data has already arrived."
-    " The 99th percentile is about as high as the replication lag of the datastore.",
-    durations(WAITS, "region"),
+    "How long readers wait at the nodes of a region, until the data arrives or the wait times out."
+    " An instrumented read that waits on its own connection does not appear here.",
+    durations(WAITS, "region", '{outcome=~"immediate|blocked|timed_out|deadline"}', prefix="at "),
+    no_value="No waits, or no data",
 )
 PREVENTED = Panel(
     "Inconsistencies prevented",
     "ops",
-    "Stale reads per second that a wait has prevented. This is normal."
+    "Stale reads per second that a wait at a node has prevented. This is normal."
     " The rate grows with the load and with the replication lag.",
-    {"{{region}}": rate("inconsistencies_prevented_total", "region")},
+    {"{{region}}": any_region(rate("inconsistencies_prevented_total", "region"))},
+    no_value="No blocked waits, or no data",
 )
 WAIT_OUTCOMES = Panel(
     "Waits by outcome",
@@ -214,23 +262,26 @@ WAIT_OUTCOMES = Panel(
     "immediate: the data was there. blocked: the reader waited until it was. timed_out: the reader"
     " may have got stale data. deadline: the caller's own timeout came first. polled: a wait with"
     " timeout 0 found open branches. Anything else is an error.",
-    {"{{outcome}}": rate(f"{WAITS}_count", "outcome")},
+    {"{{outcome}}": events(f"{WAITS}_count", "outcome")},
     stacked=True,
+    no_value="No waits, or no data",
 )
 WRITE_OUTCOMES = Panel(
     "Writes by outcome",
     "ops",
     "Proposals to Raft: registrations, closes and internal commands. applied is success, rejected"
-    " means that the request was invalid, and everything else is a failure.",
-    {"{{outcome}}": rate(WRITES, "outcome")},
+    " means invalid or over a limit, and everything else is a failure. Each retry counts. A node"
+    " with a full state refuses most writes before it proposes them.",
+    {"{{outcome}}": events(WRITES, "outcome")},
     stacked=True,
 )
 FAILED_WRITES = Panel(
-    "Failed writes by reason",
+    "Writes that failed in Raft",
     "ops",
-    "A line at 0 is good. After unknown, proposal_timeout, leader_changed and disconnected, nobody"
-    " knows whether the write happened, and the SDK retries it. All others changed nothing.",
-    faults("{{node}} {{outcome}}", rate(WRITES, "node, outcome", FAILED)),
+    "After unknown, proposal_timeout, leader_changed and disconnected, nobody knows whether the"
+    " write happened, and the SDK retries it. All others changed nothing. The overview also shows"
+    " the writes that a node refused because of a limit or a certificate.",
+    faults(WRITES, "node, outcome", FAILED),
 )
 LEADER = Panel(
     "Leader",
@@ -241,13 +292,17 @@ LEADER = Panel(
     kind="state-timeline",
     color_of_0="transparent",
 )
+OWN_LAG = "max by (node) (rendezvous_raft_commit_index{} - rendezvous_raft_applied_index{})"
 UNAPPLIED = Panel(
     "Apply lag, in log entries",
     "short",
-    "How far a node is behind. Near 0 is normal. A node that falls behind answers waits late.",
+    "How far a node is behind the cluster. Near 0 is normal. A node that falls behind answers"
+    " waits late.",
+    # A partitioned node does not know that it lags. Scrapes are not simultaneous, so it is
+    # compared with an earlier commit index of the others.
     {
-        "{{node}}": "max by (node)"
-        " (rendezvous_raft_commit_index{} - rendezvous_raft_applied_index{})"
+        "{{node}}": "scalar(max(rendezvous_raft_commit_index{} offset RATE))"
+        f" - max by (node) (rendezvous_raft_applied_index{{}}) > {OWN_LAG} or {OWN_LAG}"
     },
 )
 STALLS = Panel(
@@ -257,26 +312,20 @@ STALLS = Panel(
     " the machine is overloaded or swaps. Stalls of the leader cause elections.",
     {"{{node}}": quantile(0.99, "event_loop_lag_seconds", "node")},
 )
-CALLS = Panel(
-    "Calls",
-    "ops",
-    "The load by method. A sudden drop means that applications do not reach Rendezvous, or that"
-    " they have a problem themselves.",
-    {"{{grpc_method}}": rate("grpc_server_handled_total", "grpc_method") + " > 0"},
-    stacked=True,
-)
 READERS = Panel(
     "Blocked waits",
     "short",
-    "It follows the load. A number that only grows means that nothing closes their branches.",
-    {"{{region}}": "sum by (region) (rendezvous_waits_in_progress{})"},
+    "Waits in progress at the nodes of a region. A number that rises without more load means that"
+    " branches close late, or not at all.",
+    {"at {{region}}": "sum by (region) (rendezvous_waits_in_progress{})"},
 )
 OPEN_BRANCHES = Panel(
     "Open branches",
     "short",
     "Writes that have not arrived in a region yet. The number follows the load. If it only grows,"
     " no monitor closes them, or the datastore does not replicate.",
-    {"{{region}}": of_shards("rendezvous_branches_open{}", "region")},
+    {"{{region}}": any_region(of_shards("rendezvous_branches_open{}", "region"))},
+    no_value="No branches, or no data",
 )
 
 OVERVIEW = Dashboard(
@@ -287,8 +336,8 @@ OVERVIEW = Dashboard(
         Panel(
             "Alerts that fire",
             "short",
-            "Empty is good, if Prometheus has loaded the rules. docs/alerts.md has a section for"
-            " each alert. Begin with the one that comes first there.",
+            '"No data" means that none fires, if Prometheus has loaded the rules. '
+            "docs/alerts.md has a section for each alert. Begin with the one that comes first.",
             {
                 "": 'ALERTS{alertstate="firing", alertname=~"Rendezvous.+"} or label_replace('
                 f'absent({NODES_REPORT}), "alertname", "no data: no node reports", "", "")'
@@ -301,7 +350,7 @@ OVERVIEW = Dashboard(
             "Applications with stale reads",
             "short",
             "Their reads have gone ahead without the writes for over a minute, in any cluster or"
-            " without one. Slow jobs do not count. No data: Prometheus scrapes no application.",
+            " without one. Slow jobs do not count. Prometheus must scrape the applications.",
             f"count(count by (job) ({stale_reads('[RATE]')} and {stale_reads('[RATE] offset 1m')}"
             f" or {firing('ReadsUnprotected')}))",
             red_from=1,
@@ -395,12 +444,9 @@ OVERVIEW = Dashboard(
         Panel(
             "Reads that may be stale",
             "ops",
-            "A line at 0 is good. docs/guarantees.md explains each reason.",
-            faults(
-                "{{job}} {{reason}}",
-                rate("reads_without_evidence_total", "job, reason"),
-                APPLICATIONS_REPORT,
-            ),
+            'By application and reason. docs/guarantees.md explains each reason. "No data" means'
+            " that Prometheus scrapes no application.",
+            faults("reads_without_evidence_total", "job, reason", reports=APPLICATIONS_REPORT),
             width=COLUMNS,
         ),
         READERS,
@@ -408,29 +454,28 @@ OVERVIEW = Dashboard(
         Panel(
             "Calls that fail",
             "percentunit",
-            "Error rate at the API, including refusals and timeouts. Invalid requests do not count."
-            " Clients retry most of these calls on another node.",
-            {"{{operation}} in {{region}}": failed_calls("operation, region")},
+            "Error rate at the nodes and gateways of a region, with refusals and timeouts. Invalid"
+            " requests do not count. Clients retry most of these calls on another node.",
+            {"{{operation}} at {{region}}": failed_calls("operation, region")},
+            no_value="No calls, or no data",
         ),
         Panel(
             "Failed calls by reason",
             "ops",
-            "A line at 0 is good. RendezvousProposalsFailing in docs/alerts.md lists the reasons.",
-            faults("{{node}} {{outcome}}", rate("calls_total", "node, outcome", '{outcome!="ok"}')),
+            "Each retry counts. RendezvousProposalsFailing in docs/alerts.md lists the reasons.",
+            faults("calls_total", "node, outcome", '{outcome!="ok"}'),
         ),
-        CALLS,
+        calls('{role!="gateway"}'),  # a node counts the calls that a gateway passes on
         PREVENTED,
         OPEN_BRANCHES,
         Panel(
             "Refused calls",
             "ops",
-            "A line at 0 is good. refused: the call failed because of the client's role,"
+            "refused: the call failed because of the client's role,"
             " certificate or quota. would_refuse: it was served, but authorization=enforce would"
             " refuse it. The audit log names the client.",
             faults(
-                "{{decision}} {{cause}}",
-                rate("access_denied_total", "decision, cause"),
-                "rendezvous_access_denied_total{}",
+                "access_denied_total", "decision, cause", reports="rendezvous_access_denied_total{}"
             ),
         ),
     ],
@@ -451,6 +496,7 @@ WAITS_AND_BRANCHES = Dashboard(
             "Share of the waits in a region. Look for the region's monitors and for the replication"
             " of its datastore.",
             {"{{region}}": timed_out()},
+            no_value="No waits, or no data",
         ),
         READERS,
         OPEN_BRANCHES,
@@ -463,8 +509,8 @@ WAITS_AND_BRANCHES = Dashboard(
                 "registered by {{service}}": of_shards(
                     "rate(rendezvous_branches_registered_total{}[RATE])", "service"
                 ),
-                "closed in {{region}}": of_shards(
-                    "rate(rendezvous_branches_closed_total{}[RATE])", "region"
+                "closed in {{region}}": any_region(
+                    of_shards("rate(rendezvous_branches_closed_total{}[RATE])", "region")
                 ),
             },
         ),
@@ -488,9 +534,10 @@ MONITORS = Dashboard(
             "Time until a write is visible",
             "s",
             "From the registration until the monitor finds the data: mainly the replication lag of"
-            " the datastore. Readers wait at most this long. Clocks of two machines are compared,"
-            " so small values are estimates.",
+            " the datastore. A line ends if no write arrives, so also look at the oldest write."
+            " Clocks of two machines are compared, so small values are estimates.",
             durations("monitor_visibility_lag_seconds", "region"),
+            no_value="No arrivals, or no data",
         ),
         Panel(
             "Oldest write that has not arrived",
@@ -507,26 +554,30 @@ MONITORS = Dashboard(
             "short",
             "How many monitors receive the branches of a service and region. At 0, nobody closes"
             " them. Run at least two. The shard with the fewest counts.",
+            # The series of a subscription ends with its node. The other nodes still need a monitor.
             {
-                "{{service}} in {{region}}": "min by (service, region)"
-                " (sum by (cluster, service, region) (rendezvous_subscribers{}))"
+                "{{service}} in {{region}}": "min by (service, region) ("
+                "sum by (cluster, service, region) (rendezvous_subscribers{})"
+                " or max by (cluster, service, region)"
+                " (rendezvous_monitors{} and rendezvous_oldest_open_branch_seconds{} > 0))"
             },
         ),
         Panel(
             "Pending branches",
             "short",
-            "It follows the load. Compare it with the open branches on the dashboard for waits.",
+            "The writes that each monitor looks for. The monitors of a group divide them, and any"
+            " other monitor has all. A number that only grows means that writes do not arrive.",
             {
-                "{{service}} in {{region}}": "sum by (service, region)"
+                "{{service}} at {{node}}": "sum by (service, node)"
                 " (rendezvous_monitor_branches_pending{})"
             },
         ),
         Panel(
             "Probes by result",
             "ops",
-            "visible: the write has arrived. absent: not yet, so the monitor retries later."
-            " failed: the datastore did not answer.",
-            {"{{region}} {{result}}": rate("monitor_probes_total", "region, result")},
+            "visible: this replica has the write. absent: not yet. failed: it did not answer. The"
+            " monitor repeats its probes until every replica of the region has the write.",
+            {"{{endpoint}} {{result}}": rate("monitor_probes_total", "endpoint, result")},
         ),
         Panel(
             "Probe latency, p99",
@@ -544,13 +595,9 @@ MONITORS = Dashboard(
         Panel(
             "Subscriptions that broke",
             "ops",
-            "A line at 0 is good. Monitors subscribe again by themselves, for example when a node"
-            " restarts. If it does not end, look at the log of the monitor.",
-            faults(
-                "{{node}} {{reason}}",
-                rate("monitor_resubscribes_total", "node, reason"),
-                MONITORS_REPORT,
-            ),
+            "Monitors subscribe again by themselves, for example when a node restarts. If it does"
+            " not end, look at the log of the monitor.",
+            faults("monitor_resubscribes_total", "node, reason", reports=MONITORS_REPORT),
         ),
     ],
     all_shards=True,
@@ -567,7 +614,8 @@ RAFT = Dashboard(
             "Commit latency",
             "s",
             "Until a write is committed and applied on the node that received it. Expect a round"
-            " trip to the leader, and one from the leader to the nearest majority.",
+            " trip to the leader, and one from the leader to the nearest majority. A line ends if"
+            " the node gets no writes, or refuses all.",
             durations("raft_proposal_duration_seconds", "node"),
         ),
         FAILED_WRITES,
@@ -575,10 +623,10 @@ RAFT = Dashboard(
             "Fsync latency",
             "s",
             "Each write waits for the disks of a majority. A good disk needs 1 to 10 ms. If only"
-            " one node is slow, move the leader away from it.",
+            " one node is slow, move the leader away from it. unfinished: a sync that hangs.",
             {
                 **durations("wal_sync_duration_seconds", "node"),
-                "{{node}} unfinished": "max by (node) (rendezvous_wal_pending_sync_seconds{})",
+                "{{node}} unfinished": "max by (node) (rendezvous_wal_pending_sync_seconds{}) > 1",
             },
         ),
         STALLS,
@@ -596,6 +644,7 @@ RAFT = Dashboard(
             "Waits without a context, and most commands, ask the leader first. Expect one round"
             " trip to the leader and one to a majority.",
             durations("raft_read_index_duration_seconds", "node"),
+            no_value="No such reads, or no data",
         ),
         Panel(
             "Writes in one log entry",
@@ -610,20 +659,22 @@ RAFT = Dashboard(
         Panel(
             "Log and snapshot on disk",
             "bytes",
-            "The log shrinks after each snapshot. A log that only grows fills the disk: see"
-            " RendezvousSnapshotTooOld in docs/alerts.md.",
+            "The log takes its space in steps of 64 MiB, and shrinks after a snapshot. A log that"
+            " only grows fills the disk: see RendezvousSnapshotTooOld in docs/alerts.md.",
             {
                 "{{node}} log": "max by (node) (rendezvous_wal_size_bytes{})",
                 "{{node}} snapshot": "max by (node) (rendezvous_raft_snapshot_size_bytes{})",
             },
         ),
         Panel(
-            "Connected peers",
+            "Members that work",
             "short",
-            "To how many others each node is connected: all of them, in a healthy cluster. One low"
-            " line: this node is partitioned. All lines lower by one: the"
-            " node without a line is down.",
-            {"{{node}}": "sum by (node) (rendezvous_raft_peer_connected{})"},
+            "Red is down, partitioned or stalled: see RendezvousMembersDown in docs/alerts.md.",
+            {
+                "{{node}}": f"0 * max by (node) ({alert('MembersDown')})"
+                f" or group by (node) ({NODES_REPORT})"
+            },
+            kind="state-timeline",
         ),
     ],
 )
@@ -636,14 +687,14 @@ NODE = Dashboard(
         Panel(
             "CPU",
             "percentunit",
-            "A node uses little more than one core. Near 100 %, its calls get slow.",
+            "100 % is one core, and a node can use little more. Near 100 %, its calls get slow.",
             {"{{node}}": "rate(process_cpu_seconds_total{}[RATE])"},
         ),
         Panel(
             "Memory",
             "bytes",
-            "Most of it is the state: open requests, and closed ones for ten minutes. Compare it"
-            " with the memory of the machine.",
+            "A node begins with about 100 MiB, and grows with its state: open requests, and closed"
+            " ones for ten minutes. Compare it with the memory of the machine.",
             {"{{node}}": "process_resident_memory_bytes{}"},
         ),
         Panel(
@@ -654,7 +705,7 @@ NODE = Dashboard(
             {"{{node}}": "rendezvous_state_bytes{} / rendezvous_state_bytes_max{}"},
         ),
         STALLS,
-        CALLS,
+        calls("{}"),
         Panel(
             "Call latency, p99",
             "s",
@@ -678,23 +729,24 @@ NODE = Dashboard(
         Panel(
             "Calls rejected because of a limit",
             "ops",
-            "A line at 0 is good. See Limits in docs/configuration.md.",
-            faults("{{limit}}", rate("limits_exceeded_total", "limit")),
+            "Each retry counts. See Limits in docs/configuration.md.",
+            faults("limits_exceeded_total", "limit"),
         ),
         Panel(
             "Days until the certificate expires",
             "short",
-            "Empty without TLS. Replace the files in time; no restart is needed.",
+            "Replace the files in time; no restart is needed.",
             {
                 "{{plane}}": "(rendezvous_tls_certificate_expiry_timestamp_seconds{} - time())"
                 " / 86400"
             },
+            no_value="No TLS, or no data",
         ),
         Panel(
             "Calls by clients of the original Rendezvous",
             "ops",
-            "While there is only the line at 0, nobody needs the compatibility ports.",
-            faults("{{wire}} {{method}}", rate("compat_requests_total", "wire, method")),
+            "While there are none, nobody needs the compatibility ports.",
+            faults("compat_requests_total", "wire, method"),
         ),
     ],
     by_node=True,
@@ -725,13 +777,15 @@ CHAOS = Dashboard(
             "short",
             "How many writes each node has applied. After a fault, all lines must meet again.",
             {"{{node}}": "max by (node) (rendezvous_revision{})"},
+            from_zero=False,
         ),
         UNAPPLIED,
         Panel(
-            "Elections",
+            "Raft term",
             "short",
             "The term grows with each election. One election for each lost leader is normal.",
             {"{{node}}": "max by (node) (rendezvous_raft_term{})"},
+            from_zero=False,
         ),
         OPEN_BRANCHES,
     ],
@@ -754,8 +808,9 @@ SCALING = Dashboard(
         Panel(
             "Shards",
             "short",
-            "active follows needed: up after the cool-down, and down when a shard has been spare"
-            " for a while. needed has a gap while metrics are missing. No shard retires then.",
+            "The scaler adds a shard while more are needed than active, and retires one that has"
+            " been spare for a while. While metrics are missing, needed has a gap, and no shard"
+            " retires.",
             {
                 "active": "max(rendezvous_scaler_shards_active{} >= 0)",
                 "needed": "max(rendezvous_scaler_shards_needed{} >= 0)",
@@ -767,9 +822,10 @@ SCALING = Dashboard(
             "Steps that were finished, and failures. The scaler's log has the reasons. If add and"
             " retire alternate, raise --shrink-after or --hysteresis.",
             {
-                "{{action}}": "sum by (action) (increase(rendezvous_scaler_steps_total{}[RATE]))",
-                "failures": "sum(increase(rendezvous_scaler_failures_total{}[RATE]))",
+                "{{action}}": whole_increase("scaler_steps_total", "action"),
+                "failures": whole_increase("scaler_failures_total", "cluster"),
             },
+            no_value="No scaler",
         ),
         Panel(
             "Load of each shard",
@@ -818,13 +874,30 @@ def with_cluster(query: str, dashboard: Dashboard) -> str:
         return f"{match[1]}{{{labels}{match[2] or ', '}"
 
     query = re.sub(r"(\w+)\{(\}?)", select, query)
-    return query.replace("[RATE]", "[$__rate_interval]")
+    return query.replace("RATE", "$__rate_interval")
+
+
+def graph_style(panel: Panel) -> dict[str, Any]:
+    """Returns the axis and the lines of a graph in the format of Grafana."""
+    stacking = {"mode": "normal" if panel.stacked else "none"}
+    custom: dict[str, Any] = {"fillOpacity": 40 if panel.stacked else 5, "stacking": stacking}
+    style: dict[str, Any] = {"custom": custom}
+    if any("histogram_quantile" in query for query in panel.queries.values()):
+        # Milliseconds and minutes must both be readable. Such a scale has no 0.
+        custom["scaleDistribution"] = {"type": "log", "log": 10}
+    elif panel.from_zero:
+        style["min"] = 0
+    if panel.unit == "percentunit":  # a few failures must not look like an outage
+        custom["axisSoftMax"] = 0.1
+    return style
 
 
 def panel_json(panel: Panel, number: int, x: int, y: int, dashboard: Dashboard) -> dict[str, Any]:
     """Returns a panel in the format of Grafana."""
     is_graph = panel.kind in {"timeseries", "state-timeline"}
     field_defaults: dict[str, Any] = {"unit": panel.unit}
+    if panel.no_value:
+        field_defaults["noValue"] = panel.no_value
     options: dict[str, Any] = {}
     transformations: list[dict[str, Any]] = []
     if panel.kind == "state-timeline":
@@ -835,30 +908,23 @@ def panel_json(panel: Panel, number: int, x: int, y: int, dashboard: Dashboard) 
         }
         options = {"showValue": "never", "legend": {"showLegend": False}}
     elif panel.kind == "timeseries":
-        stacking = {"mode": "normal" if panel.stacked else "none"}
-        custom: dict[str, Any] = {"fillOpacity": 40 if panel.stacked else 5, "stacking": stacking}
-        if any("histogram_quantile" in query for query in panel.queries.values()):
-            # Milliseconds and minutes must both be readable. Such a scale has no 0.
-            custom["scaleDistribution"] = {"type": "log", "log": 10}
-        else:
-            field_defaults["min"] = 0
-        if panel.unit == "percentunit":  # a few failures must not look like an outage
-            custom["axisSoftMax"] = 0.1
-        field_defaults["custom"] = custom
+        field_defaults |= graph_style(panel)
         options = {
-            "legend": {"displayMode": "list", "placement": "bottom"},
+            # Equal lines hide each other, so the legend has their values.
+            "legend": {"displayMode": "list", "placement": "bottom", "calcs": ["last"]},
             "tooltip": {"mode": "multi", "sort": "desc"},
         }
     elif panel.kind == "stat":
         # Grafana gives a tile without data the color of the first step.
         steps = [
-            {"color": NO_DATA["color"], "value": None},
+            {"color": "orange", "value": None},
             {"color": "green", "value": 0},
             {"color": "red", "value": panel.red_from},
         ]
+        missing = {"text": panel.no_value, "color": "orange"}
         field_defaults |= {
             "thresholds": {"mode": "absolute", "steps": steps},
-            "mappings": [{"type": "special", "options": {"match": "null+nan", "result": NO_DATA}}],
+            "mappings": [{"type": "special", "options": {"match": "null+nan", "result": missing}}],
         }
         options = {"colorMode": "background", "reduceOptions": {"calcs": ["lastNotNull"]}}
     else:

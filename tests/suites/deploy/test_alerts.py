@@ -588,6 +588,52 @@ def test_the_overview_shows_lasting_faults_with_little_traffic(tmp_path: Path) -
     )
 
 
+@pytest.mark.slow
+def test_graphs_show_what_happened(tmp_path: Path) -> None:
+    def shows(dashboard: str, title: str, series: Series, lines: dict[str, float]) -> object:
+        text = (ROOT / f"deploy/grafana/dashboards/{dashboard}.json").read_text(encoding="utf-8")
+        board = json.loads(text.replace("$cluster", "").replace("$__rate_interval", "4m"))
+        panel = next(one for one in board["panels"] if one["title"] == title)
+        return expecting(series, {f"round({panel['targets'][0]['expr']}, 0.125)": lines}, title)
+
+    process = 'job="rendezvous", instance="a"'
+    broke = f'rendezvous_monitor_resubscribes_total{{{process}, node="m", reason="unavailable"}}'
+    monitor = {f"up{{{process}}}": "1x60", ENDPOINT: "1x60"}
+    once, none = {'{node="m", reason="unavailable"}': 30 / 240}, {'{node="none"}': 0}
+    handled = 'rendezvous_grpc_server_handled_total{role="%s", grpc_method="M"}'
+    passed_on = {handled % "gateway": "0+60x60", handled % "node": "0+60x60"}
+    indexes = ("0+10x60", "0+10x30 300x30")  # n2 is partitioned after half an hour
+    partition = nodes("rendezvous_raft_commit_index", *indexes)
+    partition |= nodes("rendezvous_raft_applied_index", *indexes)
+    unheard = peers(n2=0) | nodes("rendezvous_raft_has_leader", "1x60", "1x60")
+    steps = {'rendezvous_scaler_steps_total{action="add"}': "0x58 1 1"}
+    check(
+        tmp_path,
+        shows("monitors", "Subscriptions that broke", monitor | {broke: "_x58 30 30 30"}, once),
+        shows("monitors", "Subscriptions that broke", monitor | {broke: "_x50 30x10"}, none),
+        shows("monitors", "Subscriptions that broke", monitor, none),
+        # Prometheus has only just found this monitor, whose events are old.
+        shows(
+            "monitors",
+            "Subscriptions that broke",
+            monitor | {f"up{{{process}}}": "_x58 1 1 1", broke: "_x58 30 30 30"},
+            none,
+        ),
+        shows(
+            "monitors",
+            "Subscribed monitors",
+            lagging("posts", monitors=0),
+            {'{service="posts", region="eu"}': 0},
+        ),
+        shows("overview", "Calls", passed_on, {'{grpc_method="M"}': 1}),
+        shows(
+            "raft", "Apply lag, in log entries", partition, {'{node="n1"}': 0, '{node="n2"}': 260}
+        ),
+        shows("raft", "Members that work", unheard, {'{node="n1"}': 1, '{node="n2"}': 0}),
+        shows("scaling", "Decisions of the scaler", steps, {'{action="add"}': 1}),
+    )
+
+
 def test_every_alert_has_a_section_with_its_severity() -> None:
     sections = dict(re.findall(r"^### (\w+)\n\n(\w+)\. ", PAGE, re.MULTILINE))
     assert sections == {

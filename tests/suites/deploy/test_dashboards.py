@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 DATA_TIMEOUT_S = 60.0
 NEED_A_FAULT = {
     "Alerts that fire": "no alert fires in a healthy cluster",
-    "Failed writes by reason": "no write fails",
+    "Writes that failed in Raft": "no write fails",
     "Failed calls by reason": "no call fails",
     "Applications with stale reads": "only the drill has an application",
     "Reads that may be stale": "only the drill has an application",
@@ -70,8 +70,8 @@ def metrics_in(queries: list[str]) -> set[str]:
 
 
 def has_data(series: list[dict[str, Any]]) -> bool:
-    """Returns whether a graph would show something. `NaN` means that nothing happened."""
-    return any(one["value"][1] != "NaN" for one in series)
+    """Returns whether a graph would show something. `NaN` and "none" mean that nothing happened."""
+    return any(one["value"][1] != "NaN" and "none" not in one["metric"].values() for one in series)
 
 
 async def empty_panels(server: Prometheus) -> dict[str, str]:
@@ -80,7 +80,8 @@ async def empty_panels(server: Prometheus) -> dict[str, str]:
         title: query
         for title, queries in panels().items()
         for query in queries
-        if not has_data(await server.query(query))
+        if "wal_pending_sync" not in query  # this line appears when a disk hangs
+        and not has_data(await server.query(query))
     }
 
 
