@@ -12,7 +12,8 @@ QUIET = "A healthy cluster raises nothing"
 AGREED = "The console, check health and the overview agree"
 EXPLAINED = "The alerts that name the cause fire"
 ENDED = "After a repair, no critical alert fires and no tile is red"
-PROMISES = (NOTICED, ACCURATE, QUIET, AGREED, EXPLAINED, ENDED)
+MEASURED = "Panels show the latencies and rates that the callers measured"
+PROMISES = (NOTICED, ACCURATE, QUIET, AGREED, EXPLAINED, ENDED, MEASURED)
 SLICE_S, SLICES = 10, 3
 """Callers keep failing if a call has failed in each of the last slices of time."""
 TILE_BY_CALL = {"register": "Failed writes", "wait": "Waits that time out"}
@@ -70,11 +71,31 @@ class Curve:
 
     legend: str
     values: Sequence[float | None]
+    labels: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Look:
+    """How the JSON of a panel tells Grafana to draw it."""
+
+    place: tuple[int, int, int, int] = (0, 0, 12, 8)
+    """x, y, width and height in a grid of 24 columns."""
+    no_value: str = "No data"
+    is_logarithmic: bool = False
+    is_stacked: bool = False
+    lowest: float | None = 0.0
+    """Where the axis begins. None: at the lowest value."""
+    soft_max: float = 0.0
+    """The axis reaches at least this value."""
+    state_colors: Sequence[str] = ()
+    """The colors of 0 and 1 in a timeline."""
+    columns: Sequence[str] = ()
+    """The labels that a table shows."""
 
 
 @dataclass(frozen=True, slots=True)
 class Panel:
-    """A panel of the overview dashboard, with its data."""
+    """A panel of a dashboard, with its data."""
 
     title: str
     description: str
@@ -82,6 +103,13 @@ class Panel:
     unit: str
     red_from: float | None
     curves: Sequence[Curve]
+    dashboard: str = "overview"
+    look: Look = Look()
+
+    @property
+    def has_data(self) -> bool:
+        """Whether the panel has a value at any time."""
+        return any(value is not None for curve in self.curves for value in curve.values)
 
     @property
     def value(self) -> float | None:
@@ -103,6 +131,17 @@ class Call:
     region: str
     error: str
     """Empty if the call succeeded."""
+    took_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Compared:
+    """A value of a panel, beside what the callers measured at the same time."""
+
+    subject: str
+    shown: str
+    measured: str
+    agrees: bool
 
 
 @dataclass(slots=True, kw_only=True)
@@ -124,6 +163,8 @@ class Record:
     """Longer if calls are rare."""
     faulty: Sequence[str] = ()
     """The parts that the drill has broken. Empty for a healthy cluster."""
+    started_s: float = 0.0
+    """The Unix time at which the load started, to find the incident in Prometheus."""
     began_s: float = 0.0
     ended_s: float = 0.0
     calls: list[Call] = field(default_factory=list)
@@ -132,6 +173,10 @@ class Record:
     firing: list[Alert] = field(default_factory=list)
     """The alerts that fired at the end."""
     panels: Sequence[Panel] = ()
+    """The panels of all dashboards."""
+    node: str = ""
+    """The choice on the dashboard for one node."""
+    compared: Sequence[Compared] = ()
     console: Sequence[str] | None = None
     """The problems in the console's red banner. None if the cluster has no console."""
     health: Sequence[str] | None = ()
@@ -197,13 +242,15 @@ class Record:
             yield AGREED, f"no problem in {' and '.join(silent)}, but in {'; '.join(said)}"
         for name in sorted(set(self.expected) - {alert.name for alert in self.firing}):
             yield EXPLAINED, f"{name} does not fire"
+        for one in (one for one in self.compared if not one.agrees):
+            yield MEASURED, f"{one.subject} shows {one.shown}, but callers measured {one.measured}"
 
     def _unnoticed(self, red: Sequence[str]) -> Iterator[str]:
         if not any(alert.is_critical for alert in self.firing):
             yield "no critical alert fires"
         if not red:
             yield "no tile is red"
-        tiles = {panel.title: panel.value for panel in self.panels}
+        tiles = {panel.title: panel.value for panel in self.panels if panel.kind == "stat"}
         for kind, title in TILE_BY_CALL.items() if self.shows_at_nodes else ():
             errors = [one.error for one in self.last_calls() if one.kind == kind]
             failed = errors.count(TIMED_OUT) if kind == "wait" else sum(map(bool, errors))

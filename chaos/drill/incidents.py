@@ -17,8 +17,9 @@ from pathlib import Path
 
 from cryptography import x509
 
-from chaos.drill import loads
+from chaos.drill import comparisons, loads
 from chaos.drill.application import JOB
+from chaos.drill.comparisons import Comparison
 from chaos.drill.evidence import SLICE_S
 from chaos.drill.prometheus import DEPLOY, FOR_S, SCRAPE_S
 from chaos.drill.site import REGIONS, SERVICE, TIMEOUT_S, Layout, Site
@@ -36,9 +37,13 @@ NODES = ("n1", "n2", "n3")
 US_MONITORS = f"monitors of {SERVICE} in us"
 US_WRITES = f"writes of {SERVICE} to us"
 SMALL = {"state_bytes_max": 2_000_000}
+SHORT_LIVED = {"settled_ttl_ms": 30_000}
+"""Lets requests expire during an incident."""
 PAIR = Layout(monitors=("eu-monitor-1", "us-monitor-1", "us-monitor-2"), group="monitors")
 SHOP = Layout(monitors=(), has_application=True)
 STANDALONE = replace(SHOP, has_cluster=False)
+CROWD = 15
+"""Clients that write at once. Many more would stall the drill's own process."""
 RARE_S = 70
 """The time between rare calls. A minute without a failure lies between any two of them."""
 RANGE_S = 300
@@ -63,6 +68,10 @@ class Incident:
     slice_s: int = SLICE_S
     longer_s: int = 0
     """How much longer than usual the fault must last."""
+    hurried: Sequence[str] = ()
+    """The alerts that fire after `FOR_S`, although their `for` outlasts a range in the rule."""
+    comparisons: Sequence[Comparison] = ()
+    """The panels that must show what the callers measured."""
 
 
 def _signal(
@@ -95,6 +104,37 @@ async def _restart_all(site: Site) -> Sequence[str]:
             raise Void(
                 f"{name} needed {took_s:.0f} s to restart, which the drill takes for an outage"
             )
+    return ()
+
+
+async def _double_load(site: Site) -> Sequence[str]:
+    async def has_grown() -> bool:
+        await asyncio.sleep(1)
+        async with site.http.get(f"http://{site.processes['scaler'].http_address}/metrics") as page:
+            return "rendezvous_scaler_shards_active 2.0" in await page.text()
+
+    site.repeat(loads.post)
+    await evidence(has_grown, "the scaler added no shard", timeout_s=180)
+    return ()
+
+
+async def _add_crowd(site: Site) -> Sequence[str]:
+    address = site.cluster.nodes[0].grpc_address
+
+    async def write() -> None:
+        async with AsyncClient(address) as client:
+            while True:
+                with client.request():
+                    await site.call(
+                        "register", "eu", client.register_branch("import", monitored=False)
+                    )
+                await asyncio.sleep(SCRAPE_S - time.time() % SCRAPE_S)
+
+    for _ in range(CROWD):
+        site.spawn(write())
+    await asyncio.sleep(2 * SCRAPE_S)
+    async with site.operator.connect(address) as n1:
+        await n1.take_snapshot()
     return ()
 
 
@@ -337,12 +377,45 @@ async def _fill_history(site: Site) -> Sequence[str]:
 
 
 _NO_MONITORS = Layout(monitors=())
+_STALE_READS = Incident(
+    "stale-reads",
+    "the Redis replica of an application with a cluster stops replicating",
+    _stall_shop,
+    ["ReadsUnprotected"],
+    hurts=True,
+    layout=SHOP,
+    load=loads.order,
+    shows_at_nodes=False,
+    hurried=["ReadsUnprotected"],
+    comparisons=comparisons.STALE_READS,
+)
 _ALL = (
-    Incident("posts", "healthy: readers wait for replicated writes"),
-    Incident("jobs", "healthy: only jobs, and no monitor", layout=_NO_MONITORS, load=loads.job),
+    Incident("posts", "healthy: readers wait for replicated writes", comparisons=comparisons.POSTS),
+    Incident(
+        "jobs",
+        "healthy: only jobs, and no monitor",
+        layout=replace(_NO_MONITORS, limits=dict.fromkeys(NODES, SHORT_LIVED)),
+        load=loads.job,
+        comparisons=comparisons.JOBS,
+    ),
     Incident("zones", "healthy: zones and polling", layout=_NO_MONITORS, load=loads.zone),
     Incident(
         "global-branches", "healthy: branches without regions", load=partial(loads.post, regions=())
+    ),
+    Incident(
+        "growing-load",
+        "healthy: the load doubles, and the scaler adds a shard",
+        _double_load,
+        layout=Layout(has_gateway=True, has_scaler=True),
+        comparisons=(*comparisons.POSTS, *comparisons.SCALING),
+    ),
+    Incident(
+        "crowd",
+        "healthy: many clients write at once, and n1 takes a snapshot",
+        _add_crowd,
+        layout=Layout(compat=True),
+        load=loads.original,
+        comparisons=comparisons.ORIGINALS,
     ),
     Incident("idle", "healthy: no calls", load=None),
     Incident("rolling-restart", "healthy: each node and monitor restarts in turn", _restart_all),
@@ -364,6 +437,7 @@ _ALL = (
         _signal("n2", "n3", breaks=["quorum"]),
         ["NoLeader", "InsufficientMembers"],
         hurts=True,
+        comparisons=(comparisons.COMMITS, *comparisons.REFUSALS),
     ),
     Incident(
         "lost-cluster",
@@ -400,6 +474,8 @@ _ALL = (
         _signal("us-monitor-1", breaks=[US_MONITORS]),
         ["MonitorMissing", "WaitTimeoutsHigh"],
         hurts=True,
+        layout=Layout(tls=True),
+        comparisons=comparisons.POSTS,
     ),
     Incident(
         "hung-monitor",
@@ -437,6 +513,7 @@ _ALL = (
         _stall_replication,
         ["OldestPendingHigh"],
         hurts=True,
+        comparisons=comparisons.POSTS,
     ),
     Incident(
         "lost-writer",
@@ -454,6 +531,7 @@ _ALL = (
         ["StateFull"],
         hurts=True,
         layout=Layout(limits=dict.fromkeys(NODES, SMALL)),
+        comparisons=comparisons.REFUSALS,
     ),
     Incident(
         "small-member",
@@ -569,22 +647,14 @@ _ALL = (
         load=loads.order,
         longer_s=RANGE_S - 60,
     ),
-    *(
-        Incident(
-            name,
-            f"the Redis replica of an application {word} a cluster stops replicating",
-            _stall_shop,
-            ["ReadsUnprotected"],
-            hurts=True,
-            layout=layout,
-            load=loads.order,
-            shows_at_nodes=False,
-            longer_s=RANGE_S - 60,
-        )
-        for name, word, layout in (
-            ("stale-reads", "with", SHOP),
-            ("stale-reads-standalone", "without", STANDALONE),
-        )
+    _STALE_READS,
+    replace(
+        _STALE_READS,
+        name="stale-reads-standalone",
+        summary="the Redis replica of an application without a cluster stops replicating",
+        layout=STANDALONE,
+        longer_s=RANGE_S - 60,
+        hurried=(),
     ),
     Incident(
         "diverged-copy",

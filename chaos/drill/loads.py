@@ -5,10 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+import grpc
+
 from chaos.drill.site import REGIONS, SERVICE, TIMEOUT_S, Site
 from rendezvous_raft.protocol.ids import IdFactory
+from rendezvous_raft.types import Consistency
 
 JOB_S = 1.0
+LINEARIZABLE = Consistency.LINEARIZABLE
 _IDS = IdFactory()
 
 
@@ -25,7 +29,7 @@ async def post(
 
 
 async def job(site: Site, region: str) -> None:
-    """Waits for a job whose worker closes its own branch. Jobs in us name their region."""
+    """Waits for a job that closes its own branch, and checks it. Jobs in us name their region."""
     client, branch_id = site.clients[region], _IDS.branch_id("index")
     regions = [region] if region == "us" else []
     with client.request():
@@ -35,6 +39,7 @@ async def job(site: Site, region: str) -> None:
         if await site.call("register", region, call):
             site.spawn(_finish(site, region, branch_id))
             await site.call("wait", region, client.wait_request(service="index", timeout=TIMEOUT_S))
+            await site.call("check", region, client.check_request(consistency=LINEARIZABLE))
 
 
 async def zone(site: Site, region: str) -> None:
@@ -50,6 +55,17 @@ async def zone(site: Site, region: str) -> None:
             await site.call("wait", region, client.wait_request(timeout=TIMEOUT_S))
             await site.call("poll", region, poll())
             await _finish(site, region, branch_id)
+
+
+async def original(site: Site, region: str) -> None:
+    """Registers a request at n1 as a client of the original Rendezvous does."""
+    async with grpc.aio.insecure_channel(
+        site.cluster.nodes[0].compat_main_address or ""
+    ) as channel:
+        register: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(
+            "/rendezvous.ClientService/RegisterRequest"
+        )
+        await site.call("original", region, register(b""))
 
 
 async def order(site: Site, region: str) -> None:

@@ -1,28 +1,23 @@
-"""Draws the drill's report: for each incident, the callers, the alerts and the overview."""
+"""Draws the drill's report: for each incident, the callers, the alerts and the dashboards."""
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from xml.etree.ElementTree import Element
 
-from chaos.drill.evidence import PROMISES, SLICES, Curve, Panel, Record
-from chaos.drill.prometheus import FOR_S, SCRAPE_S, critical_alerts
-from chaos.plots import HEIGHT, ROW, Chart, add, new_page, table, text_of
-from chaos.timeline import Level
+from chaos.drill import drawing
+from chaos.drill.drawing import draw_board
+from chaos.drill.evidence import PROMISES, SLICES, Curve, Look, Panel, Record
+from chaos.drill.prometheus import FOR_S, SCRAPE_S, critical_alerts, dashboards
+from chaos.plots import add, new_page, table, text_of
 
-COLORS = ("#1d5fb8", "#b3261e", "#17703a", "#7b3fa0", "#b86e00", "#0b8a8f", "#c2449a", "#4a5562")
 STYLE = """
 section { border-top: 3px solid #1c2430; margin-top: 3em } section h2 + table { font-size: .9em }
-.tiles { display: grid; grid-template-columns: repeat(auto-fit, minmax(105px, 1fr)); gap: 6px }
-.tiles div { color: #fff; padding: .5em; font-size: .8em; border-radius: 4px; background: #17703a }
-.tiles b { display: block; font-size: 1.7em } .tiles .red { background: #b3261e }
-.tiles .empty { background: #8a5a00 } small { margin-right: 1em; white-space: nowrap }
-.graphs { display: grid; grid-template-columns: repeat(auto-fit, minmax(330px, 1fr)); gap: 0 1em }
-h4 { margin: 1em 0 .2em } nav a { margin-right: 1em; display: inline-block }
-td:first-child { white-space: nowrap } .graphs small { display: inline-block }
-""" + "".join(f".c{n} {{ stroke: {color}; color: {color} }}" for n, color in enumerate(COLORS))
+nav a { margin-right: 1em; display: inline-block } td:first-child { white-space: nowrap }
+summary { font-weight: bold; cursor: pointer; padding: .3em 0 }
+"""
 
 
 def headline(records: Sequence[Record]) -> tuple[str, str]:
@@ -33,10 +28,15 @@ def headline(records: Sequence[Record]) -> tuple[str, str]:
 
 
 def coverage(records: Sequence[Record]) -> str:
-    """Returns how many of the critical alerts a real fault has fired."""
+    """Returns how many of the critical alerts a real fault has fired, and what was drawn."""
     fired = {a.labels["alertname"] for record in records if record.faulty for a in record.fired}
     critical = set(critical_alerts())
-    return f"{len(critical & fired)} of the {len(critical)} critical alerts fired in this run"
+    filled = {(p.dashboard, p.title) for record in records for p in record.panels if p.has_data}
+    count = sum(len(dashboard["panels"]) for dashboard in dashboards().values())
+    return (
+        f"{len(critical & fired)} of the {len(critical)} critical alerts fired in this run,"
+        f" and {len(filled)} of the {count} panels had data"
+    )
 
 
 def complaints(record: Record) -> list[str]:
@@ -47,7 +47,7 @@ def complaints(record: Record) -> list[str]:
 def render(records: Sequence[Record]) -> str:
     """Returns the page."""
     verdict, title = headline(records)
-    html, body = new_page(f"{verdict}: alerts and dashboards", STYLE)
+    html, body = new_page(f"{verdict}: alerts and dashboards", STYLE + drawing.STYLE)
     add(body, "h1", "Rendezvous: alerts and dashboards during incidents")
     add(body, "h2", title, class_=verdict)
     add(
@@ -61,8 +61,8 @@ def render(records: Sequence[Record]) -> str:
         "p",
         "Each incident ran on its own real nodes, monitors and Prometheus. The web application has"
         " a real Redis, and other callers have a stand-in datastore."
-        " The panels show the queries of the Grafana dashboard"
-        ' "Rendezvous: overview". The alerts have the supplied expressions, but most fire after'
+        " The report draws the Grafana dashboards from their own JSON. Click a dashboard's title"
+        " to open it. The alerts have the supplied expressions, but most fire after"
         f" {FOR_S} s instead of minutes. Orange shading marks the fault. {coverage(records)}.",
     )
     broken = Counter(promise for record in records for promise, _ in record.violations())
@@ -99,11 +99,6 @@ def _draw_incident(section: Element, record: Record) -> None:
     table(section, record.verdict, (), (((text,), True) for text in complaints(record)))
     if not record.panels:
         return
-    tiles = add(section, "div", class_="tiles")
-    for panel in (panel for panel in record.panels if panel.kind == "stat"):
-        style = "red" if panel.is_red else "empty" if panel.value is None else ""
-        tile = add(tiles, "div", class_=style, title=panel.description)
-        add(tile, "b", _amount(panel.value, panel.unit)).tail = panel.title
     rows = [
         ((f"{one.labels['alertname']} ({one.labels['severity']})", one.summary), one.is_critical)
         for one in record.firing
@@ -112,12 +107,18 @@ def _draw_incident(section: Element, record: Record) -> None:
         if found is not None:
             rows.append(((name, " · ".join(found) or "no problem"), False))
     table(section, "What the operator sees at the end", (), rows)
-    for panel in (panel for panel in record.panels if panel.kind == "table" and panel.curves):
-        _draw_alerts(section, record, panel)
-    graphs = add(section, "div", class_="graphs")
-    for panel in (_callers(record), *record.panels):
-        if panel.kind == "timeseries":
-            _draw_graph(add(graphs, "div"), record, panel)
+    draw_board(section, record, (_callers(record), _alerts(record)))
+    compared = (((one.subject, one.shown, one.measured), not one.agrees) for one in record.compared)
+    table(section, "Panels and callers in the last minute", ("panel", "shows", "callers"), compared)
+    add(section, "h2", "Dashboards")
+    for name, dashboard in dashboards().items():
+        details = add(section, "details", id=f"{record.name}-{name}")
+        if name == "overview":
+            details.set("open", "")
+        choice = f" {record.node}" if name == "node" else ""
+        add(details, "summary", dashboard["title"] + choice)
+        add(details, "p", dashboard["description"])
+        draw_board(details, record, [one for one in record.panels if one.dashboard == name])
 
 
 def _callers(record: Record) -> Panel:
@@ -129,53 +130,17 @@ def _callers(record: Record) -> Panel:
             legend = f"{call.kind}: {call.error}" if call.error else "succeeded"
             rates.setdefault(legend, [0.0] * count)[-1 - age] += 1 / SCRAPE_S
     curves = [Curve(legend, values) for legend, values in rates.items()]
-    text = "Counted by the drill's callers, after all retries. It is no panel of the dashboard."
+    text = "Counted by the drill's callers, after all retries."
     return Panel("What callers experienced", text, "timeseries", "ops", None, curves)
 
 
-def _draw_alerts(section: Element, record: Record, panel: Panel) -> None:
-    add(section, "h4", panel.title, title=panel.description)
-    names = sorted({curve.legend for curve in panel.curves})
-    chart = Chart(section, record.ended_s, ROW * len(names))
-    if record.faulty:
-        chart.box("during", record.began_s, record.ended_s, 0, ROW * len(names))
-    for row, name in enumerate(names):
-        chart.label(name.removeprefix("Rendezvous"), ROW * (row + 0.5))
-    for curve in panel.curves:
-        top = ROW * names.index(curve.legend) + 2
-        for level in _levels(record, curve):
-            if not math.isnan(level.value):
-                chart.box("violation", level.from_s, level.until_s, top, ROW - 4)
-
-
-def _draw_graph(cell: Element, record: Record, panel: Panel) -> None:
-    add(cell, "h4", panel.title, title=panel.description)
-    chart = Chart(cell, record.ended_s, HEIGHT, left=55, width=270)
-    if record.faulty:
-        chart.box("during", record.began_s, record.ended_s, 0, HEIGHT)
-    top = max((value or 0 for curve in panel.curves for value in curve.values), default=0) or 1
-    for share in (0, 0.5, 1):
-        chart.level(_amount(share * top, panel.unit), share)
-    for number, curve in enumerate(panel.curves):
-        color, levels = f"c{number % len(COLORS)}", _levels(record, curve)
-        chart.line(color, levels, lambda one: None if math.isnan(one.value) else one.value / top)
-        add(cell, "small", f"■ {curve.legend or 'no region'}", class_=color)
-    if not panel.curves:
-        add(cell, "small", "no data")
-
-
-def _levels(record: Record, curve: Curve) -> list[Level]:
-    first_s = record.ended_s - len(curve.values) * SCRAPE_S
-    return [
-        Level(first_s + n * SCRAPE_S, first_s + (n + 1) * SCRAPE_S, math.nan if v is None else v)
-        for n, v in enumerate(curve.values)
+def _alerts(record: Record) -> Panel:
+    """Returns the history of the overview's table of alerts in the form of a panel."""
+    curves = [
+        replace(curve, legend=curve.legend.removeprefix("Rendezvous"))
+        for panel in record.panels
+        if panel.kind == "table"
+        for curve in panel.curves
     ]
-
-
-def _amount(value: float | None, unit: str) -> str:
-    if value is None:
-        return "no data"
-    if unit == "percentunit":
-        return f"{100 * value:.3g} %"
-    number = f"{value:.2g}" if value < 10 else f"{value:,.0f}"
-    return number + {"s": " s", "ops": "/s"}.get(unit, "")
+    look = Look(place=(12, 0, 12, 8), no_value="No alert fired", state_colors=("red", "red"))
+    return Panel("When alerts fired", "", "state-timeline", "short", None, curves, look=look)

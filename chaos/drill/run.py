@@ -16,6 +16,7 @@ import aiohttp
 
 from chaos.drill import page
 from chaos.drill.application import NO_REDIS
+from chaos.drill.comparisons import compare
 from chaos.drill.evidence import Record
 from chaos.drill.incidents import INCIDENTS, Incident
 from chaos.drill.prometheus import FOR_S, NOT_INSTALLED, SCRAPE_S, Prometheus
@@ -97,8 +98,8 @@ class Drill:
                 site = Site(directory, incident.layout, stack)
                 async with self._starts:
                     await site.start()
-                prometheus = Prometheus(site.targets, site.http)
-                await stack.enter_async_context(prometheus.running(directory))
+                prometheus = Prometheus(site.prometheus_address, site.targets, site.http)
+                await stack.enter_async_context(prometheus.running(directory, incident.hurried))
                 self._progress(f"{incident.name}: {incident.summary}")
                 await _observe(incident, site, prometheus, record)
         except Exception as error:  # noqa: BLE001 (the report names it)
@@ -120,7 +121,7 @@ async def _observe(incident: Incident, site: Site, prometheus: Prometheus, recor
             record.fired += [alert for alert in record.firing if alert.labels not in known]
             await asyncio.sleep(SCRAPE_S / 2)
 
-    site.started_s = time.time()
+    record.started_s = site.started_s = time.time()
     if incident.load:
         site.repeat(incident.load)
     collecting = site.spawn(collect_alerts())
@@ -131,7 +132,11 @@ async def _observe(incident: Incident, site: Site, prometheus: Prometheus, recor
     await _hold(record)
     collecting.cancel()
     record.ended_s, record.calls = time.time() - site.started_s, list(site.calls)
-    record.panels = await prometheus.overview(site.started_s, site.started_s + record.ended_s)
+    nodes = {one["node"] for one in site.targets.values() if one.get("role") == "node"}
+    record.node = next((one for one in (*record.faulty, *site.processes) if one in nodes), "")
+    span = record.started_s, record.started_s + record.ended_s
+    record.panels = await prometheus.panels(*span, node=record.node)
+    record.compared = compare(record, incident.comparisons)
     has_console = site.layout.has_cluster and site.layout.replicate is None
     record.console = await _console(site) if has_console else None
     record.health = await _health(site) if site.layout.has_cluster else None

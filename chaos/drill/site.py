@@ -15,7 +15,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -24,8 +24,10 @@ from redis.asyncio import Redis
 
 from chaos.drill.application import JOB, RENDEZVOUS, Application
 from chaos.drill.evidence import TIMED_OUT, Alert, Call
+from chaos.drill.prometheus import CLUSTER, RATE_S
 from chaos.hooks import Hooks, hooks_of
 from chaos.nodes import READY_TIMEOUT_S
+from rendezvous_raft.admin.scaling.ceilings import Ceilings
 from rendezvous_raft.admin.target import Target
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.devcluster.cluster import (
@@ -48,6 +50,9 @@ REGIONS = ("eu", "us")
 SERVICE = "posts"
 REPLICATION_LAG_S = 0.8
 TIMEOUT_S = 5.0
+CEILINGS = Ceilings(shard=12, gateway=12, monitor=10)
+"""So low that the usual load needs one shard, and twice that load needs two."""
+SPARE_SHARD = "auto1"
 TIMERS = {"profile": "wan", "rtt_max_ms": 250}
 """With these Raft timers, a busy machine causes no elections."""
 
@@ -61,11 +66,15 @@ class Layout:
     limits: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     """The limits of each node."""
     tls: bool = False
+    compat: bool = False
+    """Whether the nodes serve the original Rendezvous's API."""
     has_redis: bool = False
     has_cluster: bool = True
     has_application: bool = False
     has_gateway: bool = False
     """Whether the callers in us know only a gateway."""
+    has_scaler: bool = False
+    """Whether a scaler runs. Its provider is a stand-in, which hands out a running shard."""
     has_links: bool = False
     """Whether the traffic between regions passes proxies that can be cut."""
     replicate: Mapping[str, object] | None = None
@@ -86,6 +95,7 @@ class Site:
         self.processes: dict[str, NodeProcess] = {}
         self.targets: dict[str, dict[str, str]] = {}
         """The Prometheus labels of each HTTP address."""
+        self.prometheus_address = ""
         self.clients: dict[str, AsyncClient] = {}
         self.replica_links: list[DelayLink] = []
         self.region_links: dict[tuple[str, str], DelayLink] = {}
@@ -114,6 +124,9 @@ class Site:
             await self._start_application()
         for process in self._starting:
             await process.wait_until_ready(time.monotonic() + READY_TIMEOUT_S)
+        self.prometheus_address = f"{LOOPBACK}:{free_ports(1)[0]}"
+        if self.layout.has_scaler:
+            await self._start_scaler()
         self._stack.push_async_callback(self._end_tasks)
 
     def hooks(self, node: str) -> Hooks:
@@ -146,13 +159,15 @@ class Site:
 
     async def call(self, kind: str, region: str, call: Awaitable[object]) -> bool:
         """Records the outcome of a call. Returns whether it succeeded."""
+        began_s = time.time()
         try:
             error = TIMED_OUT if getattr(await call, "timed_out", False) else ""
         except RendezvousError as failure:
             error = failure.code
         except (aiohttp.ClientError, TimeoutError) as failure:
             error = str(getattr(failure, "status", "no answer"))
-        self.calls.append(Call(time.time() - self.started_s, kind, region, error))
+        ended_s = time.time()
+        self.calls.append(Call(ended_s - self.started_s, kind, region, error, ended_s - began_s))
         return not error
 
     async def replicate(self, branch_id: str) -> None:
@@ -174,6 +189,7 @@ class Site:
             data_dir=self.directory,
             all_links=layout.has_links,
             tls=layout.tls,
+            compat=layout.compat,
             ready_timeout_s=READY_TIMEOUT_S,
         )
         cluster = DevCluster(settings, report=lambda _event: None, command=self._node_command)
@@ -208,6 +224,27 @@ class Site:
         command = (*RENDEZVOUS, "gateway", *flags)
         await self._start(f"{region}-gateway", command, http, role="gateway", region=region)
         return grpc
+
+    async def _start_scaler(self) -> None:
+        settings = replace(
+            self.cluster.settings, shard=SPARE_SHARD, node_count=1, regions=REGIONS[:1]
+        )
+        spare = DevCluster(settings, report=lambda _event: None, command=self._node_command)
+        (node,) = (await self._stack.enter_async_context(spare)).nodes
+        self._add(spare.process(node.name), "node", node.region)
+        self._stack.callback(spare.process(node.name).kill)
+        self.targets[node.http_address]["cluster"] = f"{CLUSTER}/{SPARE_SHARD}"
+        address, ceilings = f"{LOOPBACK}:{free_ports(1)[0]}", self.directory / "ceilings.toml"
+        ceilings.write_text(CEILINGS.as_toml(), "utf-8")
+        command = (
+            *(*RENDEZVOUS, "scale", "run", "--endpoints", self.cluster.endpoints),
+            *("--prometheus", f"http://{self.prometheus_address}", "--ceilings", str(ceilings)),
+            *("--provider", f"sh -c 'echo {spare.endpoints}'", "--max-shards", "2"),
+            *("--window", f"{RATE_S}s", "--interval", "2s", "--cool-down", "1s"),
+            *("--http-address", address),
+        )
+        await self._start("scaler", command, address, role="scaler", region=REGIONS[0])
+        await self.processes["scaler"].wait_until_ready(time.monotonic() + READY_TIMEOUT_S)
 
     async def _start_replicas(self, region: str) -> dict[str, object]:
         """Creates the replicas of a region. Returns the settings of their probe."""
@@ -291,7 +328,8 @@ class Site:
 
     def _add(self, process: NodeProcess, role: str, region: str) -> None:
         self.processes[process.name] = process
-        self.targets[process.http_address] = {"role": role, "node": process.name, "region": region}
+        labels = {"cluster": CLUSTER, "role": role, "node": process.name, "region": region}
+        self.targets[process.http_address] = labels
 
     async def _end_tasks(self) -> None:
         while tasks := list(self._tasks):

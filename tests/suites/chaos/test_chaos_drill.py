@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 import yaml
 
-from chaos import scenario
 from chaos.__main__ import parse_arguments
 from chaos.drill import page, prometheus
 from chaos.drill.evidence import (
@@ -108,6 +107,15 @@ def test_the_drill_changes_only_the_durations_of_the_rules():
     assert without_durations(prometheus.rule_groups()) == without_durations(supplied["groups"])
 
 
+def test_only_a_hurried_alert_fires_before_its_range_has_passed():
+    def durations(*hurried):
+        groups = prometheus.rule_groups(hurried)
+        return {(rule["alert"], rule.get("for")) for group in groups for rule in group["rules"]}
+
+    assert durations("ReadsUnprotected") - durations() == {("RendezvousReadsUnprotected", "20s")}
+    assert not INCIDENTS["stale-reads-standalone"].hurried
+
+
 def test_the_drill_says_how_to_install_prometheus(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(FileNotFoundError, match="apt install prometheus"):
@@ -117,7 +125,7 @@ def test_the_drill_says_how_to_install_prometheus(tmp_path, monkeypatch):
 def test_only_incidents_with_an_application_need_redis(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     (tmp_path / "prometheus").touch(0o755)
-    Drill(scenario.load("dashboards").incident_names(), tmp_path, print)
+    Drill(["jobs", "growing-load"], tmp_path, print)
     with pytest.raises(FileNotFoundError, match="apt install redis-server"):
         Drill(["stale-reads"], tmp_path, print)
 
