@@ -10,7 +10,6 @@ are skipped.
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Sequence
 
 from rendezvous_raft.core.commands import NewBranch
@@ -82,13 +81,13 @@ def next_request_id(state: State, prefix: str) -> tuple[RequestId, int]:
 
 def name_branches(
     state: State, request_id: RequestId, prefix: str, branches: tuple[NewBranch, ...]
-) -> tuple[NewBranch, ...]:
-    """Returns the branches with their full ids. An empty id becomes the next free number."""
+) -> tuple[BranchId, ...]:
+    """Returns the full id of each branch. An empty id becomes the next free number."""
     request = state.requests.get(request_id)
     number = 0 if request is None else len(request.branches)
     is_revived = request is not None and request.is_revived
     chosen = dict.fromkeys(full_id(new.branch_id, request_id) for new in branches if new.branch_id)
-    named: list[NewBranch] = []
+    named: list[BranchId] = []
     for new in branches:
         if new.branch_id:
             branch_id = full_id(new.branch_id, request_id)
@@ -99,7 +98,7 @@ def name_branches(
                 is_expired = is_revived and branch_id in state.expired_branches
                 if not (branch_id in state.branches or branch_id in chosen or is_expired):
                     break
-        named.append(dataclasses.replace(new, branch_id=branch_id))
+        named.append(branch_id)
     return tuple(named)
 
 

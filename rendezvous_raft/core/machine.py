@@ -320,8 +320,8 @@ class StateMachine:
         if self._is_expired(request_id):
             return Rejected(Reason.REQUEST_EXPIRED, request_id), ()
         if command.branches:
-            branches = name_branches(state, request_id, command.prefix, command.branches)
-            answer = self._register(command, request_id, tuple(map(_id_of, branches)), branches)
+            branch_ids = name_branches(state, request_id, command.prefix, command.branches)
+            answer = self._register(command, request_id, branch_ids, command.branches)
         else:
             answer = self._register_request(
                 RegisterRequest(command.command_id, request_id, command.at_ms)
