@@ -25,7 +25,6 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import is_dataclass
 from functools import partial
-from importlib.metadata import entry_points
 from pathlib import Path
 from pkgutil import resolve_name
 from threading import Lock
@@ -227,8 +226,9 @@ def _load_table(
     file: Path, name: str, entries: Any, environ: Mapping[str, str]
 ) -> tuple[type[Patcher], list[Any]]:
     """Imports the instrumentor of a table, and returns it with the table's checked rules."""
-    others = {entry.name: entry.value for entry in entry_points(group=GROUP)}
-    import_paths = others | {known: place for known, (place, _) in INSTRUMENTORS.items()}
+    import_paths = {known: place for known, (place, _) in INSTRUMENTORS.items()}
+    if name not in import_paths:
+        import_paths |= _instrumentors_of_other_packages()
     place = f"{file}: {name}"
     if name not in import_paths:
         known = ", ".join(f"[[{known}]]" for known in sorted(import_paths))
@@ -265,6 +265,13 @@ def _load_table(
         if getattr(rules[-1], "service", None) == "":
             _log.warning(_NO_SERVICE, file, number, name)
     return patcher_type, rules
+
+
+def _instrumentors_of_other_packages() -> dict[str, str]:
+    """Returns the import path for each of their tables. This reads every installed package."""
+    from importlib.metadata import entry_points  # noqa: PLC0415 - loads slowly
+
+    return {entry.name: entry.value for entry in entry_points(group=GROUP)}
 
 
 def _arguments(rule_type: type, entry: Mapping[str, Any]) -> dict[str, Any]:

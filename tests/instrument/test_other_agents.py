@@ -90,6 +90,12 @@ def test_a_class_that_an_agent_has_replaced_is_reported_once(tmp_path, replaceme
     assert "__main__.Flask stands in the place of the library's class" in line
 
 
+def test_a_process_without_a_library_of_the_rules_does_not_scan_the_installed_packages(tmp_path):
+    program = "import sys; print({'importlib.metadata', 'asyncio', 'ssl'} & set(sys.modules))"
+    rules = "[[propagate]]\nclients = ['celery', 'httpx']\nhosts = ['localhost']\n"
+    assert output(tmp_path, OURS, program, rules) == "set()\n"
+
+
 def test_celery_can_patch_the_process_before_anything_is_instrumented(tmp_path):
     program = (
         "import celery, sys\nprint({'asyncio', 'grpc', 'ssl'} & set(sys.modules))\n"

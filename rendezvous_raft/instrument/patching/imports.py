@@ -14,7 +14,6 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, cast
@@ -58,7 +57,7 @@ class _Loader:
         self._execute(module)
 
 
-class _Watcher(MetaPathFinder):
+class _Watcher:
     """Finds no modules itself, but notices when those that other finders have found are imported.
 
     Callbacks wait while modules of Rendezvous are being imported. They may need these modules. For

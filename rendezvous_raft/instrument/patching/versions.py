@@ -10,7 +10,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from importlib.metadata import distributions
 
 from rendezvous_raft.system import Logger, once
 
@@ -75,6 +74,8 @@ def check_adapter(library: str, load: Callable[[], object]) -> list[AdapterCheck
 
 def installed_version(library: str) -> str:
     """Returns the version of a library without importing it. Empty: no package has that name."""
+    from importlib.metadata import distributions  # noqa: PLC0415 - loads slowly
+
     names = library, f"{library}-binary"  # psycopg2 has both
     return next((one.version or "" for name in names for one in distributions(name=name)), "")
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from functools import partial
-from importlib.metadata import distributions
 
 from rendezvous_raft.instrument.patching.imports import after_import
+from rendezvous_raft.instrument.patching.versions import installed_version
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.system import Logger
 
@@ -83,7 +83,7 @@ def warn_after_import(tables: Mapping[str, object]) -> None:
 
 def installed(names: Iterable[str]) -> list[str]:
     """Returns those of the packages that are installed. Imports none."""
-    return [name for name in names if any(distributions(name=name))]
+    return [name for name in names if installed_version(name)]
 
 
 def warn_not_covered(what: str) -> None:
