@@ -8,6 +8,8 @@ ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 WORKDIR /source
 COPY pyproject.toml constraints.txt README.md LICENSE ./
 COPY rendezvous_raft rendezvous_raft
+COPY docs docs
+COPY deploy/README.md deploy/
 # The versions that CI tests. The first command brings a pip that knows --build-constraint.
 RUN python -m venv /opt/rendezvous \
     && /opt/rendezvous/bin/pip install --constraint constraints.txt pip \

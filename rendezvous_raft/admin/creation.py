@@ -37,6 +37,7 @@ from rendezvous_raft.settings.datastores import MONITOR_FILE
 from rendezvous_raft.settings.loader import describe_faults
 from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.settings.toml import to_toml
+from rendezvous_raft.system import manual
 from rendezvous_raft.system.installation import NAME
 from rendezvous_raft.tls.authority import LOCAL_HOSTS, Authority, CertificateSpec
 from rendezvous_raft.tls.certificates import read_certificates
@@ -330,6 +331,12 @@ def installed_wheel() -> tuple[str, bytes]:
         for file in sorted(package.rglob("*"))
         if file.is_file() and file.parent.name != "__pycache__"
     }
+    if (package.parent / "pyproject.toml").exists():  # a checkout has the manual beside the package
+        for shipped in map(package.parent.joinpath, manual.SHIPPED):
+            for file in (shipped, *sorted(shipped.rglob("*"))):
+                if file.is_file() and file.suffix != ".png":
+                    place = file.relative_to(package.parent).as_posix()
+                    files[f"{package.name}/manual/{place}"] = file.read_bytes()
     for name in ("METADATA", "WHEEL", "entry_points.txt", "licenses/LICENSE"):
         if (text := installed.read_text(name)) is not None:
             files[f"{stem}.dist-info/{name}"] = text.encode()

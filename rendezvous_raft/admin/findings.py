@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from rendezvous_raft.protocol.markers import MARKER_TABLE
+from rendezvous_raft.system.manual import locate
 
 _NO_TABLE = r"UndefinedTable|\(1146,"
 _CAUSES = (
@@ -65,6 +66,10 @@ class Finding:
     detail: str
     next: str = ""
     """What to do about it."""
+
+    def __post_init__(self) -> None:
+        for field in ("detail", "next"):
+            object.__setattr__(self, field, locate(getattr(self, field)))
 
 
 def explain(subject: str, text: str, *, rights: str, create: str) -> Finding:

@@ -30,6 +30,7 @@ from rendezvous_raft.cli.session import (
 )
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.settings.urls import hide_passwords
+from rendezvous_raft.system.manual import cited_files, locate
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,6 +222,7 @@ class LazyGroup(click.Group):
             raise TypeError(f"{lazy.target} is not a command")
         accept_spellings(command)
         _keep_summaries_whole(command)
+        _name_cited_files(command)
         own = [name for name in os.environ if name.startswith(inputs.PREFIX + cmd_name.upper())]
         inputs.warn_of_unknown_variables(own, set(variables_of(command, cmd_name)))
         return command
@@ -269,6 +271,19 @@ def _keep_summaries_whole(command: click.Command) -> None:
         _keep_summaries_whole(inner)
 
 
+def _name_cited_files(command: click.Command) -> None:
+    """Ends the help of a command and its subcommands with the paths of the pages that it cites."""
+    command.epilog = _with_cited_files(command.epilog or "", command.help or "") or None
+    for inner in command.commands.values() if isinstance(command, click.Group) else ():
+        _name_cited_files(inner)
+
+
+def _with_cited_files(epilog: str, description: str = "") -> str:
+    paths = [path for path in cited_files(f"{description} {epilog}") if path not in epilog]
+    # After a line with only \b, click does not wrap the paths.
+    return "\n  ".join([f"{epilog}\n\n\b\nInstalled manual:", *paths]) if paths else epilog
+
+
 def _click_command(name: str, kind: type[Command]) -> click.Command:
     """Translates a command that also works without click."""
 
@@ -294,7 +309,7 @@ def _without_passwords() -> Iterator[None]:
         yield
     except click.ClickException as error:
         if not isinstance(error, click.exceptions.NoArgsIsHelpError):
-            vars(error)["message"] = hide_passwords(error.message)
+            vars(error)["message"] = locate(hide_passwords(error.message))
         raise
 
 
@@ -323,13 +338,15 @@ Each option can also be set with an environment variable, for example
 RENDEZVOUS_ENDPOINTS, RENDEZVOUS_DEV_NODES for `rendezvous dev --nodes`, or
 RENDEZVOUS_LOG_LEVEL for a node or monitor. A flag wins over the variable, and
 the variable over a settings file.
+
+The manual begins at docs/index.md.
 """
 
 
 @click.group(
     cls=LazyGroup,
     commands_lazy=COMMANDS,
-    epilog=EPILOG,
+    epilog=_with_cited_files(EPILOG),
     context_settings={
         "auto_envvar_prefix": "RENDEZVOUS",
         "help_option_names": ["-h", "--help"],

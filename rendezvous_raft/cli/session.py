@@ -35,6 +35,7 @@ from rendezvous_raft.cli.output import (
 from rendezvous_raft.cli.parameters import CONNECTION_OPTIONS, OUTPUT_OPTIONS, Parameter
 from rendezvous_raft.settings.inputs import parse_list
 from rendezvous_raft.settings.urls import hide_passwords
+from rendezvous_raft.system.manual import locate
 
 with suppress(ImportError):
     import click
@@ -307,10 +308,10 @@ def print_error(
     if session.is_json:
         error = {
             "code": code,
-            "message": message,
+            "message": locate(message),
             "definite": definite,
             "effect": effect,
-            "next": next_step,
+            "next": locate(next_step),
             "details": details or {},
         }
         echo(json.dumps({"error": error}, ensure_ascii=False), err=True)
@@ -325,7 +326,7 @@ def _print_message(label: str, text: str, *, color: bool | None = None) -> None:
 
     Further lines, and those that are indented, are commands or settings to copy.
     """
-    first, *others = text.split("\n")
+    first, *others = locate(text).split("\n")
     if sys.stderr.isatty() and not first.startswith(" "):
         lines = wrapped(first, first_indent=" " * len(label)) or [""]
         first = "\n".join([lines[0][len(label) :], *lines[1:]])

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Literal, TextIO
 
 import structlog
 
+from rendezvous_raft.system.manual import locate
+
 if TYPE_CHECKING:
     from structlog.typing import EventDict, FilteringBoundLogger, Processor, WrappedLogger
 
@@ -82,7 +84,12 @@ def _shared_processors() -> list[Processor]:
         structlog.stdlib.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True, key="at"),
         structlog.processors.StackInfoRenderer(),
+        _locate_pages,
     ]
+
+
+def _locate_pages(_logger: WrappedLogger, _method: str, line: EventDict) -> EventDict:
+    return {key: locate(one) if isinstance(one, str) else one for key, one in line.items()}
 
 
 def configure_logs(

@@ -11,6 +11,7 @@ from collections.abc import Hashable
 from sys import is_finalizing
 from threading import Thread
 
+from rendezvous_raft.system.manual import locate_in_record
 from rendezvous_raft.system.once import is_first
 
 
@@ -25,6 +26,7 @@ class Logger(logging.LoggerAdapter[logging.Logger]):
 
     def __init__(self, name: str) -> None:
         super().__init__(logging.getLogger(name))
+        self.logger.addFilter(locate_in_record)
         self._canary = logging.getLogger(f"{name}._canary")
         """No configuration names this logger, so it is disabled only together with all others."""
 

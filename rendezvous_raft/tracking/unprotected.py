@@ -34,8 +34,8 @@ _CAUSES = {
     Reason.OWN_TRANSACTION: "from a replica while its own transaction is open",
 }
 _UNKNOWN = "Rendezvous does not know which writes it needs"
-_PAGE = "outside-requests.md"
-_PAGES = {Reason.OWN_TRANSACTION: "own-database.md"}
+_PAGE = "docs/outside-requests.md"
+_PAGES = {Reason.OWN_TRANSACTION: "docs/own-database.md"}
 
 
 class ContextlessSession(Session):
@@ -78,7 +78,7 @@ def count(reason: Reason, service: str, detail: str = "") -> None:
     if once.is_first(__name__, place := place_in_application(), causes_max=PLACES_MAX):
         warning = (
             f"the code at {place} reads {service!r} {_CAUSES[reason]}, and {detail or _UNKNOWN}."
-            f" Further reads there are only counted; see docs/{_PAGES.get(reason, _PAGE)}"
+            f" Further reads there are only counted; see {_PAGES.get(reason, _PAGE)}"
         )
     count_in_trace(reason, service, warning)
 

@@ -173,8 +173,8 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
     rights = database.reader_rights if step is Step.MARKER_CHECK else database.writer_rights
     why = explain(service, cause, rights=rights, create=create)
     if step in {Step.CHECKPOINT, Step.FALLBACK}:  # These steps use the primary connections.
-        page = "fresh-reads" if step is Step.CHECKPOINT else "datastores/sql"
-        why = Finding("failed", service, cause, f"see docs/{page}.md")
+        page = "docs/fresh-reads.md" if step is Step.CHECKPOINT else "docs/datastores/sql.md"
+        why = Finding("failed", service, cause, f"see {page}")
     effect = {
         Step.CONNECT: "a library was not tried, which matters only if the application uses it",
         Step.WRITE: f"writes to {name} are not protected, so later reads can miss them",

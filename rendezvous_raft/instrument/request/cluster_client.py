@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from rendezvous_raft.context.session import onlookers
 from rendezvous_raft.settings import inputs
+from rendezvous_raft.system.manual import locate
 from rendezvous_raft.tracking.close_waits import CloseWaiter
 
 if TYPE_CHECKING:  # they load gRPC
@@ -22,8 +23,9 @@ if TYPE_CHECKING:  # they load gRPC
 
 STANDALONE_VARIABLE = "RENDEZVOUS_STANDALONE"
 REGISTER_ALL_VARIABLE = "RENDEZVOUS_REGISTER_ALL"
+_GUIDE = locate("deploy/README.md").replace("{", "{{").replace("}", "}}")
 NEEDS_CLUSTER = (
-    "needs a cluster, because {}. Remove it, or set standalone = false and see deploy/README.md"
+    "needs a cluster, because {}. Remove it, or set standalone = false and see " + _GUIDE
 )
 
 _waiters: dict[bool, CloseWaiter] = {}
