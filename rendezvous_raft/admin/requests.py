@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import difflib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing, nullcontext
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import TypeVar
 
@@ -32,6 +33,16 @@ PAGE_MAX = 1_000
 """Requests that a node returns at once."""
 
 
+@dataclass(frozen=True, slots=True)
+class ListFilter:
+    """Which requests to list, and in which order. Each field is an argument of the SDK's call."""
+
+    status: Status | None = None
+    service: str = ""
+    shard: str = ""
+    newest_first: bool = False
+
+
 @dataclass(slots=True)
 class Listing:
     """Collects up to `limit` requests."""
@@ -42,12 +53,26 @@ class Listing:
     """Continues the list. Empty: there are no more."""
     missing: dict[str, str] = field(default_factory=dict[str, str])
     """Why each of these shards has not answered."""
+    is_service_unknown: bool = True
+    """Whether every page has said that it does not know the service."""
+    similar_services: list[str] = field(default_factory=list[str])
+
+    def hint(self, wanted: ListFilter) -> str:
+        """Returns a sentence about a service that may be mistyped, or `""`."""
+        service, where = wanted.service, wanted.shard and f" in the shard {wanted.shard}"
+        if not service or not self.is_service_unknown or self.missing:
+            return ""
+        similar = difflib.get_close_matches(service, self.similar_services, n=1, cutoff=0)
+        question = f"; did you mean {similar[0]!r}?" if similar else ""
+        return f"no request or monitor uses the service {service!r}{where}{question}"
 
     async def add(self, ask: Callable[..., Awaitable[RequestPage]], token: str) -> None:
         """Adds the pages from a token on."""
         while room := max(0, self.limit - len(self.found)):
             page = await ask(page_size=min(room, PAGE_MAX), page_token=token)
             self.found += page.requests
+            self.is_service_unknown &= page.is_service_unknown
+            self.similar_services += filter(None, [page.nearest_service])
             if not (token := page.next_page_token):
                 break
         self.next_token = token
@@ -79,18 +104,17 @@ class Listing:
 
 async def list_requests(
     target: Target,
+    wanted: ListFilter,
     *,
     limit: int,
     timeout_s: float,
-    status: Status | None = None,
-    service: str = "",
-    shard: str = "",
     page_token: str = "",
     consistency: Consistency | None = None,
     min_revision: int | None = None,
 ) -> Listing:
-    """Returns the oldest requests of one shard, or of all shards one after the other."""
-    listing = Listing(limit)
+    """Returns the first requests of one shard, or of all shards one after the other."""
+    # A token skips shards, which may know the service.
+    listing, shard = Listing(limit, is_service_unknown=not page_token), wanted.shard
     async with target.connect(target.endpoints) as client:
         is_sharded = (await client.shard_map(timeout=timeout_s)).version
         shards = await mapped_shards(target) if is_sharded else ()
@@ -98,14 +122,13 @@ async def list_requests(
             raise InvalidArgument.for_field("--shard", f"no shard is named {shard!r}")
         ask = partial(
             client.list_requests,
-            status=status,
-            service=service,
+            **asdict(wanted),
             timeout=timeout_s,
             consistency=consistency,
             min_revision=min_revision,
         )
         if shard or len(shards) < 2:
-            await listing.add(partial(ask, shard=shard), page_token)
+            await listing.add(ask, page_token)
         else:
             await listing.add_shards(ask, shards, page_token)
     return listing

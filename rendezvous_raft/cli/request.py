@@ -12,6 +12,7 @@ from rendezvous_raft.admin.json_values import fields_of, to_json
 from rendezvous_raft.admin.request_report import RequestReport, report_of_all_nodes
 from rendezvous_raft.admin.requests import (
     CloseOutcome,
+    ListFilter,
     Listing,
     Selection,
     close_all,
@@ -162,6 +163,7 @@ def show(
     "--service", default="", metavar="NAME", help="Only requests with a branch of this service."
 )
 @click.option("--shard", default="", metavar="NAME", help="Only the requests of this shard.")
+@click.option("--newest-first", is_flag=True, help="Begin with the newest requests of each shard.")
 @click.option(
     "--limit",
     type=click.IntRange(1, LIST_MAX),
@@ -187,6 +189,7 @@ def list_(
     status: str | None,
     service: str,
     shard: str,
+    newest_first: bool,
     limit: int,
     page_token: str,
     timeout: float,
@@ -198,20 +201,21 @@ def list_(
     Exit status 1: a shard does not answer, so the list has only the requests of the others.
     """
     session = session_of(ctx)
+    wanted = ListFilter(Status(status) if status else None, service, shard, newest_first)
     work = partial(
         list_requests,
         session,
+        wanted,
         limit=limit,
         timeout_s=timeout,
-        status=Status(status) if status else None,
-        service=service,
-        shard=shard,
         page_token=page_token,
         consistency=consistency,
         min_revision=min_revision,
     )
     listing = run(session, work, writes=False)
     _print_list(session, listing)
+    if hint := listing.hint(wanted):
+        session.note(hint)
 
 
 def _print_list(session: Session, listing: Listing) -> None:

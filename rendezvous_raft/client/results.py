@@ -334,11 +334,17 @@ class RequestPage:
     """The result of `list_requests`."""
 
     requests: tuple[RequestSummary, ...]
-    """The requests, oldest first. There may be none although more pages follow."""
+    """The requests. There may be none although more pages follow."""
     next_page_token: str
     """Pass it as `page_token` to get the next page. Empty: this is the last page."""
     revision: int
     cluster_identity: str = ""
+    understood_fields: tuple[str, ...] = ()
+    """The arguments that the node has applied. The client has checked them."""
+    is_service_unknown: bool = False
+    """Whether no request uses the service, and no monitor has announced it. It may be mistyped."""
+    nearest_service: str = ""
+    """A known service that is similar to the unknown one. Empty: there is none."""
 
 
 class SubscriptionEventKind(enum.Enum):

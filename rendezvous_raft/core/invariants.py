@@ -23,7 +23,7 @@ def check_basic(state: State) -> list[str]:
     """Returns the violations in a single state."""
     if broken := _check_tables(state):
         return broken  # the other checks could not read every request and branch
-    checks = _check_requests, _check_indexes, _check_sharing, _check_lifetime
+    checks = _check_requests, _check_indexes, _check_lists, _check_sharing, _check_lifetime
     return [sentence for check in checks for sentence in check(state)]
 
 
@@ -105,6 +105,21 @@ def _check_indexes(state: State) -> list[str]:
     if (regions, regions.total()) != (state.announced_regions, state.announced_count):
         broken.append("the counts of announced names are wrong")
     return broken
+
+
+def _check_lists(state: State) -> list[str]:
+    for block in state.request_order.blocks():
+        present = settled = 0
+        services: dict[Service, int] = {}
+        for request in map(state.requests.__getitem__, block.ids):
+            bit = 1 << request.sequence - block.first
+            present |= bit
+            settled |= bit if request.request_id in state.settled_order else 0
+            for branch in request.branches:
+                services[branch.service] = services.get(branch.service, 0) | bit
+        if (present, settled, services) != (block.present, block.settled, block.services):
+            return ["the index for lists differs from the requests"]
+    return []
 
 
 def _check_sharing(state: State) -> list[str]:

@@ -150,7 +150,7 @@ class State:
     overdue_order: dict[RequestId, Request] = field(default_factory=dict)
     """The requests that stay only for their open monitored branches, oldest first."""
     request_order: RequestOrder = field(default_factory=RequestOrder)
-    """The ids of all requests, for reading them page by page."""
+    """The ids of all requests, for reading them page by page, by status and by service."""
     requests: Requests = field(init=False)
     """The requests of all three orders, for reading. To change one, use `request_to_change`."""
     request_count: int = 0
@@ -258,7 +258,11 @@ class State:
     def leave_order(self, request: Request) -> None:
         """Removes a request from the order that it is in, if any."""
         request_id = request.request_id
-        if not (self.open_order.pop(request_id, None) or self.settled_order.pop(request_id, None)):
+        if self.open_order.pop(request_id, None):
+            return
+        if self.settled_order.pop(request_id, None):
+            self.request_order.mark_open(request.sequence)
+        else:
             self.overdue_order.pop(request_id, None)
 
     def move_to_end(self, request: Request) -> None:
@@ -277,6 +281,7 @@ class State:
         request.open_branches.clear()  # frees its table
         settled, to_pack = self.settled_order, self._to_pack
         settled[request.request_id] = request
+        self.request_order.mark_settled(request.sequence)
         to_pack.append(request.request_id)
         if len(to_pack) <= UNPACKED_MAX:
             return
@@ -334,6 +339,7 @@ class State:
         )
         self.bytes_of_requests += bytes_of_branch(branch)
         self.branch_index[branch_id] = request.open_branches[branch_id] = branch
+        self.request_order.add_service(request.sequence, template.service)
         if request.branches:
             request.branches.append(branch)
         else:

@@ -153,12 +153,6 @@ def branch_ids_of(packed: Packed) -> tuple[BranchId, ...]:
     return packed[1:-1:2]
 
 
-def sequence_of(packed: Packed) -> int:
-    """Returns `Request.sequence` of a packed request."""
-    sequence: int = _HEAD.unpack_from(packed[0])[1]
-    return sequence
-
-
 def templates_of(packed: Packed) -> tuple[Template, ...]:
     """Returns the template of each branch of a packed request."""
     return packed[2::2]
@@ -234,7 +228,7 @@ class Requests(Mapping[RequestId, Request]):
         return len(self._open) + len(self._settled) + len(self._overdue)
 
     def __iter__(self) -> Iterator[RequestId]:
-        return self._order.around(0)
+        return iter(self._order)
 
     def copy(self) -> Requests:
         """Returns a mapping that keeps the current requests. It shares the unpacked ones."""

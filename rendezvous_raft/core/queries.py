@@ -14,8 +14,7 @@ from typing import TypeAlias
 from rendezvous_raft.core.commands import Scope
 from rendezvous_raft.core.events import ExpiredBranch
 from rendezvous_raft.core.evidence import was_closed
-from rendezvous_raft.core.model import HiddenBranches, State, WaitLease
-from rendezvous_raft.core.packing import Packed, sequence_of, templates_of
+from rendezvous_raft.core.model import BLOCK_LEN, HiddenBranches, State, WaitLease
 from rendezvous_raft.core.request import Branch, Request, UsedNames
 from rendezvous_raft.types import (
     ALL_REGIONS,
@@ -33,6 +32,8 @@ from rendezvous_raft.types import (
 ANY_SERVICE = Service("")
 LISTED_BRANCHES_MAX = 10_000
 """Branches that one page of requests looks at: 1 to 2 ms. Each request counts as one more."""
+LISTED_BLOCKS_MAX = 10_000
+"""Blocks of the index that one page of requests looks at: five million requests, in 1 to 2 ms."""
 BRANCHES_READ = 100
 """How many branches a query reads at once to learn which names a request uses."""
 
@@ -437,43 +438,53 @@ def branches_for_subscriber(
     return found, examined[-1].sequence if len(examined) == examined_max else None
 
 
-def list_requests(
-    state: State, wanted: Status | None, service: Service, *, after: int, page_size: int
-) -> tuple[list[Request], int | None]:
-    """Returns a page of requests in registration order, and the `after` of the next page (Q1).
+@dataclass(frozen=True, slots=True)
+class RequestFilter:
+    """Which requests a list has, and in which order."""
 
-    Stops early after looking at `LISTED_BRANCHES_MAX` branches. So a page can have fewer requests
-    than `page_size`, or none, although more follow.
+    status: Status | None = None
+    """None: open and settled ones."""
+    service: Service = ANY_SERVICE
+    newest_first: bool = False
+
+
+def list_requests(
+    state: State, wanted: RequestFilter, *, position: int, page_size: int
+) -> tuple[list[Request], int | None]:
+    """Returns a page of requests by their registration, and the position of the next page (Q1).
+
+    A position is the sequence number at which the previous page ended, or 0 for the first page.
+    The page reads only requests that match. It ends early after `LISTED_BRANCHES_MAX` branches. So
+    it can have fewer requests than `page_size`, or none, although more follow.
     """
-    room = max(1, page_size)
+    room, newest_first = max(1, page_size), wanted.newest_first
     page: list[Request] = []
     examined = 0
-    for request_id in state.request_order.around(after):
-        stored = state.requests.stored(request_id) or ()
-        if isinstance(stored, Request):
-            sequence, count = stored.sequence, len(stored.branches)
-        else:
-            sequence, count = sequence_of(stored), len(templates_of(stored))
-        if sequence <= after:
-            continue
-        if examined >= LISTED_BRANCHES_MAX:
-            return page, after
-        examined += 1 + count
-        if _is_wanted(stored, wanted, service):
-            if len(page) == room:
-                return page, after
-            page.append(state.requests[request_id])
-        after = sequence
+    for count, block in enumerate(state.request_order.blocks(position, newest_first=newest_first)):
+        if count == LISTED_BLOCKS_MAX:
+            return page, block.first + BLOCK_LEN if newest_first else block.first - 1
+        if mask := block.matching(wanted.status, wanted.service):
+            for request_id in block.read(mask, position, newest_first=newest_first):
+                if len(page) == room or examined >= LISTED_BRANCHES_MAX:
+                    return page, page[-1].sequence
+                page.append(state.requests[request_id])
+                examined += 1 + len(page[-1].branches)
     return page, None
 
 
-def _is_wanted(stored: Request | Packed, wanted: Status | None, service: Service) -> bool:
-    """Returns whether a list has a request. A packed one stays packed, which is much faster."""
-    if isinstance(stored, Request):
-        has_status = wanted is None or request_status(stored) is wanted
-        return has_status and (not service or uses_service(stored, service))
-    has_status = wanted is None or wanted is Status.CLOSED
-    return has_status and (not service or any(t.service == service for t in templates_of(stored)))
+def is_service_known(state: State, service: Service) -> bool:
+    """Returns False if no monitor has announced a service, and certainly no request uses it."""
+    return service in state.announced or any(
+        count == LISTED_BLOCKS_MAX or service in block.services
+        for count, block in enumerate(state.request_order.blocks(newest_first=True))
+    )
+
+
+def known_services(state: State) -> dict[Service, None]:
+    """Returns the announced services and those of requests, as far as they are cheap to find."""
+    blocks = islice(state.request_order.blocks(newest_first=True), LISTED_BLOCKS_MAX)
+    used = chain.from_iterable(block.services for block in blocks)
+    return dict.fromkeys(islice(chain(state.announced, used), LISTED_BRANCHES_MAX))
 
 
 def request_status(request: Request) -> Status:

@@ -7,16 +7,16 @@ interval of sequence numbers.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import chain, dropwhile
 from typing import TypeVar
 
 from rendezvous_raft.core.request import Branch, Request
-from rendezvous_raft.types import RequestId
+from rendezvous_raft.types import RequestId, Service, Status
 
 BLOCK_LEN = 512
-"""Sequence numbers per block of an `InSequence`."""
-ID_BLOCK_LEN = 64
-"""Sequence numbers per block of a `RequestOrder`. Removing an id searches its block."""
+"""Sequence numbers per block."""
+_BITS = tuple(1 << offset for offset in range(BLOCK_LEN))
 
 BlockT = TypeVar("BlockT")
 
@@ -70,43 +70,108 @@ class InSequence:
             yield from (one for one in reversed(blocks[number].values()) if one.sequence < sequence)
 
 
+@dataclass(slots=True)
+class RequestBlock:
+    """The requests of one interval of sequence numbers. Bit i of a mask stands for `first + i`."""
+
+    first: int
+    ids: list[RequestId]
+    """One for each bit of `present`, in the same order."""
+    present: int
+    settled: int
+    services: dict[Service, int]
+    """The requests that have used each service. No mask is 0."""
+
+    def matching(self, status: Status | None, service: Service) -> int:
+        """Returns the mask of the requests with a status and a service. None and `""` match all."""
+        mask = self.services.get(service, 0) if service else self.present
+        if mask and status is not None:
+            return mask & ~self.settled if status is Status.OPEN else mask & self.settled
+        return mask
+
+    def read(self, mask: int, position: int, *, newest_first: bool) -> Iterator[RequestId]:
+        """Yields the requests of a mask that come after a sequence number. 0 yields all of them."""
+        if 0 <= (offset := position - self.first) < BLOCK_LEN and position:
+            mask &= (1 << offset) - 1 if newest_first else -2 << offset
+        while mask:
+            bit = 1 << mask.bit_length() - 1 if newest_first else mask & -mask
+            mask ^= bit
+            yield self.ids[(self.present & bit - 1).bit_count()]
+
+
 class RequestOrder:
-    """The ids of requests in registration order. It keeps no sequence numbers, to save memory."""
+    """The ids of requests in registration order, with an index of their statuses and services.
+
+    The index has one bit for each request in each mask of its block. So a list skips a whole block
+    without a match in one step, and the index needs hardly any memory. A bit also gives the
+    position of its id: it is the number of lower bits in `present`.
+    """
 
     __slots__ = ("_blocks",)
 
     def __init__(self) -> None:
-        self._blocks: dict[int, list[RequestId]] = {}
+        self._blocks: dict[int, RequestBlock] = {}
+
+    def __iter__(self) -> Iterator[RequestId]:
+        return chain.from_iterable(block.ids for block in self._blocks.values())
 
     def add(self, request: Request) -> None:
-        """Adds a request. Its sequence number must be higher than all before."""
-        number = request.sequence // ID_BLOCK_LEN
+        """Adds an open request without services. Its sequence number must be the highest."""
+        number = request.sequence // BLOCK_LEN
         block = self._blocks.get(number)
         if block is None:
-            self._blocks[number] = [request.request_id]
-        else:
-            block.append(request.request_id)
+            block = self._blocks[number] = RequestBlock(number * BLOCK_LEN, [], 0, 0, {})
+        block.ids.append(request.request_id)
+        block.present |= _BITS[request.sequence % BLOCK_LEN]
+
+    def add_service(self, sequence: int, service: Service) -> None:
+        """Records that the request with a sequence number has used a service."""
+        services = self._blocks[sequence // BLOCK_LEN].services
+        services[service] = services.get(service, 0) | _BITS[sequence % BLOCK_LEN]
+
+    def mark_settled(self, sequence: int) -> None:
+        """Records that the request with a sequence number has no open branch."""
+        self._blocks[sequence // BLOCK_LEN].settled |= _BITS[sequence % BLOCK_LEN]
+
+    def mark_open(self, sequence: int) -> None:
+        """Undoes `mark_settled`."""
+        self._blocks[sequence // BLOCK_LEN].settled &= ~_BITS[sequence % BLOCK_LEN]
 
     def remove(self, request: Request) -> None:
         """Removes a request."""
-        number = request.sequence // ID_BLOCK_LEN
+        number, bit = request.sequence // BLOCK_LEN, _BITS[request.sequence % BLOCK_LEN]
         block = self._blocks[number]
-        block.remove(request.request_id)
-        if not block:
+        del block.ids[(block.present & bit - 1).bit_count()]
+        others = block.present = block.present ^ bit
+        if not others:
             del self._blocks[number]
+            return
+        block.settled &= others
+        services = block.services
+        for branch in request.branches:
+            if mask := services.get(branch.service, 0) & others:
+                services[branch.service] = mask
+            else:
+                services.pop(branch.service, None)
 
-    def around(self, sequence: int) -> Iterator[RequestId]:
-        """Yields the ids from the block of a sequence number on, so some may be earlier.
+    def blocks(self, position: int = 0, *, newest_first: bool = False) -> Iterator[RequestBlock]:
+        """Yields the blocks from that of a sequence number on. 0 yields all of them.
 
         Change nothing in the meantime.
         """
-        blocks = _blocks_from(self._blocks, sequence // ID_BLOCK_LEN)
-        return chain.from_iterable(blocks)
+        blocks, number = self._blocks, position // BLOCK_LEN
+        if not newest_first:
+            return _blocks_from(blocks, number)
+        numbers = dropwhile(number.__lt__, reversed(blocks)) if position else reversed(blocks)
+        return map(blocks.__getitem__, numbers)
 
     def copy(self) -> RequestOrder:
         """Returns an equal order."""
         copied = RequestOrder()
-        copied._blocks = {number: block.copy() for number, block in self._blocks.items()}
+        copied._blocks = {
+            number: RequestBlock(b.first, b.ids.copy(), b.present, b.settled, b.services.copy())
+            for number, b in self._blocks.items()
+        }
         return copied
 
 

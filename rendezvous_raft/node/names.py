@@ -27,6 +27,8 @@ BRANCHES_EXAMINED_MAX = 16
 """Open branches of a request in which a wait looks for names."""
 LIKENESS_MIN = 0.5
 """If a request has written to the service of a wait, another must be so like it to be reported."""
+HINT_LIKENESS_MIN = 0.3
+"""A list offers a known service instead of an unknown one if they are so alike."""
 NAMES_PER_COMMAND = 500
 ANNOUNCE_S = 2.0
 """How long one attempt to announce may take."""
@@ -191,14 +193,15 @@ def _may_be_meant(state: State, branch: Branch, scope: Scope, likeness_min: floa
     return bool(scope.region and branch.regions) and scope.region not in branch.regions
 
 
-def nearest(name: str, known: Iterable[str]) -> str:
-    """Returns the known name that is most like a name, or `""` if none is known.
+def nearest(name: str, known: Iterable[str], *, likeness_min: float = 0) -> str:
+    """Returns the known name that is most like a name, or `""` if none is similar enough.
 
     Example:
         >>> nearest("US", ["eu", "us", "us-east"])
         'us'
     """
-    return _nearest(name, tuple(islice(known, COMPARED_MAX)))
+    found = _nearest(name, tuple(islice(known, COMPARED_MAX)))
+    return "" if likeness_min and _likeness(name, found) < likeness_min else found
 
 
 @lru_cache(maxsize=256)

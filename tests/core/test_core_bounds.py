@@ -34,7 +34,9 @@ def log():
 )
 def test_a_page_ends_with_its_size_or_its_work(log, monkeypatch, examined, size, expected):
     monkeypatch.setattr(queries, "LISTED_BRANCHES_MAX", examined)
-    page, after = queries.list_requests(log.machine.state, None, "", after=0, page_size=size)
+    page, after = queries.list_requests(
+        log.machine.state, queries.RequestFilter(), position=0, page_size=size
+    )
     assert "".join(one.request_id for one in page) == expected
     assert after == (None if expected == "abcd" else page[-1].sequence)
 
@@ -248,10 +250,11 @@ def test_each_write_forgets_two_old_answers():
     "sequences", [[], [1], [3, 4, 7, 8, 9], [1, 2, 13, 16, 17, 400], [40, 41, 44, 52, 56]], ids=str
 )
 def test_an_order_is_read_from_any_position_across_its_gaps(monkeypatch, sequences):
-    for name in "BLOCK_LEN", "ID_BLOCK_LEN":
-        monkeypatch.setattr(f"rendezvous_raft.core.sequences.{name}", 4)
+    monkeypatch.setattr("rendezvous_raft.core.sequences.BLOCK_LEN", 4)
     branches, requests = InSequence(), RequestOrder()
-    items = [SimpleNamespace(sequence=one, request_id=one) for one in [*sequences, 999]]
+    items = [
+        SimpleNamespace(sequence=one, request_id=one, branches=()) for one in [*sequences, 999]
+    ]
     for item in items:
         branches.add(item)
         requests.add(item)
@@ -259,7 +262,13 @@ def test_an_order_is_read_from_any_position_across_its_gaps(monkeypatch, sequenc
     requests.remove(items[-1])
     for at in range(60):
         assert [one.sequence for one in branches.after(at)] == [n for n in sequences if n > at]
-        assert list(requests.around(at)) == [n for n in sequences if n >= at - at % 4]
+        for newest_first, expected in (
+            (False, [n for n in sequences if n > at]),
+            (True, [n for n in reversed(sequences) if n < at or not at]),
+        ):
+            blocks = requests.blocks(at, newest_first=newest_first)
+            found = (block.read(block.present, at, newest_first=newest_first) for block in blocks)
+            assert [one for some in found for one in some] == expected
 
 
 @pytest.mark.parametrize(("branches_max", "more"), [(2, True), (3, False)])

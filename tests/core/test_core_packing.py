@@ -124,7 +124,7 @@ def test_lists_filter_packed_requests():
 
     def listed(wanted, service="", after=0):
         page, _ = queries.list_requests(
-            log.machine.state, wanted, service, after=after, page_size=9
+            log.machine.state, queries.RequestFilter(wanted, service), position=after, page_size=9
         )
         return [request.request_id for request in page]
 

@@ -6,7 +6,6 @@ import pytest
 from core_builders import Log, branch
 
 from rendezvous_raft.core import queries, sequences
-from rendezvous_raft.core.model import Request
 from rendezvous_raft.types import Region, Service, Status
 
 
@@ -158,7 +157,10 @@ def test_pages_are_all_there_once(
     after: int | None = 0
     while after is not None:
         page, after = queries.list_requests(
-            log.machine.state, wanted, Service(service), after=after, page_size=page_size
+            log.machine.state,
+            queries.RequestFilter(wanted, Service(service)),
+            position=after,
+            page_size=page_size,
         )
         assert len(page) == page_size or after is None
         found += [request.request_id for request in page]
@@ -170,46 +172,17 @@ def test_a_page_goes_on_where_the_last_one_ended_also_when_requests_go() -> None
     log = Log()
     for name in ("r1", "r2", "r3", "r4"):
         log.register(name)
-    page, after = queries.list_requests(log.machine.state, None, Service(""), after=0, page_size=2)
+    page, after = queries.list_requests(
+        log.machine.state, queries.RequestFilter(None, Service("")), position=0, page_size=2
+    )
     assert [request.request_id for request in page] == ["r1", "r2"]
     assert after is not None
     log.expire("r4")
     page, after = queries.list_requests(
-        log.machine.state, None, Service(""), after=after, page_size=2
+        log.machine.state, queries.RequestFilter(None, Service("")), position=after, page_size=2
     )
     assert [request.request_id for request in page] == ["r4"]
     assert after is None
-
-
-def test_a_page_looks_at_no_more_requests_than_one_page_may(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Neither the requests before it nor those that the filter leaves out make a page expensive."""
-    # semantics: Q1, Q1.1
-    monkeypatch.setattr(sequences, "ID_BLOCK_LEN", 8)
-    log = Log()
-    for number in range(60):
-        log.register(f"r{number}")
-    log.add(branch("b", "eu"), request_id="last")
-    looked_at: list[Request] = []
-    status = queries.request_status
-
-    def count(request: Request) -> Status:
-        looked_at.append(request)
-        return status(request)
-
-    monkeypatch.setattr(queries, "request_status", count)
-    monkeypatch.setattr(queries, "LISTED_BRANCHES_MAX", 10)
-    found: list[str] = []
-    after: int | None = 0
-    while after is not None:
-        looked_at.clear()
-        page, after = queries.list_requests(
-            log.machine.state, Status.OPEN, Service(""), after=after, page_size=10
-        )
-        assert 0 < len(looked_at) <= 10
-        found += [request.request_id for request in page]
-    assert found == ["last"]
 
 
 @pytest.mark.parametrize("page_size", [0, -1])
@@ -217,12 +190,15 @@ def test_a_page_has_room_for_one(log: Log, page_size: int) -> None:
     # semantics: Q1.1
     state = log.machine.state
     page, after = queries.list_requests(
-        state, Status.CLOSED, Service(""), after=0, page_size=page_size
+        state, queries.RequestFilter(Status.CLOSED, Service("")), position=0, page_size=page_size
     )
     assert [request.request_id for request in page] == ["r2"]
     assert after is not None
     page, after = queries.list_requests(
-        state, Status.CLOSED, Service(""), after=after, page_size=page_size
+        state,
+        queries.RequestFilter(Status.CLOSED, Service("")),
+        position=after,
+        page_size=page_size,
     )
     assert [request.request_id for request in page] == ["r4"]
     assert after is None

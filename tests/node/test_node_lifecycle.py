@@ -22,7 +22,8 @@ from chaos.benches.virtual_time import advance, now_s, settle
 from rendezvous_raft import errors
 from rendezvous_raft.core import snapshot
 from rendezvous_raft.core.commands import EndWait, Pulse
-from rendezvous_raft.node.calls import DescriptionQuery
+from rendezvous_raft.core.queries import RequestFilter
+from rendezvous_raft.node.calls import DescriptionQuery, ListQuery
 from rendezvous_raft.node.node import NAMES_COUNTED_MAX
 from rendezvous_raft.types import NodeName, Revision, Role, Service
 
@@ -104,7 +105,7 @@ async def test_a_node_without_a_cluster_refuses_every_call(
         node.check(R1, scope(), detailed=False, **reads),
         node.check_by_regions(R1, (), **reads),
         node.fetch_dependencies(R1, Service(""), None, **reads),
-        node.list_requests(status=None, service=Service(""), after=0, page_size=9, **reads),
+        node.list_requests(ListQuery(RequestFilter(), 9, freshness=LOCAL), deadline_s=deadline_s),
         bench.describe(),
     ):
         error = await failure_of(call)

@@ -20,10 +20,12 @@ from node_bench import (
 
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import BeginWait, ExpireRequests, Scope
+from rendezvous_raft.core.queries import RequestFilter
 from rendezvous_raft.node.calls import (
     CheckAnswer,
     DescriptionQuery,
     Freshness,
+    ListQuery,
     RecognitionAnswer,
     RequestPage,
 )
@@ -66,14 +68,8 @@ def every_read(
 async def page(
     bench: NodeBench, *, status: Status | None = None, service: str = "", after: int = 0
 ) -> RequestPage:
-    return await bench.node.list_requests(
-        status=status,
-        service=Service(service),
-        after=after,
-        page_size=2,
-        freshness=LOCAL,
-        deadline_s=bench.deadline_s,
-    )
+    query = ListQuery(RequestFilter(status, Service(service)), 2, after, LOCAL)
+    return await bench.node.list_requests(query, deadline_s=bench.deadline_s)
 
 
 async def test_a_check_says_open_closed_or_unknown(bench: NodeBench) -> None:
@@ -267,10 +263,10 @@ async def test_requests_are_listed_in_pages(bench: NodeBench) -> None:
     bench.elsewhere(bench.closing(close("b1")))
     first = await page(bench)
     assert [found.request_id for found in first.requests] == ["r0", "r1"]
-    assert first.next_after is not None
-    rest = await page(bench, after=first.next_after)
+    assert first.next_position is not None
+    rest = await page(bench, after=first.next_position)
     assert [found.request_id for found in rest.requests] == ["r2", "r9"]
-    assert rest.next_after is None
+    assert rest.next_position is None
     settled = await page(bench, status=Status.CLOSED)
     (summary,) = settled.requests
     assert (summary.request_id, summary.branches, summary.branches_open) == ("r1", 1, 0)

@@ -10,8 +10,9 @@ from node_bench import IDENTITY, LOCAL, Reader, branch, close, failure_of, key, 
 from rendezvous_raft import errors
 from rendezvous_raft.core import hand_over
 from rendezvous_raft.core.commands import SHARDS_VERSION, ActivateVersion, SealShard
+from rendezvous_raft.core.queries import RequestFilter
 from rendezvous_raft.core.shards import Retired, Sharding
-from rendezvous_raft.node.calls import DescriptionQuery, Freshness
+from rendezvous_raft.node.calls import DescriptionQuery, Freshness, ListQuery
 from rendezvous_raft.protocol.shard_map import (
     ANY_REQUEST,
     HOME,
@@ -75,12 +76,12 @@ async def test_a_seal_ends_every_call_and_refuses_new_ones(bench):
     calls = await parked_calls(bench, IN_S2)
     await parts_of(bench)
     assert [type(await call) for call in calls] == [errors.WrongShard] * 3
-    page = {"status": None, "service": "", "after": 0, "page_size": 9, "freshness": LOCAL}
+    page = ListQuery(RequestFilter(), 9, freshness=LOCAL)
     for call in (
         reader.read(),
         Reader(bench, key()).read(),
         bench.close_all(close("b")),
-        node.list_requests(**page, deadline_s=bench.deadline_s),
+        node.list_requests(page, deadline_s=bench.deadline_s),
     ):
         error = await failure_of(call)
         assert (type(error), error.revision, error.details) == (errors.WrongShard, 0, {})

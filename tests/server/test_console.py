@@ -148,6 +148,30 @@ def test_a_revoked_node_does_not_report_the_members_that_refuse_it_as_down() -> 
     assert first["problem"] == "n3 is revoked"
 
 
+@pytest.mark.parametrize(
+    ("monitored", "monitors", "subscribers", "age_s", "closer", "command"),
+    [
+        (True, 2, 2, 0.5, "2 monitors", ""),
+        (True, 1, 2, 6, "1 monitor", "monitor probe b"),
+        (True, 0, 1, 0.5, "no monitor seen", ""),  # somebody only observes
+        (True, 0, 0, 0.5, "NO MONITOR will close it", "branch close b"),
+        (False, 0, 0, 0.5, "unmonitored: its writer closes it", ""),
+        (False, 0, 0, 6, "unmonitored: its writer closes it", "branch close b"),
+    ],
+)
+def test_a_healthy_short_wait_gets_no_advice(
+    monitored, monitors, subscribers, age_s, closer, command
+) -> None:
+    holder = {"branch_id": "b", "service": "posts", "kind": "regional", "monitored": monitored}
+    holder |= {"registered_at_ms": 0, "regions": [{"region": "eu", "subscribers": subscribers}]}
+    waits = {"total": 1, "oldest": [{"first": {"blocked_for_s": 0.1}, "holders": [holder]}]}
+    node = view_of("n1", waits=waits, now_ms=1000 * age_s)
+    node.view["places"][0]["monitors"] = monitors
+    (part,) = merged([node])["waits"]["oldest"][0]["holders"][0]["regions"]
+    assert (part["closer"], command in part["command"]) == (closer, True)
+    assert bool(part["advice"]) == bool(part["command"]) == bool(command)
+
+
 @in_virtual_time
 async def test_all_viewers_share_one_answer_for_a_while() -> None:
     answer = pacing.SharedAnswer(iter([b"first", b"second"]).__next__)

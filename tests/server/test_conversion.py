@@ -12,6 +12,7 @@ from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin_pb
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2
 from rendezvous_raft.core.commands import Close, NewBranch, Scope
+from rendezvous_raft.core.queries import RequestFilter
 from rendezvous_raft.node.calls import (
     BranchIsClosed,
     BranchIsOpen,
@@ -195,8 +196,9 @@ async def test_consistency(
     fields.pop("request_id")
     await front.stub.ListRequests(pb.ListRequestsRequest(**fields))
     (query,) = front.node.arguments("wait")
-    others = [call.options["freshness"] for call in front.node.calls if call.method != "wait"]
-    assert [query.freshness, *others] == [expected] * 6
+    (listing,) = front.node.arguments("list_requests")
+    others = [call.options["freshness"] for call in front.node.calls[1:-1]]
+    assert [query.freshness, listing.freshness, *others] == [expected] * 6
 
 
 async def test_a_wait_that_timed_out_tells_why(front: FrontEnd) -> None:
@@ -265,9 +267,13 @@ async def test_pages(front: FrontEnd) -> None:
     front.node.answers["list_requests"] = page(2, 3)
     request = pb.ListRequestsRequest(status=types_pb2.STATUS_CLOSED, page_token=str(17))
     response = await front.stub.ListRequests(request)
-    call = front.node.calls[0]
-    assert call.argument == (Status.CLOSED, "")
-    assert (call.options["after"], call.options["page_size"]) == (17, 100)
+    (query,) = front.node.arguments("list_requests")
+    assert (query.wanted, query.position, query.page_size) == (
+        RequestFilter(Status.CLOSED),
+        17,
+        100,
+    )
+    assert response.understood_fields == ["status", "page_token"]
     assert int(response.next_page_token) == 2
     assert [summary.branches for summary in response.requests] == [3, 3]
 
@@ -278,7 +284,7 @@ async def test_a_page_shrinks_to_what_a_message_may_hold(front: FrontEnd) -> Non
     sizes = iter((1_000, 500, 250, 125, 62, 31))
     front.node.answers["list_requests"] = lambda _: page(next(sizes), services=200)
     response = await front.stub.ListRequests(pb.ListRequestsRequest(page_size=1_000))
-    asked = [call.options["page_size"] for call in front.node.calls]
+    asked = [call.argument.page_size for call in front.node.calls]
     assert asked == [1_000, 500, 250, 125, 62, 31][: len(asked)]
     assert len(response.requests) == asked[-1] == int(response.next_page_token)
     assert len(asked) > 1

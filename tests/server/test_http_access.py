@@ -54,10 +54,16 @@ ALLOWED = {
     "/console/icon.svg": VALID,
     "/console/cluster": STATUS,
     "/console/overview": STATUS,
+    "/console/requests": STATUS,
     "/console/request": READERS,
 }
 """With TLS and `enforce`. It is written out, and not derived from the table under test."""
-SHOW_REQUESTS = {"/requests/{request_id}", "/console/overview", "/console/request"}
+SHOW_REQUESTS = {
+    "/requests/{request_id}",
+    "/console/overview",
+    "/console/request",
+    "/console/requests",
+}
 
 
 def routes() -> list[tuple[str, str]]:

@@ -245,10 +245,13 @@ async def _console_view(
     if views is None:
         raise InvalidArgument("this node has no console")
     with_requests = request.enforces_roles or not views.enforces_roles
-    if not request.request_id:
+    is_list = request.HasField("listing")
+    if not request.request_id and not is_list:
         return pb.GetConsoleViewResponse(json=views.overview(with_requests=with_requests))
     if not with_requests:
-        raise PermissionDenied("the request is on a node that enforces roles; open its console")
+        raise PermissionDenied("the node enforces roles; open its console to see its requests")
+    if is_list:
+        return pb.GetConsoleViewResponse(json=await views.requests(request.listing))
     found = await views.request(request.request_id, request.page_token)
     return pb.GetConsoleViewResponse(json=found)
 

@@ -224,8 +224,10 @@ def requests(page: calls.RequestPage) -> pb.ListRequestsResponse:
             )
             for summary in page.requests
         ],
-        next_page_token="" if page.next_after is None else str(page.next_after),
+        next_page_token="" if page.next_position is None else str(page.next_position),
         revision=page.revision,
+        is_service_unknown=page.is_service_unknown,
+        nearest_service=page.nearest_service,
     )
 
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, TypeAlias, cast
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2
 from rendezvous_raft.core.commands import Close, NewBranch, Scope
+from rendezvous_raft.core.queries import RequestFilter
 from rendezvous_raft.errors import (
     BranchNotFound,
     InvalidArgument,
@@ -27,6 +28,7 @@ from rendezvous_raft.node.calls import (
     BranchRegistration,
     DescriptionQuery,
     Freshness,
+    ListQuery,
     SubscriptionKey,
     WaitQuery,
 )
@@ -438,21 +440,22 @@ def dependencies_of(request: pb.FetchDependenciesRequest) -> tuple[Service, Zone
     return Service(check_name(request.service, "service")), zone
 
 
-def page(request: pb.ListRequestsRequest) -> tuple[Status | None, Service, int, int]:
-    """Converts the query for a page of requests (Q1).
-
-    Returns:
-        The status and the service to filter by, the position after which the page begins, and the
-        number of requests on it.
-    """
+def list_query(request: pb.ListRequestsRequest) -> ListQuery:
+    """Converts the query for a page of requests (Q1)."""
     if request.status not in _LISTED_STATUSES:
         raise InvalidArgument.for_field("status", "must be OPEN, CLOSED or UNSPECIFIED")
     if request.page_size < 0:
         raise InvalidArgument.for_field("page_size", "must not be negative")
     check_count(request.page_size, "page_size", count_max=PAGE_SIZE_MAX)
-    after = page_position(request.page_token)
+    position = page_position(request.page_token)
     service = Service(check_name(request.service, "service"))
-    return _LISTED_STATUSES[request.status], service, after, request.page_size or PAGE_SIZE_DEFAULT
+    wanted = RequestFilter(_LISTED_STATUSES[request.status], service, request.newest_first)
+    return ListQuery(wanted, request.page_size or PAGE_SIZE_DEFAULT, position, freshness(request))
+
+
+def understood_fields(request: pb.ListRequestsRequest) -> list[str]:
+    """Returns the names of the fields that are set. Fields of later versions have no name here."""
+    return [field.name for field, _ in request.ListFields()]
 
 
 def page_position(token: str) -> int:

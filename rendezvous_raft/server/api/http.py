@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, cast
 from aiohttp import web
 
 from rendezvous_raft import errors
+from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
+from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2 import ListRequestsRequest
 from rendezvous_raft.node.calls import DescriptionQuery, Freshness
 from rendezvous_raft.node.member import disk_warnings
 from rendezvous_raft.observability.metrics import CONTENT_TYPE
@@ -26,8 +28,9 @@ from rendezvous_raft.protocol.shard_map import shard_of
 from rendezvous_raft.server import descriptors
 from rendezvous_raft.server.access.roles import Permission
 from rendezvous_raft.server.api import json_api, wait_hook
-from rendezvous_raft.server.api.convert import page_position
-from rendezvous_raft.server.api.fields import check_id
+from rendezvous_raft.server.api.answers import SERVICES_SHOWN_MAX
+from rendezvous_raft.server.api.convert import list_query, page_position, understood_fields
+from rendezvous_raft.server.api.fields import check_id, check_name
 from rendezvous_raft.server.api.http_port import HEADERS, certificate_of, http_status
 from rendezvous_raft.server.console import views
 from rendezvous_raft.settings.addresses import Address
@@ -71,6 +74,7 @@ ROUTES = {
     **{f"/console/{name}": Route("console_file", None) for name in views.FILES},
     "/console/cluster": Route("console_cluster", Permission.STATUS),
     "/console/overview": Route("console_overview", Permission.BROWSE),
+    "/console/requests": Route("console_requests", Permission.BROWSE),
     "/console/request": Route("console_request", Permission.READ),
 }
 """Every page. The server refuses one that was added in another way."""
@@ -83,6 +87,7 @@ _CONSOLE_HEADERS = {
     "Content-Security-Policy": views.CONTENT_SECURITY_POLICY,
     "Referrer-Policy": "no-referrer",
 }
+_STATES = {"": types.STATUS_UNSPECIFIED, "open": types.STATUS_OPEN, "settled": types.STATUS_CLOSED}
 _LINKS = {
     "console/": "members, visibility lag, blocked waits and requests",
     "/livez": "whether the process is alive",
@@ -316,6 +321,16 @@ class HttpServer:
         del request
         return _json_bytes(await self._console().overview(with_requests=True))
 
+    async def console_requests(self, request: web.Request) -> web.Response:
+        """Answers with the newest requests of all shards that match `?service=` and `?state=`."""
+        console, state = self._console(), request.query.get("state", "")
+        if state not in _STATES:
+            raise errors.InvalidArgument.for_field("state", "must be open, settled or empty")
+        service = check_name(request.query.get("service", ""), "service")
+        listing = ListRequestsRequest(status=_STATES[state], service=service, newest_first=True)
+        found = await console.requests(listing, request.query.get("page_token", ""))
+        return _json(found, indent=None)
+
     async def console_request(self, request: web.Request) -> web.Response:
         """Answers with `?id=ID` as all nodes see it. In a path, browsers would change `a/../b`."""
         console, request_id = self._console(), check_id(request.query.get("id", ""), "request_id")
@@ -400,6 +415,24 @@ async def describe(node: Node, request_id: str, page_token: str) -> RequestDescr
     )
     deadline_s = node.clock.monotonic_s() + node.limits.call_timeout_ms_max / 1000
     return await node.describe(query, deadline_s=deadline_s)
+
+
+async def list_requests(node: Node, listing: ListRequestsRequest) -> dict[str, object]:
+    """Returns a page of the requests of the local replica, also on a node without a leader."""
+    query = dataclasses.replace(list_query(listing), freshness=Freshness(Consistency.LOCAL))
+    deadline_s = node.clock.monotonic_s() + node.limits.call_timeout_ms_max / 1000
+    page = await node.list_requests(query, deadline_s=deadline_s)
+    return {
+        "requests": [
+            dataclasses.replace(one, services=one.services[:SERVICES_SHOWN_MAX])
+            for one in page.requests
+        ],
+        "next_position": page.next_position,
+        "is_service_unknown": page.is_service_unknown,
+        "nearest_service": page.nearest_service,
+        "understood_fields": understood_fields(listing),
+        "now_ms": node.clock.wall_ms(),
+    }
 
 
 def _excluded(request: web.Request) -> frozenset[str]:

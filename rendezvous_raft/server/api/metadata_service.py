@@ -305,21 +305,15 @@ class MetadataService:
         self, request: pb.ListRequestsRequest, call: Call
     ) -> pb.ListRequestsResponse:
         """Returns one page of requests (Q1)."""
-        status, service, after, page_size = convert.page(request)
+        query = convert.list_query(request)
         while True:
-            page = await self._node.list_requests(
-                status=status,
-                service=service,
-                after=after,
-                page_size=page_size,
-                freshness=convert.freshness(request),
-                deadline_s=call.deadline_s,
-            )
+            page = await self._node.list_requests(query, deadline_s=call.deadline_s)
             response = self._identified(answers.requests(page))
-            if response.ByteSize() <= answers.RESPONSE_BYTES_MAX or page_size == 1:
+            response.understood_fields.extend(convert.understood_fields(request))
+            if response.ByteSize() <= answers.RESPONSE_BYTES_MAX or query.page_size == 1:
                 return response
             # Ask for a smaller page instead of cutting this one: its token continues at its end.
-            page_size //= 2
+            query = replace(query, page_size=query.page_size // 2)
 
     async def subscribe(self, request: pb.SubscribeRequest, call: Call) -> None:
         """Sends the open branches of a service in a region, then every change (U1 to U5).

@@ -21,6 +21,7 @@ from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client.relay import ANY, OneRound, Router, shard_named_by
 from rendezvous_raft.errors import InvalidArgument, RendezvousError, Unavailable
+from rendezvous_raft.node.names import nearest
 from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX
 from rendezvous_raft.protocol.shard_map import HOME, ShardMap, is_generated
 from rendezvous_raft.server.api.authorization import SENDER_KEY
@@ -228,6 +229,7 @@ class Routing:
         if name not in names:
             reason = "its shard has retired, or it is not from a list; start at the first page"
             raise InvalidArgument.for_field("page_token", reason)
+        is_unknown, similar = not request.page_token, []
         while True:
             part = pb.ListRequestsRequest()
             part.CopyFrom(request)
@@ -237,11 +239,18 @@ class Routing:
                 part.min_revision = part.cluster_identity = 0
             page: pb.ListRequestsResponse = await self._at(name, "ListRequests", part, call)
             token = page.next_page_token
+            is_unknown = is_unknown and page.is_service_unknown
+            similar.append(page.nearest_service)
             if not token:
                 name = [*names, ""][names.index(name) + 1]
             if page.requests or token or not name:
-                following = name and f"{name}:{token}"
-                return pb.ListRequestsResponse(requests=page.requests, next_page_token=following)
+                return pb.ListRequestsResponse(
+                    requests=page.requests,
+                    next_page_token=name and f"{name}:{token}",
+                    understood_fields=page.understood_fields,
+                    is_service_unknown=is_unknown,
+                    nearest_service=nearest(request.service, similar) if is_unknown else "",
+                )
 
     # Subscriptions
 

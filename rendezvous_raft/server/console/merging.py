@@ -26,6 +26,8 @@ View = dict[str, Any]
 _SECURITY = TypeAdapter(SecurityStatus)
 CLOCK_SPREAD_S_MAX = 30.0
 """Views are a few seconds apart. A larger difference between their times is a wrong clock."""
+HEALTHY_OPEN_S = 5.0
+"""A branch may be open for so long before its lag turns yellow and it gets advice."""
 LISTED_MAX = 3
 """Problems of one kind that the banner names."""
 
@@ -41,6 +43,11 @@ class Answer:
     view: View | None = None
     error: errors.RendezvousError | None = None
     is_own: bool = False
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the node has answered that it can serve clients."""
+        return self.view is not None and not self.view["not_ready"]
 
     @property
     def reason(self) -> str:
@@ -122,7 +129,7 @@ def request(shard: ShardAnswers, answers: Sequence[Answer]) -> View:
     for branch in newest["branches"]:
         for part in (part for part in branch["regions"] if part["status"] == "open"):
             part["subscribers"] = subscribers[branch["branch_id"], part["region"]]
-            part.update(_advice(branch, part, places, silent))
+            part.update(_advice(branch, part, places, silent, newest["answered_at_ms"]))
     answered = {view["node"] for view in views}
     own = [one for view in views for one in view["waiters"] if one["node"] == view["node"]]
     leased = [one for one in newest["waiters"] if one["node"] not in answered]
@@ -131,7 +138,7 @@ def request(shard: ShardAnswers, answers: Sequence[Answer]) -> View:
 
 def _why_undescribed(shard: ShardAnswers, answers: Sequence[Answer]) -> errors.RendezvousError:
     """Returns what a ready node says about the request. Another one may only lack it so far."""
-    ready = {node.name for node in shard.nodes if node.view and not node.view["not_ready"]}
+    ready = {node.name for node in shard.nodes if node.is_ready}
     for answer in answers:
         if answer.error and (
             answer.name in ready or isinstance(answer.error, errors.InvalidArgument)
@@ -341,13 +348,9 @@ def _wait(
 
     def advised(branch: View, part: View) -> View:
         # The node of the wait knows only its own subscribers. Others may have other tags.
-        monitors = sum(
-            place["monitors"]
-            for place in places
-            if place["service"] == branch["service"] and part["region"] in {place["region"], ""}
-        )
+        monitors = _count_monitors(places, branch["service"], part["region"])
         counted = {**part, "subscribers": max(monitors, part["subscribers"])}
-        return counted | _advice(branch, counted, places, silent)
+        return counted | _advice(branch, counted, places, silent, now_ms)
 
     holders = [
         {**branch, "regions": [advised(branch, part) for part in branch["regions"]]}
@@ -356,23 +359,39 @@ def _wait(
     return {**wait, "holders": holders, "shard": shard.name, "now_ms": now_ms}
 
 
-def _advice(branch: View, part: View, places: Sequence[View], silent: Sequence[str]) -> View:
-    """Says who will close a branch in a region, and what an operator can do (docs/explain.md)."""
+def _count_monitors(places: Sequence[View], service: str, region: str) -> int:
+    return sum(
+        place["monitors"]
+        for place in places
+        if place["service"] == service and region in {place["region"], ""}
+    )
+
+
+def _advice(
+    branch: View, part: View, places: Sequence[View], silent: Sequence[str], now_ms: int
+) -> View:
+    """Says who will close a branch in a region, and what an operator can do (docs/explain.md).
+
+    A young branch that somebody will close is healthy, and gets no advice.
+    """
     region, service, count = part["region"], branch["service"], part["subscribers"]
     where = ["--region", region] if region else ["--all-regions"]
     command = ["branch", "close", branch["branch_id"], *where]
     is_alarm = False
     if not branch["monitored"] or branch["kind"] == "regionless":
-        closer = "unmonitored: close it by hand"
+        closer = "unmonitored: its writer closes it"
         advice = "No monitor looks for it. If its writer has failed, close it:"
     elif count:
-        closer = f"{count} subscriber{'' if count == 1 else 's'}"
+        # The count includes those who only observe, such as `rendezvous watch`.
+        monitors = min(count, _count_monitors(places, service, region))
+        closer = f"{monitors} monitor{'' if monitors == 1 else 's'}"
+        closer = closer if monitors else "no monitor seen"
         advice = "If it stays open, the monitor does not find the data, or has other tags. Check:"
         command = ["monitor", "probe", branch["branch_id"], "-c", "monitor.toml"]
     else:
         is_alarm = True
-        closer = "NO SUBSCRIBER" + (
-            f"; no answer from {', '.join(silent)}" if silent else ": no monitor will close it"
+        closer = "NO MONITOR" + (
+            f"; no answer from {', '.join(silent)}" if silent else " will close it"
         )
         watched = [(one["service"], one["region"]) for one in places if one["monitors"]]
         if regions := [one for name, one in watched if name == service]:
@@ -384,4 +403,6 @@ def _advice(branch: View, part: View, places: Sequence[View], silent: Sequence[s
             f" branch's{similar or '.'} If the data will never arrive, close the branch:"
         )
     text = shlex.join(["rendezvous", *command])
+    if not is_alarm and now_ms - branch["registered_at_ms"] < 1000 * HEALTHY_OPEN_S:
+        advice = text = ""
     return {"closer": closer, "is_alarm": is_alarm, "advice": advice, "command": text}

@@ -14,14 +14,15 @@ from typing import TYPE_CHECKING
 
 from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as pb
-from rendezvous_raft.client.relay import OneRound, Relay, Router
+from rendezvous_raft.client.relay import OneRound, Relay, Router, check_understood
 from rendezvous_raft.protocol.shard_map import HOME, shard_of
-from rendezvous_raft.server.console import merging
+from rendezvous_raft.server.console import merging, request_list
 from rendezvous_raft.server.console.merging import Answer, ShardAnswers, View
 from rendezvous_raft.server.console.pacing import FRESH_S, Turns
 from rendezvous_raft.server.console.views import encode
 
 if TYPE_CHECKING:
+    from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2 import ListRequestsRequest
     from rendezvous_raft.server.console.views import OwnViews
     from rendezvous_raft.tls.client_files import ClientTlsFiles
 
@@ -83,6 +84,40 @@ class Survey:
                 return replace(node, view=None, error=error)
 
         return merging.request(shard, await asyncio.gather(*map(ask, shard.nodes)))
+
+    async def requests(self, listing: ListRequestsRequest, token: str) -> View:
+        """Returns a page of the requests of all shards, and names the shards that it lacks.
+
+        Raises:
+            InvalidArgument: The token is not from an earlier page.
+        """
+        positions = request_list.positions_of(token)
+        pages: dict[str, View] = {}
+        problems: dict[str, str] = {}
+
+        async def ask(shard: ShardAnswers) -> None:
+            question = pb.GetConsoleViewRequest(listing=listing)
+            question.listing.page_size = request_list.PAGE_SIZE
+            question.listing.page_token = positions.get(shard.name, "")
+            problems[shard.name] = "no node answers"
+            # Every node has all requests of its shard, so one answer is enough.
+            nodes = [node for node in shard.nodes if node.view]
+            for node in sorted(nodes, key=lambda node: (not node.is_ready, not node.is_own)):
+                answer = await self._ask_list(node, question)
+                if answer.view is None:
+                    problems[shard.name] = f"{node.name}: {answer.reason}"
+                    continue
+                pages[shard.name] = answer.view
+                if node.is_ready:
+                    del problems[shard.name]
+                else:
+                    problems[shard.name] = f"{node.name} is not ready, and may be behind"
+                return
+
+        shards = [shard for shard in await self._current() if shard.state != "retired"]
+        await asyncio.gather(*map(ask, shards))
+        in_order = dict(sorted(pages.items()))  # or requests of the same age would swap places
+        return request_list.merged_page(in_order, problems, service=listing.service, token=token)
 
     async def close(self) -> None:
         """Ends a survey in progress, and closes the connections."""
@@ -161,6 +196,23 @@ class Survey:
             return replace(answer, name=view["name"], region=view["region"])
         why = "; ".join([f"{view['name']} answers there, but is no part of it", *view["not_ready"]])
         return replace(node, error=errors.Unavailable(why))
+
+    async def _ask_list(self, node: Answer, question: pb.GetConsoleViewRequest) -> Answer:
+        try:
+            if node.is_own:
+                return replace(node, view=json.loads(await self._own.requests(question.listing)))
+        except errors.InvalidArgument:
+            raise
+        except errors.RendezvousError as error:
+            return replace(node, view=None, error=error)
+        answer = await self._ask(node, question)
+        try:
+            if answer.view is not None:  # a node that knows no lists answers with its overview
+                check_understood(question.listing, answer.view.get("understood_fields", ()))
+        except errors.InvalidArgument:
+            too_old = errors.InvalidArgument("its release is too old for this list")
+            return replace(node, view=None, error=too_old)
+        return answer
 
     async def _ask(self, node: Answer, question: pb.GetConsoleViewRequest) -> Answer:
         question.enforces_roles = self._own.enforces_roles

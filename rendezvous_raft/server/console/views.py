@@ -21,6 +21,7 @@ from rendezvous_raft.types import Role
 if TYPE_CHECKING:
     from collections.abc import Awaitable
 
+    from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2 import ListRequestsRequest
     from rendezvous_raft.node.node import Node
     from rendezvous_raft.node.ports import ClusterStatus, MemberStatus
     from rendezvous_raft.tls.protection import SecurityStatus
@@ -54,6 +55,7 @@ class OwnViews:
     Args:
         node: The node.
         describe: Describes a request of the local replica, given its id and a page token.
+        list_requests: Returns a page of the requests of the local replica.
         not_ready: Returns the readiness checks that fail.
         failing_calls: Returns which calls keep failing.
         security: Returns how the node is protected, and which certificates expire.
@@ -66,6 +68,7 @@ class OwnViews:
         node: Node,
         *,
         describe: Callable[[str, str], Awaitable[object]],
+        list_requests: Callable[[ListRequestsRequest], Awaitable[object]],
         not_ready: Callable[[], Sequence[str]],
         failing_calls: Callable[[], Sequence[str]],
         security: Callable[[], SecurityStatus | None],
@@ -75,6 +78,7 @@ class OwnViews:
         self.enforces_roles = enforces_roles
         self._node = node
         self._describe = describe
+        self._list_requests = list_requests
         self._not_ready = not_ready
         self._failing_calls = failing_calls
         self._security = security
@@ -84,6 +88,7 @@ class OwnViews:
             for wanted in (False, True)
         }
         self._request_turns = Turns()
+        self._list_turns = Turns()
 
     def heading(self) -> dict[str, object]:
         """Returns what the page says about the node that serves it."""
@@ -99,6 +104,11 @@ class OwnViews:
         """Returns a request of the local replica. Blocks while other viewers have their turn."""
         async with self._request_turns.take():
             return encode(await self._describe(request_id, page_token))
+
+    async def requests(self, listing: ListRequestsRequest) -> bytes:
+        """Returns a page of the local replica's requests. Takes turns like `request`."""
+        async with self._list_turns.take():
+            return encode(await self._list_requests(listing))
 
     def _overview(self, *, with_requests: bool) -> bytes:
         node = self._node

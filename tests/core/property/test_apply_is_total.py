@@ -175,7 +175,7 @@ def test_questions_never_raise(history: list[Command], scope: Scope) -> None:
     queries.branches_for_subscriber(state, Service(scope.tag), scope.region)
     for group in state.groups.values():
         assert groups.owner_of(group.values(), BranchId(scope.region), scope.tag) in (None, *group)
-    queries.list_requests(state, None, Service(""), after=0, page_size=1)
+    queries.list_requests(state, queries.RequestFilter(), position=0, page_size=1)
 
 
 def test_limits_bound_everything_that_grows() -> None:

@@ -20,7 +20,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
-from chromium import Page, chromium
+from chromium import PATIENCE_S, Page, chromium
 from support.cluster import start_server
 
 from rendezvous_raft.client import AsyncClient
@@ -157,7 +157,7 @@ async def test_an_operator_sees_an_incident(
     await page.text("#members .ok", leader.name, follower.name, victim.name, "leader", "lag ")
     await page.text("#services", "2 monitors", "no monitor seen")
     reason = "post-81 of post-storage is open in ap for"
-    advice = ("NO SUBSCRIBER: no monitor will close it", "branch close post-81 --region ap")
+    advice = ("NO MONITOR will close it", "branch close post-81 --region ap")
     await page.text("#waits", "publish-4711", f"at {leader.name}", reason, *advice)
     await page.text("#request", "1 of 2 branches open", "eu closed after", "ap open for")
     await page.text("#request", f"wait at {leader.name}", *advice)
@@ -175,7 +175,7 @@ async def test_an_operator_sees_an_incident(
     assert await page.text("#services .ok") == ""
     await page.evaluate("location.hash = 'request=publish-4711'")
     await page.text("#request", f"wait at {leader.name}")
-    await save(page, "console")
+    await save(page, "incident")
     assert_clean(page, origin, but="status of 503")
 
     # A frozen member keeps its connections open.
@@ -216,6 +216,84 @@ async def lose_the_rest(page: Page, cluster: DevCluster, leader: str, follower: 
     await save(page, "no-answer")
 
 
+async def listed(page: Page, *ids: str) -> None:
+    """Waits until the list has exactly these requests, in this order."""
+    selector = "#requests td:first-child"
+    async with asyncio.timeout(PATIENCE_S):
+        while await page.text(selector, " ".join(ids)) != " ".join(ids):
+            await asyncio.sleep(0.05)
+
+
+async def follow(page: Page, selector: str, text: str) -> None:
+    await page.text(selector, text)
+    found = f"[...document.querySelectorAll({selector!r})]"
+    await page.evaluate(f"{found}.find(link => link.innerText === {text!r}).click()")
+
+
+async def choose(page: Page, *, service: str, state: str) -> None:
+    await page.evaluate(f"document.querySelector('#state').value = {state!r}")
+    await page.evaluate("{const s = document.querySelector('#service'); s.value = ''; s.focus()}")
+    await page.call("Input.insertText", text=service)
+    await page.press("Enter")
+
+
+async def test_the_list_has_the_newest_requests_of_two_shards_and_filters_them(
+    page: Page, stack: AsyncExitStack
+) -> None:
+    config = NodeConfig(grpc_address="127.0.0.1:0", http_address="127.0.0.1:0", drain_timeout_s=0)
+    home, shard = [
+        await start_server(stack, config.model_copy(update={"name": name})) for name in ("n1", "n2")
+    ]
+    await ShardAdmin(AsyncClient, home.grpc_address).add("s2", shard.grpc_address)
+    client = await stack.enter_async_context(AsyncClient(home.grpc_address))
+    origin = f"http://{home.http_address}/console/"
+    await page.visit(origin)
+    await page.text("#requests", "The cluster has no request")
+
+    ids = [f"{OF_S2[:24]}{n:02}@shard.s2" if n % 2 else f"publish-{n}" for n in range(23)]
+    for number, request_id in enumerate(ids):
+        service = {0: MARKUP, 1: "mails", 2: "mails", 3: "mails"}.get(number, "post-storage")
+        made = await client.register_branch(service, regions=["eu"], request_id=request_id)
+        if number not in {1, 2, 21}:
+            await client.close_branch(made.branch_id, "eu")
+        await asyncio.sleep(0.002)  # only the milliseconds order the requests of two shards
+    await listed(page, *ids[:2:-1])
+    await save(page, "list")
+    await follow(page, "#requests a", "Older")
+    await listed(page, *ids[2::-1])
+    await page.text("#requests", MARKUP, "open 1 of 1 branch", "shard s2", "settled")
+    assert await page.evaluate("document.querySelectorAll('main img').length") == 0
+
+    await choose(page, service="", state="open")
+    await listed(page, ids[21], ids[2], ids[1])
+    await choose(page, service=MARKUP, state="settled")
+    await listed(page, ids[0])
+    await choose(page, service=MARKUP, state="open")
+    await page.text("#requests", "No request matches")
+    await choose(page, service="mail", state="open")
+    await page.text("#requests", "No request or monitor uses the service mail. Did you mean mails?")
+    await follow(page, "#requests a", "mails")
+    await listed(page, ids[2], ids[1])
+
+    # The address keeps the filter and the request.
+    await follow(page, "#requests a", ids[1])
+    await page.text("#request", ids[1], "shard s2", "1 of 1 branch open")
+    shared = await page.evaluate("location.href")
+    await page.leave()
+    await page.emulate(width=360)
+    await page.visit(shared)
+    await listed(page, ids[2], ids[1])
+    await page.text("#request", ids[1])
+    assert await page.evaluate("document.querySelector('#service').value") == "mails"
+    assert await page.evaluate("document.documentElement.scrollWidth") == 360
+    await save(page, "list-narrow")
+    assert_clean(page, origin)
+
+    await shard.close()
+    await listed(page, ids[2])
+    await page.text("#requests", "Requests of the shard s2 may be missing")
+
+
 async def test_names_stay_text_and_links_work_by_keyboard_behind_a_prefix(
     page: Page, stack: AsyncExitStack
 ) -> None:
@@ -254,7 +332,7 @@ async def test_names_stay_text_and_links_work_by_keyboard_behind_a_prefix(
     await page.text("#request", ODD_ID, "2 of 2 branches open")
     assert_clean(page, f"{prefix}/console")
 
-    await page.evaluate("document.querySelector('input').focus()")
+    await page.evaluate("document.querySelector('#request-id').focus()")
     await page.call("Input.insertText", text="unheard-of")
     await page.press("Enter")
     await page.text("#request .unknown", "unheard-of")
@@ -294,6 +372,7 @@ async def test_the_console_says_how_to_get_access(
     else:
         await page.text("#members", "node-1")
         await page.text("#waits", "Not shown")
+        await page.text("#requests", "Not shown")
     await save(page, f"anonymous-{'tls' if http_tls else 'plain'}")
     assert sum(url.endswith("/overview") for url in page.requested) == 1
     assert_clean(page, prefix, but="status of 403")
@@ -349,4 +428,5 @@ async def test_the_console_shows_the_certificates_of_another_shard_and_guards_it
     # n1 shows its page to anybody, so n2 gives it no requests.
     await page.text("#waits", "The waits of n2 are missing")
     await page.text("#request", "enforces roles")
+    assert OF_S2 not in await page.text("#requests", "shard s2 may be missing", "enforces roles")
     assert await page.text("#services a") == ""

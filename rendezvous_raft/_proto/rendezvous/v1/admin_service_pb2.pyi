@@ -10,6 +10,7 @@ from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as _metadata_service_pb2
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as _types_pb2
 import builtins as _builtins
 import sys
@@ -976,6 +977,7 @@ class GetConsoleViewRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     ENFORCES_ROLES_FIELD_NUMBER: _builtins.int
+    LISTING_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The request to describe; empty: the members, the services and the blocked waits."""
     page_token: _builtins.str
@@ -984,16 +986,21 @@ class GetConsoleViewRequest(_message.Message):
     """Whether the caller shows requests only to those whose role allows it. A node that enforces
     roles gives no requests to a caller that does not.
     """
+    @_builtins.property
+    def listing(self) -> _metadata_service_pb2.ListRequestsRequest:
+        """If present, the answer is this page of the node's own requests."""
+
     def __init__(
         self,
         *,
         request_id: _builtins.str = ...,
         page_token: _builtins.str = ...,
         enforces_roles: _builtins.bool = ...,
+        listing: _metadata_service_pb2.ListRequestsRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["listing", b"listing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["enforces_roles", b"enforces_roles", "page_token", b"page_token", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enforces_roles", b"enforces_roles", "listing", b"listing", "page_token", b"page_token", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

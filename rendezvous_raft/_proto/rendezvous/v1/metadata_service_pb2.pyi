@@ -1651,6 +1651,7 @@ class ListRequestsRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     CLUSTER_IDENTITY_FIELD_NUMBER: _builtins.int
     SHARD_FIELD_NUMBER: _builtins.int
+    NEWEST_FIRST_FIELD_NUMBER: _builtins.int
     status: _types_pb2.Status.ValueType
     """Status of the requests, OPEN or CLOSED; UNSPECIFIED: both."""
     service: _builtins.str
@@ -1669,6 +1670,10 @@ class ListRequestsRequest(_message.Message):
     """Identity of the cluster to which min_revision belongs; 0: not known."""
     shard: _builtins.str
     """Name of the only shard whose requests are wanted; empty: all shards."""
+    newest_first: _builtins.bool
+    """Whether each shard's requests come newest first. A node before 0.9.0 ignores this field, so
+    look for its name in understood_fields.
+    """
     def __init__(
         self,
         *,
@@ -1680,10 +1685,11 @@ class ListRequestsRequest(_message.Message):
         consistency: _types_pb2.Consistency.ValueType = ...,
         cluster_identity: _builtins.int = ...,
         shard: _builtins.str = ...,
+        newest_first: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_identity", b"cluster_identity", "consistency", b"consistency", "min_revision", b"min_revision", "page_size", b"page_size", "page_token", b"page_token", "service", b"service", "shard", b"shard", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_identity", b"cluster_identity", "consistency", b"consistency", "min_revision", b"min_revision", "newest_first", b"newest_first", "page_size", b"page_size", "page_token", b"page_token", "service", b"service", "shard", b"shard", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1699,15 +1705,28 @@ class ListRequestsResponse(_message.Message):
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     CLUSTER_IDENTITY_FIELD_NUMBER: _builtins.int
+    UNDERSTOOD_FIELDS_FIELD_NUMBER: _builtins.int
+    IS_SERVICE_UNKNOWN_FIELD_NUMBER: _builtins.int
+    NEAREST_SERVICE_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Value of page_token for the next page; empty: this is the last page."""
     revision: _builtins.int
     """Revision as of which the answer is true."""
     cluster_identity: _builtins.int
     """Identity of the cluster to which the revision belongs; 0: not known yet."""
+    is_service_unknown: _builtins.bool
+    """Whether no request uses the service, and no monitor has announced it. It may be mistyped."""
+    nearest_service: _builtins.str
+    """A known service that is similar to the unknown one; empty: there is none."""
     @_builtins.property
     def requests(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.RequestSummary]:
-        """The requests, oldest first."""
+        """The requests, oldest first unless newest_first is set."""
+
+    @_builtins.property
+    def understood_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of the fields that were set in the request, and that the node knows. If a field with a
+        number above 8 is missing, an older node has ignored it, and the list is wrong.
+        """
 
     def __init__(
         self,
@@ -1716,10 +1735,13 @@ class ListRequestsResponse(_message.Message):
         next_page_token: _builtins.str = ...,
         revision: _builtins.int = ...,
         cluster_identity: _builtins.int = ...,
+        understood_fields: _abc.Iterable[_builtins.str] | None = ...,
+        is_service_unknown: _builtins.bool = ...,
+        nearest_service: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_identity", b"cluster_identity", "next_page_token", b"next_page_token", "requests", b"requests", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_identity", b"cluster_identity", "is_service_unknown", b"is_service_unknown", "nearest_service", b"nearest_service", "next_page_token", b"next_page_token", "requests", b"requests", "revision", b"revision", "understood_fields", b"understood_fields"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

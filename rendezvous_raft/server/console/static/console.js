@@ -68,10 +68,17 @@ function durationWords(seconds) {
   return `${Math.floor(hours / 24)} d ${hours % 24} h`;
 }
 
-function requestLink(id, text = el("code", id), position = 0) {
-  const query = new URLSearchParams({ request: id, ...(position ? { from: position } : {}) });
-  return el("a", { href: `#${query}` }, text);
+// The URL's fragment holds the request, the filter and the page.
+const chosen = () => new URLSearchParams(location.hash.slice(1));
+
+function changed(choices) {
+  const all = Object.entries({ ...Object.fromEntries(chosen()), ...choices });
+  return `#${new URLSearchParams(all.filter(([, value]) => value))}`;
 }
+
+const link = (text, choices) => el("a", { href: changed(choices) }, text);
+const requestLink = (request, text = el("code", request), from = 0) =>
+  link(text, { request, from });
 
 // Members
 
@@ -203,7 +210,8 @@ const placeName = (branch, part) =>
 
 /** Says who will close a branch in a region, and what to do if nobody does. */
 const closer = (part) => el(part.is_alarm ? "span.alarm" : "span", part.closer);
-const advice = (part) => el("small", part.advice, " ", el("code.command", part.command));
+const advice = (part) =>
+  part.advice ? el("small", part.advice, " ", el("code.command", part.command)) : null;
 
 function reasons({ first, holders, now_ms: now }) {
   const lines = holders.flatMap((branch) =>
@@ -220,7 +228,7 @@ function reasons({ first, holders, now_ms: now }) {
     lines.push([el("code", id), " is required, but not registered yet"]);
   }
   if (first.awaits_registration) lines.push("the request has not used its service, region or tag");
-  if (!lines.length) lines.push("it gives way to other waits, and waits for their leases (S5)");
+  if (!lines.length) lines.push("it gives way to other waits once they renew their leases");
   return el("ul", lines.map((line) => el("li", line)));
 }
 
@@ -253,6 +261,73 @@ function drawWaits(view) {
       missing.length > 0 && `The waits of ${missing.join(", ")} are missing.`,
     ),
   );
+}
+
+// Recent requests
+
+function requestRow(one) {
+  const { request_id: id, branches_open: open, age_ms: ms } = one;
+  const level = open ? (ms < 1000 * LAG_WARN_S ? "young" : "warn") : "plain";
+  const branches = `${open ? `${open} of ` : ""}${count(one.branches, "branch", "branches")}`;
+  return el(
+    "tr",
+    { "aria-current": id === chosen().get("request") },
+    el("td", requestLink(id)),
+    el("td", one.services.map((name, index) => [index > 0 && ", ", named(name)])),
+    el("td", el(`span.tile.${level}`, open ? "open" : "settled"), ` ${branches}`),
+    el("td", `${duration(ms / 1000)} ago`, isSharded(last) && ` · shard ${one.shard}`),
+  );
+}
+
+function whyEmpty(page, { service, state, page_token: token }) {
+  const similar = page.nearest_service;
+  if (page.is_service_unknown) {
+    const hint = similar && [" Did you mean ", link(named(similar), { service: similar }), "?"];
+    return ["No request or monitor uses the service ", el("b", named(service)), ".", hint];
+  }
+  if (page.next_page_token || token) return "No request on this page.";
+  if (Object.keys(page.problems).length) return "No request was found.";
+  if (service || state) return "No request matches the filter.";
+  return "The cluster has no request. Most web requests are protected without it.";
+}
+
+async function drawRequests(view) {
+  if (!view.waits) return draw("requests", el("p", "Not shown without the role viewer."));
+  const { hash } = location;
+  const { service = "", state = "", page: token = "" } = Object.fromEntries(chosen());
+  const query = { service, state, page_token: token };
+  const { status, body: page } = await ask(`requests?${new URLSearchParams(query)}`);
+  if (hash !== location.hash) return;
+  const newest = link("Newest", { page: "" });
+  if (status !== 200) {
+    return draw("requests", el("p.tile.unknown", page.message, token && [" ", newest]));
+  }
+  const columns = headings(["request", "services", "state", "registered"]);
+  const rows = el("tbody", page.requests.map(requestRow));
+  draw(
+    "requests",
+    page.requests.length
+      ? scrolling("Requests", el("table.list.requests", columns, rows))
+      : el("p", whyEmpty(page, query)),
+    Object.entries(page.problems).map(([shard, why]) =>
+      el("p.note", el("b", `Requests of the shard ${shard} may be missing`), ` (${why}).`),
+    ),
+    el(
+      "p.note",
+      token && [newest, " "],
+      page.next_page_token && link("Older", { page: page.next_page_token }),
+    ),
+  );
+  const services = [...view.places.map((p) => p.service), ...page.requests.map((r) => r.services)];
+  draw("known", [...new Set(services.flat())].sort().map((value) => el("option", { value })));
+}
+
+/** New requests would push away the link that somebody is about to follow. */
+const isAiming = () => $("requests").querySelector("td a:focus-visible") ||
+  (matchMedia("(hover: hover)").matches && $("requests").querySelector("td a:hover"));
+
+function showFilter() {
+  for (const name of ["service", "state"]) $(name).value = chosen().get(name) ?? "";
 }
 
 // One request
@@ -336,8 +411,6 @@ function drawTimeline(request, view) {
     ),
   );
 }
-
-const chosen = () => new URLSearchParams(location.hash.slice(1));
 
 async function drawRequest(view) {
   const id = chosen().get("request");
@@ -435,13 +508,13 @@ async function refresh() {
   drawWaits(view);
   summarise(view);
   document.body.classList.remove("stale");
-  await showRequest();
+  await Promise.all([showRequest(), isAiming() || showRequests()]);
 }
 
-const showRequest = () =>
-  drawRequest(last).catch((error) => {
-    draw("request", el("p.tile.unknown", `No answer about the request: ${error.message}`));
-  });
+const failure = (id) => (error) =>
+  draw(id, el("p.tile.unknown", `No answer about the ${id}: ${error.message}`));
+const showRequest = () => drawRequest(last).catch(failure("request"));
+const showRequests = () => drawRequests(last).catch(failure("requests"));
 
 async function poll() {
   if (!isPaused && !document.hidden) {
@@ -461,13 +534,24 @@ $("pause").addEventListener("click", () => {
 });
 $("find").addEventListener("submit", (event) => {
   event.preventDefault();
-  location.hash = new URLSearchParams({ request: $("request-id").value.trim() });
+  location.hash = changed({ request: $("request-id").value.trim(), from: 0 });
 });
-addEventListener("hashchange", () => {
-  $("request-title").focus();
-  if (last) showRequest();
+for (const type of ["submit", "change"]) {
+  $("filter").addEventListener(type, (event) => {
+    event.preventDefault();
+    location.hash = changed({ service: $("service").value, state: $("state").value, page: "" });
+  });
+}
+addEventListener("hashchange", ({ oldURL }) => {
+  const before = new URLSearchParams(new URL(oldURL).hash.slice(1));
+  const differs = (name) => before.get(name) !== chosen().get(name);
+  if (differs("request") || differs("from")) $("request-title").focus();
+  if (differs("page")) $("requests").querySelector(".scroll")?.scrollTo(0, 0);
+  showFilter();
+  if (last) for (const show of [drawServices, drawWaits, showRequests, showRequest]) show(last);
 });
 document.addEventListener("visibilitychange", () => {
   if (document.hidden && !isPaused && sources.length) drawStale("unknown", "Updating");
 });
+showFilter();
 poll();
