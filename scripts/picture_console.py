@@ -47,7 +47,7 @@ async def main(directory: Path) -> None:
         for service in ("posts", "timeline"):
             for region in LAGS_S:
                 stack.callback(tasks.create_task(monitor(client, service, region)).cancel)
-        await page.emulate(width=1000)
+        await page.emulate(width=1150)
         await page.visit(f"http://{cluster.nodes[0].http_address}/console/#request=publish-4713")
         await page.text("#services", "posts", "timeline")
         for request_id, services in REQUESTS.items():
@@ -60,7 +60,7 @@ async def main(directory: Path) -> None:
         await page.text("#summary .ok", "sees no problem")
         await page.screenshot(directory / "page.png")
     with Image.open(directory / "page.png") as image:
-        image.quantize(128, Image.Quantize.FASTOCTREE).save(PICTURE, optimize=True)
+        image.quantize(128, Image.Quantize.MAXCOVERAGE).save(PICTURE, optimize=True)
 
 
 if __name__ == "__main__":

@@ -208,3 +208,7 @@ async def test_viewers_of_requests_get_a_small_share_and_a_short_queue() -> None
 )
 def test_the_banner_names_only_what_is_at_fault(nodes, problems) -> None:
     assert merged(nodes)["problems"] == problems
+
+
+def test_the_banner_names_a_lag_in_two_shards_once() -> None:
+    assert len(merged([view_of("n1", lag_s=61)], [view_of("n2", lag_s=61)])["problems"]) == 1

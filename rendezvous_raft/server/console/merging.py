@@ -92,13 +92,14 @@ def overview(shards: Sequence[ShardAnswers], *, with_requests: bool) -> View:
     places.sort(key=lambda place: (place["service"], place["region"]))
     summaries = [_shard(shard) for shard in shards]
     has_more = any(view["has_more_places"] for shard in shards for view in shard.views)
+    problems = (
+        text
+        for one in zip(shards, summaries, of_shards, strict=True)
+        for text in _problems(*one, is_sharded=len(shards) > 1)
+    )
     return {
         "shards": summaries,
-        "problems": [
-            text
-            for one in zip(shards, summaries, of_shards, strict=True)
-            for text in _problems(*one, is_sharded=len(shards) > 1)
-        ],
+        "problems": list(dict.fromkeys(problems)),  # a service often lags in every shard
         "warnings": _shared_warnings(shards) + _clock_warnings(shards),
         "places": places if with_requests else [{**one, "request_id": None} for one in places],
         "has_more_places": has_more or len(merged) > PLACES_MAX,
