@@ -33,7 +33,7 @@ ANY_SERVICE = Service("")
 LISTED_BRANCHES_MAX = 10_000
 """Branches that one page of requests looks at: 1 to 2 ms. Each request counts as one more."""
 LISTED_BLOCKS_MAX = 10_000
-"""Blocks of the index that one page of requests looks at: five million requests, in 1 to 2 ms."""
+"""Blocks of the index that one page of requests looks at: five million requests, in 10 to 20 ms."""
 BRANCHES_READ = 100
 """How many branches a query reads at once to learn which names a request uses."""
 
