@@ -110,7 +110,7 @@ def get_blocking(client, url, headers, proxies):
 
 
 WITH_TIMEOUT = {
-    "httpx": lambda url, s: httpx.get(url, timeout=s, follow_redirects=True, verify=False),  # noqa: S501
+    "httpx": lambda url, s: httpx.get(url, timeout=s, follow_redirects=True),
     "requests": lambda url, s: requests.get(url, timeout=s),
     "urllib": lambda url, s: build_opener().open(url, timeout=s).close(),
     "urllib3": lambda url, s: urllib3.PoolManager().request("GET", url, timeout=s),
