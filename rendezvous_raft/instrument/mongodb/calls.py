@@ -121,7 +121,9 @@ def _of_command(database: str, fields: Mapping[str, Any]) -> CallEffects:
         return CallEffects(read=place if name in _READING else (database, None))
     if name in _WRITING:
         return CallEffects(written=[place])
-    return CallEffects() if name in _NEUTRAL else CallEffects((database, None), [(database, None)])
+    if name in _NEUTRAL:
+        return CallEffects()
+    return CallEffects(read=(database, None), written=[(database, None)])
 
 
 def _of_pipeline(place: Namespace, pipeline: object) -> CallEffects:

@@ -156,7 +156,8 @@ class MarkerCollection:
         try:
             notes.ids = await self._notes()
             hello = await self._command({"hello": 1})
-            now, notes.needs_journal = hello["localTime"], len(hello.get("hosts", ())) in (1, 2)
+            now = hello["localTime"]
+            notes.needs_journal = len(hello.get("hosts", ())) in (1, 2)
             notes.clock = ServerClock(int(now.replace(tzinfo=UTC).timestamp() * 1_000))
             is_recent = hello["maxWireVersion"] >= _WIRE_VERSION_5_0
             notes.defaults_to_majority = is_recent and not hello.get("arbiters")

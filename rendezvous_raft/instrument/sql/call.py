@@ -202,7 +202,8 @@ class Call:
             tracked.abandon()
         elif error is None or isinstance(error, Exception | GeneratorExit):
             await self._write_due_markers()  # A cancelled task must not wait for this INSERT.
-        for write in writes if error is None and not tracked.writes else ():
+        has_succeeded = error is None and not tracked.writes
+        for write in writes if has_succeeded else ():
             if write.is_marked:
                 for rule, branch_id in write.markers:
                     identity = tracked.peer.seen.identity
@@ -461,6 +462,7 @@ class Call:
         tracked, session, own = self.tracked, self._session, self.tracked.prepared
         is_commit = statement.only_kind is Kind.COMMIT_PREPARED
         if own is None or own.name != statement.subject:
+            # Another connection has prepared it, so the server must say which transaction ended.
             own = None
             if session is not None or not is_commit:
                 request = session if is_commit else None
@@ -468,7 +470,7 @@ class Call:
         else:
             tracked.due += own.end(is_committed=is_commit)
         if own is not None and own.name:
-            tracked.prepared = None  # another transaction may get the same name
+            tracked.prepared = None  # Another transaction may get the same name.
         # A transaction also belongs to the request that commits it, such as that of a coordinator.
         if session is None or not is_commit or (own and own.belongs_to(session)):
             return

@@ -141,7 +141,8 @@ def _report_failure(
         return _report_end(incoming, original, *arguments, **options)
     request = signature(original).bind(*arguments, **options).arguments.get("request")
     fields = jobs.own_fields(getattr(request, "headers", None) or {})
-    if not (fields and (getattr(request, "errbacks", None) or getattr(request, "chord", None))):
+    has_callbacks = getattr(request, "errbacks", None) or getattr(request, "chord", None)
+    if not (fields and has_callbacks):
         return original(*arguments, **options)
     with jobs.running(incoming, fields, after=[None]), jobs.bookkeeping():
         return original(*arguments, **options)

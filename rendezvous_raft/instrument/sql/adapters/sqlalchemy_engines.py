@@ -59,7 +59,7 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
     require(util, "await_only", "greenlet_spawn", loss=NO_FALLBACK)
     require(pool_base, "_ConnectionRecord", loss=NO_FALLBACK)
     # Only instances have some of the names. This pool never connects.
-    pool = NullPool(lambda: None)  # type: ignore[arg-type, return-value]
+    pool = NullPool(lambda: None)  # type: ignore[arg-type]
     require(pool, "_creator", "_dialect", "_invoke_creator", loss=NO_FALLBACK)
     record = pool_base._ConnectionRecord(pool, connect=False)
     require(record, "_ConnectionRecord__pool", "_ConnectionRecord__connect", loss=NO_FALLBACK)

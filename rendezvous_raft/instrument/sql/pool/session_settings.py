@@ -160,7 +160,7 @@ class MysqlSettings:
         if account.partition("@")[0] != self.rights[0].partition("@")[0]:
             raise UnsuitableFactory(_OTHER_USER)
         primary.budget.note_usage(used, clock.monotonic())
-        if not primary.identity:  # also if a proxy has let a replica answer for the settings
+        if not primary.identity:  # A proxy may also have let a replica answer the query.
             raise ResultMayDiffer("it is no primary")
         rights = account, *_privileges(await run(_MYSQL_GRANTS))
         if differing or rights != self.rights:
