@@ -141,13 +141,11 @@ class Nodes:
             committed = max((s.commit_index for s in await self.statuses()), default=0)
             statuses = await self.statuses()
             leaders = {status.leader for status in statuses}
-            if (
-                len(statuses) == len(self.names)
-                and len(leaders) == 1
-                and "" not in leaders
-                and all(status.ready and status.applied_index >= committed for status in statuses)
-                and all(_voters(status) == len(self.names) for status in statuses)
-            ):
+            all_answer = len(statuses) == len(self.names)
+            name_one_leader = len(leaders) == 1 and "" not in leaders
+            are_current = all(one.ready and one.applied_index >= committed for one in statuses)
+            all_vote = all(_voters(one) == len(self.names) for one in statuses)
+            if all_answer and name_one_leader and are_current and all_vote:
                 return
             await asyncio.sleep(POLL_S)
         states = "; ".join(

@@ -79,9 +79,10 @@ async def run(options: argparse.Namespace, console: Console) -> list[Failure]:
     failures: list[Failure] = []
     asked_for_points = options.all or options.point or options.sample is not None
     if asked_for_points or (options.damages is None and options.damage is None):
-        for lagging in (False, True):
-            if not (options.inline and lagging) and not (options.lagging and not lagging):
-                failures += await judge_points(options, console, lagging=lagging)
+        if not options.lagging:
+            failures += await judge_points(options, console, lagging=False)
+        if not options.inline:
+            failures += await judge_points(options, console, lagging=True)
     if options.damages is not None or options.damage is not None:
         failures += await judge_damages(options, console)
     return failures

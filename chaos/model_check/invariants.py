@@ -158,13 +158,12 @@ def _check_election(leader: View, views: Mapping[str, View]) -> None:
     """Checks a leader's votes. A voter in a later term or a new directory may have given one."""
     disk = leader.written
     membership = disk.membership(sum(term < leader.term for _, term in disk.log))
-    votes = [
-        name
-        for name in membership.voters()
-        if (views[name].written.term, views[name].written.voted_for) == (leader.term, leader.name)
-        or views[name].term > leader.term
-        or not _is_admitted(views[name], membership)
-    ]
+
+    def may_have_voted(voter: View) -> bool:
+        has_voted = (voter.written.term, voter.written.voted_for) == (leader.term, leader.name)
+        return has_voted or voter.term > leader.term or not _is_admitted(voter, membership)
+
+    votes = [name for name in membership.voters() if may_have_voted(views[name])]
     is_voter = leader.name in votes and _is_admitted(leader, membership)
     if not is_voter or 2 * len(votes) <= len(membership.voters()):
         raise Violation(
@@ -181,10 +180,10 @@ def _check_leader(leader: View, views: Mapping[str, View], committed: Log) -> No
         )
     for name, index in leader.match_indexes:
         follower = views[name]
-        is_bound = follower.durable.term <= leader.term and _is_admitted(
-            follower, leader.membership
-        )
-        if is_bound and follower.durable.log[:index] != log[:index]:
+        # A later leader may have cut the follower's log, and a new directory has lost that log.
+        is_later = follower.durable.term > leader.term
+        must_have_entries = not is_later and _is_admitted(follower, leader.membership)
+        if must_have_entries and follower.durable.log[:index] != log[:index]:
             raise Violation(
                 BOOKKEEPING,
                 f"{leader.name} has matchIndex {index} for {name}, whose disk lacks that entry",

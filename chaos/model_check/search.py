@@ -1,4 +1,8 @@
-"""Visits the states of a model breadth first, so the first violation has a shortest trace."""
+"""Visits the states of a model breadth first, so the first violation has a shortest trace.
+
+The search begins after the model's *opening*, a fixed sequence of events that elects a leader and
+sets up the situation to explore.
+"""
 
 from __future__ import annotations
 

@@ -74,6 +74,7 @@ class Layout:
     def restore(self, state: bytes) -> None:
         """Puts the objects back into a state that `save` returned."""
         values = pickle.loads(state) + pickle.loads(self._initial)  # noqa: S301
+        # This is a loop of `setattr` calls that runs in C. The search spends much time here.
         deque(map(setattr, self._read_holders(self._owner), self._names, values), maxlen=0)
 
     def _fields_behind(self, path: str) -> Iterator[str]:
@@ -108,12 +109,14 @@ def _field_names(holder: object) -> list[str]:
 
 
 def _is_collaborator(value: object) -> bool:
+    """Returns whether a value is one of our mutable objects, whose fields are state too."""
     is_ours = type(value).__module__.startswith(("rendezvous_raft.", "chaos."))
     is_frozen = getattr(getattr(value, "__dataclass_params__", None), "frozen", False)
     return is_ours and not is_frozen and not isinstance(value, tuple | enum.Enum)
 
 
 def _is_wiring(holder: object, value: object) -> bool:
+    """Returns whether a field's value only connects objects, and so is not state."""
     if isinstance(holder, RaftState):  # the rules use none of PySyncObj's queues and clocks
         return not isinstance(value, int | str | None)
     return callable(value) or isinstance(value, random.Random | MappingProxyType)

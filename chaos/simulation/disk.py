@@ -162,15 +162,18 @@ class Disk:
 
         Unsynced marks do not count: without them only less would be known to be durable.
         """
+
+        def is_recovered(path: Path) -> bool:
+            has_state = path.name == FILE_NAME or path.suffix in (_SEGMENT_SUFFIX, SUFFIX)
+            return path.parent == self.directory and has_state
+
+        def is_volatile(path: Path) -> bool:
+            if self.memory.has_lost(path):
+                return True
+            return not all(_is_mark(content) for _, content in self.memory.unsynced(path))
+
         return [
-            path.name
-            for path in self.memory.paths()
-            if path.parent == self.directory
-            and (path.name == FILE_NAME or path.suffix in (_SEGMENT_SUFFIX, SUFFIX))
-            and (
-                self.memory.has_lost(path)
-                or not all(_is_mark(content) for _, content in self.memory.unsynced(path))
-            )
+            path.name for path in self.memory.paths() if is_recovered(path) and is_volatile(path)
         ]
 
     # Faults

@@ -34,6 +34,7 @@ class TwoHistories(World):
         snapshots = SnapshotPolicy(rng.choice((4, 20_000)), entries_kept=0, check_interval_s=600.0)
         super().__init__(seed, profile=Profile(nodes=rng.choice((3, 3, 5)), snapshots=snapshots))
         self.holders: list[Host] = []
+        """The members that have the acknowledged write, and are down during the second history."""
         self.stopped: list[Host] = []
         """The members that say at the end that they have diverged."""
         self.copy_is_older = rng.random() < 0.25
@@ -51,6 +52,7 @@ class TwoHistories(World):
         return self.report()
 
     def _split(self) -> None:
+        """Makes two histories: only the first one, which the holders keep, has `ACKNOWLEDGED`."""
         rng = self._rng
         copied, *others = rng.sample(self.hosts, len(self.hosts))
         away, self.holders = others[::2], others[1::2]

@@ -304,9 +304,12 @@ class World:
         self.advance(self.profile.duration_s - self.scheduler.now_s)
 
     def _is_settled(self, accepted: dict[str, None]) -> bool:
-        return self._has_converged(accepted) and (
-            bool(self.judge.violations)
-            or (self.watchers.are_settled() and self.versions.are_newest(self.members()))
+        if self.judge.violations:  # The run has failed, so there is nothing to wait for.
+            return True
+        return (
+            self._has_converged(accepted)
+            and self.watchers.are_settled()
+            and self.versions.are_newest(self.members())
         )
 
     def _has_converged(self, accepted: dict[str, None]) -> bool:

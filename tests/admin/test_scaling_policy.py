@@ -21,10 +21,15 @@ POLICY = Policy(
     cool_down_s=60,
     shrink_after_s=300,
 )
+"""One shard suffices up to a load of 100. Two shards become one at a total load of 80."""
 ADD_1, ADD_2, RETIRE_1 = Step("add", "auto1"), Step("add", "auto2"), Step("retire", "auto1")
 
 
 def step(loads, *, rested_s=math.inf, spare_s=math.inf, retired=(), idle=(), **changes):
+    """Returns the scaler's next step for the load of each shard. A load of None is unknown.
+
+    `idle` names the shards that take no new requests, and `changes` overrides fields of `POLICY`.
+    """
     shards = Shards(loads, [name for name in loads if name not in idle], [*loads, *retired])
     return decide(replace(POLICY, **changes), shards, rested_s=rested_s, spare_s=spare_s).step
 
@@ -68,7 +73,10 @@ def test_noise_within_the_hysteresis_never_reverses_a_step(load, noise, count):
     for factor in noise:
         if found := step(dict.fromkeys(names, load * factor / len(names))):
             actions.add(found.action)
-            (names.append if found.action == "add" else names.remove)(found.shard)
+            if found.action == "add":
+                names.append(found.shard)
+            else:
+                names.remove(found.shard)
     assert len(actions) <= 1
     assert 1 <= len(names) <= POLICY.maximum
 

@@ -24,10 +24,13 @@ REQUIRED = {
     "monitor run": "--service s --region eu --datastore embedded --path eu.db",
     "replicate": "--data-dir data",
 }
+"""The commands that load settings, each with the flags that it cannot do without."""
 NO_VALUE = {"none", "off", "a free one", "only with --dev"}
+"""The texts with which a help says that a setting is empty by default."""
 
 
 def leaves(command=app, path=""):
+    """Returns all commands that are not groups, by their words, such as "server run"."""
     if not isinstance(command, click.Group):
         return {path.strip(): command}
     context, found = click.Context(command), {}
@@ -37,6 +40,7 @@ def leaves(command=app, path=""):
 
 
 def shown_defaults(command):
+    """Returns the text of each option's default, as the help shows it."""
     context = click.Context(command)
     records = ((one, one.get_help_record(context)) for one in command.params)
     return {
@@ -47,6 +51,7 @@ def shown_defaults(command):
 
 
 def settings_of(line):
+    """Returns the settings that a command line would use."""
     outcome = CliRunner().invoke(app, [*line.split(), "--show-config", "-o", "json"])
     assert outcome.exit_code == 0, outcome.output
     found = {one["name"]: one["value"] for one in json.loads(outcome.stdout)}

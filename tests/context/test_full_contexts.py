@@ -1,4 +1,8 @@
-"""A context that has no room says so, and large input causes little work."""
+"""A context that has no room says so, and large input causes little work.
+
+`context/lineage.py` explains the text form. In the examples, `m=!a` lists the marker `a`, `u=+`
+says that markers were cut off, and `u=*` that writes of any service may be missing.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 `scripts/test --slow` installs the agents and uWSGI apart from the other packages. They stay out of
 this process, because ddtrace would load as a plugin of pytest.
+
+A *cell* of the matrix is one server with one agent, with or without a cluster. `matrix/` has the
+application.
 """
 
 from __future__ import annotations
@@ -63,6 +66,8 @@ DATADOG_FEATURES = (
 
 
 class Discard(BaseHTTPRequestHandler):
+    """Accepts whatever the agents report, and drops it."""
+
     def do_POST(self):
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         with suppress(ConnectionError):
@@ -117,11 +122,14 @@ def stores(tmp_path_factory, redis_server):
 
 
 class Stores:
+    """Clients of the three Redis servers. `notes` carries the tasks and the test's signals."""
+
     def __init__(self, ports, primary, replica, notes, nowhere):
         self.ports, self.primary, self.replica, self.notes = ports, primary, replica, notes
         self._nowhere = nowhere
 
     def pause(self):
+        """Lets the replica catch up, and then stops its replication."""
         self.resume()
         self.primary.set("now", now := uuid.uuid4().bytes)
         until_sync(lambda: self.replica.get("now") == now)
@@ -131,11 +139,14 @@ class Stores:
         self.replica.replicaof(HOST, self.ports[0])
 
     def replica_commands(self):
+        """Returns how many commands the replica has run. A waiting read makes that number grow."""
         counts = self.replica.info("commandstats")
         return sum(one["calls"] for name, one in counts.items() if name != "cmdstat_info")
 
 
 class Application:
+    """Calls the application, over HTTP or, with `has_tasks`, through Celery."""
+
     def __init__(self, stores, port, queue, *, has_tasks):
         self.stores, self._port, self._queue, self.has_tasks = stores, port, queue, has_tasks
         self.process = None
@@ -159,10 +170,11 @@ class Application:
 
 
 def command_of(cell):
+    """Returns the command that starts a cell's server behind the launchers, in their order."""
     ours, server = [sys.executable, "-m", "rendezvous_raft", "run"], cell.server.command.split()
-    theirs = (
-        [] if server[0] == "uwsgi" and cell.agent == "Datadog" else LAUNCHERS.get(cell.agent, [])
-    )
+    theirs = LAUNCHERS.get(cell.agent, [])
+    if server[0] == "uwsgi" and cell.agent == "Datadog":
+        theirs = []
     if cell.agent == "Sentry" and not cell.is_ours_first:
         return server  # The application imports Rendezvous after it has started Sentry.
     return [*ours, *theirs, *server] if cell.is_ours_first else [*theirs, *ours, *server]
@@ -170,10 +182,10 @@ def command_of(cell):
 
 @pytest.fixture
 def application(cell, request, tmp_path, stores, quiet_environment):
+    """Starts the server of a cell, and prints its log at the end."""
     has_agent = cell.agent != "no agent"
-    if (has_agent and not AGENTS_DIRECTORY.exists()) or not shutil.which(
-        cell.server.command.split()[0], path=quiet_environment["PATH"]
-    ):
+    has_server = shutil.which(cell.server.command.split()[0], path=quiet_environment["PATH"])
+    if not has_server or (has_agent and not AGENTS_DIRECTORY.exists()):
         pytest.skip("the group `agents` is not installed; `scripts/test --slow` installs it")
     servers = [f"{HOST}:{port}" for port in stores.ports[:2]]
     rules = RULES.format(standalone=str(not cell.has_cluster).lower(), servers=servers)
@@ -218,7 +230,7 @@ def application(cell, request, tmp_path, stores, quiet_environment):
 
 
 def answer_after_wait(application, action, is_waiting, release):
-    """Returns the answer of a call during whose wait the same server has answered another."""
+    """Returns the answer of a call that has to wait. The server must answer a ping meanwhile."""
     with ThreadPoolExecutor(1) as pool:
         answer = pool.submit(application.call, action, f"store-{uuid.uuid4().hex}")
         try:
@@ -231,6 +243,7 @@ def answer_after_wait(application, action, is_waiting, release):
 
 
 def check_responses(application, cell):
+    """Checks that a streamed response is not buffered, and that a file arrives whole."""
     with application.open("stream", key := uuid.uuid4().hex) as response:
         assert response.readline() == b"first\n"
         application.stores.notes.rpush(key, "go on")

@@ -1,4 +1,7 @@
-"""Replicas in the test's process around real applications, and a client that changes no byte."""
+"""Runs the members of `rendezvous replicate` in the test's process, around real applications.
+
+The client here speaks HTTP over a plain socket, so that no library changes a byte.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +37,7 @@ class Reply:
 
 
 async def send(address, message):
+    """Sends the bytes of one request on a new connection, and returns the reply."""
     address = Address.parse(address)
     reader, writer = await asyncio.open_connection(address.host, address.port)
     with contextlib.closing(writer):
@@ -52,6 +56,8 @@ async def call(address, line, body=b"", **headers):
 
 
 class Replica:
+    """One member, together with the application that it starts with `command`."""
+
     def __init__(self, config, command):
         self.config, self.command, self.server = config, command, None
         self.address = config.listen_address
@@ -80,6 +86,7 @@ class Replica:
         return next(float(n) for found, _, n in lines if found == f"rendezvous_replicate_{name}")
 
     def fault(self, text):
+        """Makes the application misbehave. `plain_app.py` has the possible texts."""
         (self.config.directory.parent / "fault").write_text(text)
 
     @property
@@ -92,15 +99,18 @@ class Replica:
 
     @property
     def lines(self):
+        """The lines that the application has stored."""
         file = self.config.app_dir / "lines"
         return file.read_bytes().splitlines() if file.exists() else []
 
     async def serves(self):
+        """Blocks until the replica reports no problem with its application."""
         await until(lambda: not self.problem)
 
 
 @contextlib.asynccontextmanager
 async def running(directory, count=3, command=APP, **settings):
+    """Starts a cluster of replicas, and yields them once all their applications serve."""
     async with contextlib.AsyncExitStack() as stack:
 
         def free():

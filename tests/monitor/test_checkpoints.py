@@ -16,8 +16,11 @@ from rendezvous_raft.monitor.settings import WatchConfig
 
 
 class Primary:
+    """A datastore that takes 0.1 s for a marker. Its next `faults` writes fail."""
+
     def __init__(self):
-        self.begun, self.stored, self.faults, self.is_replica = [], set(), 0, False
+        self.begun, self.stored = [], set()
+        self.faults, self.is_replica = 0, False
 
     async def check_role(self):
         if self.is_replica:
@@ -40,6 +43,7 @@ class Primary:
 
 @asynccontextmanager
 async def running():
+    """Yields the checkpoints and their two datastores. No marker may remain afterwards."""
     primary, replica = Primary(), FakeProbe()
     checkpoints = Checkpoints(primary, replica)
     task = asyncio.create_task(checkpoints.run())

@@ -1,4 +1,7 @@
-"""Which runs of a data directory a member welcomes."""
+"""A member refuses the handshake of a peer that runs on an outdated copy of its data directory.
+
+Each data directory has a number, and each start of a process raises the counter of its epoch.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +52,7 @@ def gatekeeper_of(bench: RaftBench, store: DurableLog) -> Gatekeeper:
 
 
 def handshake(name: str, number: int, counter: int) -> Handshake:
+    """Returns a peer's handshake, with the number of its directory and its epoch's counter."""
     return Handshake(name, f"{name}:1", Birth(number, may_bootstrap=False), epoch=Epoch(counter, 7))
 
 
@@ -92,10 +96,8 @@ def test_only_a_leader_is_welcome_while_its_earlier_directory_seems_connected(
 ) -> None:
     bench = RaftBench("n1", "n2", "n3")
     bench.elect("n3")
-    gatekeeper, caller = (
-        gatekeeper_of(bench, store),
-        replace(handshake("n2", NEW_DIRECTORY, 1), receiver_directory=1),
-    )
+    gatekeeper = gatekeeper_of(bench, store)
+    caller = replace(handshake("n2", NEW_DIRECTORY, 1), receiver_directory=1)
     with pytest.raises(FrameError, match="another data directory is in use for n2"):
         gatekeeper.check_caller(caller)
     assert gatekeeper.check_caller(replace(caller, leader_term=2)) is not None

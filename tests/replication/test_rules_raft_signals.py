@@ -1,4 +1,9 @@
-"""What the rules tell their engine and their peers, beside the entries themselves."""
+"""What the Raft rules tell their engine and their peers, apart from the log entries.
+
+The rules call `wake` when the engine has work, and show what they wait for in flags such as
+`awaits_disk`. The tests hand single messages to a member, and look at those signals and at the
+messages that the member sends (`bench.take`).
+"""
 
 from __future__ import annotations
 
@@ -19,6 +24,7 @@ REPLY = {
     "match": 0,
     "hint": 0,
 }
+"""A follower's successful reply that confirms no entry. The tests change single fields."""
 COMMIT = {"type": "commit", "term": 1, "commit": 2}
 
 
@@ -89,7 +95,7 @@ def test_a_reply_after_the_majority_is_news_only_for_a_change_of_members(bench, 
     raft.receive("b", REPLY | {"match": 3})
     assert [raft.advance_commit(), raft.advance_commit()] == [True, False]
     bench["a"].wake, raft.has_member_news = lambda: woken.append(True), has_member_news
-    for _ in "12":
+    for _ in range(2):
         raft.receive("c", REPLY | {"match": 3})
     assert len(woken) == has_member_news
 
@@ -143,9 +149,8 @@ def test_a_follower_learns_that_it_is_unheard_or_late(bench, silent_s, is_late, 
     progress.heard_s, progress.delay.is_late, progress.match_index = 1 - silent_s, is_late, match
     append, reply = heartbeat(bench)
     assert (lag.is_unheard, lag.receives_late) == expected
-    assert (raft.silent_s("b"), raft.is_reachable("b")) == (
-        (0.625, False) if expected[0] else (None, True)
-    )
+    assert raft.silent_s("b") == (0.625 if lag.is_unheard else None)
+    assert raft.is_reachable("b") == (not lag.is_unheard)
     assert bench["b"].raft.silent_s("a") is None
     assert (append["match_term"], "lineage" in append) == (int(match == 2), False)
     assert reply == REPLY | {"round": 2, "prev_index": 2, "match": 2, "pairs": True}
@@ -198,11 +203,8 @@ def test_requests_for_the_leader_need_an_open_link_with_room(bench):
         raft, bench[name].links.full = bench[name].raft, is_full
         bench[raft.name].clients.ask_to_hurry()
         assert "".join(one.receiver for one in bench.take("hurry")) == hurried
-        assert (
-            bench[raft.name].clients.report_parked(["r"])
-            == bench[raft.name].clients.forward(1, b"x")
-            == is_sent
-        )
+        assert bench[name].clients.report_parked(["r"]) == is_sent
+        assert bench[name].clients.forward(1, b"x") == is_sent
         assert raft.request_read(1) == (name == "b")
 
 
@@ -243,21 +245,15 @@ def test_what_a_peer_has_said_ends_with_its_connection(bench):
     bench["b"].raft.knows_identities("a")
     bench["b"].raft.send_presence("a", addresses, 4)
     raft.receive("b", bench.take("presence")[0].message)
-    assert (raft.directory.addresses["b"], bench["a"].epochs["b"], raft.has_member_news) == (
-        addresses,
-        4,
-        True,
-    )
+    assert raft.directory.addresses["b"] == addresses
+    assert bench["a"].epochs["b"] == 4
+    assert raft.has_member_news
     assert raft.directory.hears_admitted(named)
     assert not raft.directory.hears_admitted(replace(named, incarnation=9))
     raft.peer_lost("b")
-    assert not any(
-        [
-            raft.directory.hears_admitted(named),
-            raft.directory.reads_identities("b"),
-            "b" in raft.directory.addresses,
-        ]
-    )
+    assert not raft.directory.hears_admitted(named)
+    assert not raft.directory.reads_identities("b")
+    assert "b" not in raft.directory.addresses
     assert (raft.command_version(), "b" in raft.directory.births) == (1, True)
     for is_news in True, False:
         raft.has_member_news = False

@@ -1,4 +1,9 @@
-"""When a member acts by itself: each timer just before it runs out, and just after."""
+"""When a member acts by itself: each timer just before it runs out, and just after.
+
+The clock begins at second 100, and member a leads. A heartbeat takes 1 s, and a step of an election
+3 s. Election timeouts lie between 10 s and 20 s: a follower waits 10.5 s for its leader, and a
+member without a leader waits 15 s. `sent` lists the kind and the receiver of each new message.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +15,7 @@ from rendezvous_raft.types import Standing
 
 ENTRY = (COMMANDS + b"x", 1)
 ASKS = ["pre_vote a", "pre_vote c"]
+"""The messages with which member b begins an election."""
 
 
 @pytest.fixture
@@ -18,12 +24,13 @@ def bench():
 
 
 def tick(bench, name, at_s):
-    """Returns when the member wants its next tick."""
+    """Sets the clock and runs a member's timers. Returns when the member wants its next tick."""
     bench.clock.now_s = at_s
     return bench[name].raft.tick()
 
 
 def live_until(bench, end_s):
+    """Lets the cluster run and deliver its messages until a time."""
     while bench.clock.now_s < end_s:
         bench.advance(min(2, end_s - bench.clock.now_s))
         bench.settle()

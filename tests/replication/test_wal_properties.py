@@ -1,4 +1,8 @@
-"""Any sequence of mutations, deaths and restarts, against a list that remembers everything."""
+"""The durable log keeps what it has promised, after any sequence of writes, crashes and restarts.
+
+Each class here is one step of such a sequence. A `Life` is one run of a process with its files. It
+keeps a model of all that was written, and `Life.open` compares the recovered log with that model.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ class Append:
 
 @dataclass(frozen=True)
 class Conflict:
-    """A new leader's entries take the place of some that were not committed."""
+    """A new leader replaces up to `back` entries that were not committed."""
 
     back: int
 
@@ -61,6 +65,8 @@ class Sync:
 
 @dataclass(frozen=True)
 class Snapshot:
+    """The member takes a snapshot, `behind` entries before the end of its log."""
+
     behind: int
 
     async def do(self, life: Life) -> Life:
@@ -72,6 +78,8 @@ class Snapshot:
 
 @dataclass(frozen=True)
 class Install:
+    """The member installs a leader's snapshot, `ahead` entries after its own."""
+
     ahead: int
 
     async def do(self, life: Life) -> Life:
@@ -97,7 +105,7 @@ class Kill:
 class PowerLoss:
     seed: int
     turns: int
-    """That pass before."""
+    """The iterations of the event loop that pass before the power fails."""
 
     async def do(self, life: Life) -> Life:
         for _ in range(self.turns):
@@ -107,7 +115,7 @@ class PowerLoss:
 
 @dataclass(frozen=True)
 class SyncFails:
-    """The process ends; the kernel believes that the pages are clean."""
+    """A sync fails, and the process ends. The kernel then believes that the pages are clean."""
 
     async def do(self, life: Life) -> Life:
         life.files.failing = lambda call: errno.EIO if call.startswith("fdatasync") else None
@@ -117,8 +125,9 @@ class SyncFails:
 
 
 async def reopened(life: Life, files: MemoryFiles) -> Life:
+    """Starts the next life on these files, which checks what it recovers."""
     after = life.next_life(files)
-    await settle()  # the life before comes to its end, but nobody hears of it
+    await settle()  # The tasks of the previous life end, without touching the new files.
     after.open()
     event("something was cut" if after.recovered.cut else "nothing was cut")
     return after

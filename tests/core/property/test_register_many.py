@@ -1,4 +1,8 @@
-"""`RegisterMany` does what its parts do one after the other, on the quick path and the slow one."""
+"""`RegisterMany` does what its parts do one after the other, on the quick path and the slow one.
+
+Two state machines get the same history. `together` applies each `RegisterMany`, and `apart` applies
+its parts as single commands. Their results, events and states must be equal.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,11 @@ FOREIGN = request_id_in("s2", ulid(AT_MS))
 
 
 def draw_registrations(rng, step):
-    """Half of the commands have only new branches without parents, as most in a real log."""
+    """Returns the parts of one random command.
+
+    Half of the commands have only new branches without parents, as most commands in a real log do.
+    The others reuse ids, so that some parts are refused.
+    """
     is_plain, registrations = rng.random() < 0.5, []
     for place in range(rng.randint(1, 4)):
         known = (*REQUESTS, FOREIGN, f"r{step}.0", f"r{step - 1}.0")
@@ -57,18 +65,20 @@ def merged(registrations, command_id=b"c", caller="", bytes_max=2**20):
 
 
 def found_by_look_up(branch_id, step):
+    """Yields the commands with which a monitor finds a branch before its registration."""
     yield c.AnnounceNames(b"announce", (("late", "eu"), ("late", "us")))
     yield c.LookUpBranches(b"look", (c.WantedBranch(branch_id, "chosen", "late"),), AT_MS)
     yield c.CloseBranches(b"found%d" % step, (c.Close(branch_id, "eu"),), AT_MS)
 
 
 def reloaded(machine):
+    """Returns the machine after a round trip through a snapshot."""
     rows = [msgpack.unpackb(msgpack.packb(row)) for row in snapshot.rows(machine.state)]
     return snapshot.load(rows, machine.limits)
 
 
 def content(machine):
-    """Returns the rows of the digest, but for the results: the parts have one each."""
+    """Returns the state without the remembered results, of which `apart` has one for each part."""
     capture = snapshot.Capture(machine)
     rows = [row for row in capture.content() if row[0] != "result"]
     capture.close()
@@ -76,6 +86,7 @@ def content(machine):
 
 
 def compare(together, apart, command, seen):
+    """Applies a command to both machines, and compares them. `seen` counts the outcomes."""
     applied = together.apply(decode_command(encode_command(command)))
     unusual, events = dict(applied.result.unusual), []
     for place, part in enumerate(parts(command)):
@@ -96,20 +107,22 @@ def compare(together, apart, command, seen):
 
 
 def run(seed, seen):
+    """Runs one random history. The seed also chooses the limits, the version and the sharding."""
     rng = random.Random(seed)
+    has_past = seed % 5 > 0
     machines = [StateMachine(SMALL if seed % 3 == 0 else None) for _ in range(2)]
     for machine in machines:
-        for command in BEGIN[: 1 + (seed % 5 > 0)]:
+        for command in BEGIN if has_past else BEGIN[:1]:
             machine.apply(command)
         if seed % 4 == 0:
             machine.state.sharding = Sharding(sealed_at=int(seed % 16 == 0))
     together, apart = machines
     for step in range(12):
         for number in range(3):
-            other = draw_command(rng, b"o%d.%d" % (step, number), is_upgraded=seed % 5 > 0)
+            other = draw_command(rng, b"o%d.%d" % (step, number), is_upgraded=has_past)
             assert together.apply(other) == apart.apply(other)
         command = merged(draw_registrations(rng, step), b"m%d" % step, rng.choice(("", "api")))
-        if seed % 5 and rng.random() < 0.15:
+        if has_past and rng.random() < 0.15:
             for other in found_by_look_up(rng.choice(command.branch_ids), step):
                 assert together.apply(other) == apart.apply(other)
         if rng.random() < 0.3:
@@ -119,7 +132,7 @@ def run(seed, seen):
         if rng.random() < 0.15:
             digest, together = snapshot.digest(together.state), reloaded(together)
             assert snapshot.digest(together.state) == digest
-        if rng.random() < 0.3:
+        if rng.random() < 0.3:  # A repeated command gets its first result, and changes nothing.
             revision = apart.apply(c.Barrier(b"again")).revision
             assert together.apply(command) == Applied(revision, applied.result)
         assert content(together) == content(apart)

@@ -1,11 +1,11 @@
-"""A program: three members live through everything while nobody may unpickle. Prints what it saw.
+"""A program that runs three members, and prints each attempt to turn bytes into code.
 
     audited_cluster.py DIRECTORY [plant]
 
-An audit hook cannot be taken back, so that this must be a process of its own. `pickle.find_class`
-is raised when a pickle names something to call; `marshal.loads` also by every import, and there
-it does not count. Pickles that name nothing raise no event: for them the functions themselves are
-watched. `plant` commits one of each, to show that they are seen.
+It needs a process of its own, because an audit hook cannot be removed. Python raises the event
+`pickle.find_class` when a pickle names something to call. It raises `marshal.loads` also for each
+import, and those events do not count. A pickle that names nothing raises no event, so the program
+also wraps pickle's functions. `plant` makes one attempt of each kind, to show that all are seen.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ import sys
 
 SEEN: list[str] = []
 IMPORTING = "<frozen importlib._bootstrap_external>"
-OF_STARTED = False
-"""Whether the members run: what modules do while they are imported comes from no socket."""
+HAS_STARTED = False
+"""Whether the members run. Before that, no bytes can have come from a socket."""
 
 
 def audit(event: str, _arguments: tuple[object, ...]) -> None:
-    if not OF_STARTED or event not in {"pickle.find_class", "marshal.loads", "marshal.load"}:
+    if not HAS_STARTED or event not in {"pickle.find_class", "marshal.loads", "marshal.load"}:
         return
     caller = sys._getframe(1)
     if event == "pickle.find_class" or caller.f_code.co_filename != IMPORTING:
@@ -40,7 +40,7 @@ from typing import Any  # noqa: E402
 
 def watched(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
     def watch(*arguments: Any, **named: Any) -> Any:
-        if OF_STARTED:
+        if HAS_STARTED:
             SEEN.append(f"{name} is called")
         return function(*arguments, **named)
 
@@ -65,6 +65,7 @@ IDS = RandomIds()
 
 
 async def fill(engine: Replicator, prefix: str, count: int = 200) -> None:
+    """Registers `count` branches at once."""
     calls = []
     for number in range(count):
         new = NewBranch(BranchId(f"{prefix}{number}"), Service("post"))
@@ -74,7 +75,7 @@ async def fill(engine: Replicator, prefix: str, count: int = 200) -> None:
 
 
 async def live(cluster: RaftCluster) -> dict[str, object]:
-    """Traffic on every member, a snapshot, its arrival at one that lagged, restarts of all."""
+    """Writes on every member, sends a snapshot to one that lags, and restarts all members."""
     for engine in cluster.engines.values():
         await fill(engine, str(engine.status().name))
         await engine.read_barrier(deadline_s=soon_s())
@@ -109,16 +110,16 @@ async def live(cluster: RaftCluster) -> dict[str, object]:
 
 
 def plant() -> None:
-    pickle.loads(pickle.dumps(CLOCK.__class__))  # noqa: S301 (that it is seen is the point)
+    pickle.loads(pickle.dumps(CLOCK.__class__))  # noqa: S301 (the audit must see it)
     pickle.loads(pickle.dumps([1]))  # noqa: S301
     marshal.loads(marshal.dumps([1]))  # noqa: S302
 
 
 async def main() -> None:
-    global OF_STARTED  # noqa: PLW0603 (the hook must know, and cannot be told otherwise)
+    global HAS_STARTED  # noqa: PLW0603 (the hook takes no arguments)
     policy = SnapshotPolicy(entries_kept=0, chunk_bytes=4_096)
     async with raft_cluster(Path(sys.argv[1]), tls=True, snapshots=policy) as cluster:
-        OF_STARTED = True
+        HAS_STARTED = True
         found = await live(cluster)
         if "plant" in sys.argv:
             plant()

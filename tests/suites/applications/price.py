@@ -44,6 +44,7 @@ def positive(text):
 
 
 async def measure(crowd, postgres, options):
+    """Runs the selected parts, and prints one line of costs for each situation."""
     load = {"edits": options.edits, "pause_s": PAUSE_S, "padding_bytes": PADDING_BYTES}
     alone = await crowd.without_replica(**load)
 

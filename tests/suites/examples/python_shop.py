@@ -20,7 +20,9 @@ def item(request, name):
     query = "INSERT INTO items VALUES (%s)" if is_write else "SELECT id FROM items WHERE id = %s"
     with connections["default" if is_write else "replica"].cursor() as cursor:
         cursor.execute(query, [name])
-        status = 201 if is_write else 200 if cursor.fetchall() else 404
+        status = 201
+        if not is_write:
+            status = 200 if cursor.fetchall() else 404
     return HttpResponse(request.headers.get("rendezvous-context", ""), status=status)
 
 

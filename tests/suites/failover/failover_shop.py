@@ -2,6 +2,15 @@
 
 For each visit, it prints `waiting` if a read pauses, and then the result as JSON. Its arguments are
 a library, and the URLs of the primary and the replica or the ports of the Sentinels.
+
+| path | effect |
+|---|---|
+| `/add/N`, `/has/N` | writes order N to the primary, or looks for it on the replica |
+| `/fresh/N`, `/plain/N` | looks for it in a `fresh()` block, or without Rendezvous |
+| `/stranger/N` | writes it without Rendezvous, as another application would |
+| `/script/N` | looks for it outside of a request |
+| `/reconnect/N` | closes the connections for reads |
+| `/new-browser/N` | drops the browser's cookies |
 """
 # ruff: noqa: T201 - the test reads its output
 
@@ -59,6 +68,7 @@ class RedisOrders:
         self.runner = asyncio.Runner()
 
     def _finish(self, result):
+        """Returns the result of a call of the blocking or the asyncio client."""
         if asyncio.iscoroutine(result):
             return self.runner.run(result, context=contextvars.copy_context())
         return result
@@ -75,6 +85,8 @@ class RedisOrders:
 
 
 def announced(sleep):
+    """Returns a `sleep` that first prints `waiting`, unless a background thread calls it."""
+
     def pause(seconds):
         if threading.current_thread() is threading.main_thread():
             print("waiting", flush=True)

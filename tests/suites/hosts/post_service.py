@@ -26,6 +26,10 @@ def report(*words):
 
 
 def write_and_read(client, stopped):
+    """Reports each post as `acknowledged`, and its read as `fresh`, `stale` or `timeout`.
+
+    `late` says that the replica lacked the post before the wait, so that the wait mattered.
+    """
     # No monitor closes the region us, so no request expires before the test looks for it.
     posts = RedisShim(client, Redis(sys.argv[1]), "post-storage", regions=["eu", "us"])
     replica = Redis(sys.argv[2])

@@ -32,7 +32,7 @@ async def kill_leader(cluster):
 
 
 async def write(client, request_id):
-    """Returns the context of a message."""
+    """Registers a branch, and returns the context that a message would then carry."""
     with use_context(RendezvousContext(request_id)) as session:
         await client.register_branch("shop", regions=["us"], locator=bytes(300))
         return session.context
@@ -50,6 +50,7 @@ async def test_no_request_is_lost_and_no_call_fails(tmp_path, monkeypatch):
         while len(contexts) < REQUESTS:
             writes = (write(client, request_id_in("s2", ids.request_id())) for _ in range(250))
             contexts += await asyncio.gather(*writes)
+        # Before the second part of the hand-over, begin one more write, and kill both leaders.
         call, parts, late = AsyncClient._call, [], []
 
         async def call_or_kill(self, one):

@@ -155,15 +155,12 @@ class Judge:
                 or scope.region not in model.branches[name][1].regions
             ]
             missing = answers.unproven(model, wait)
-            has_reason = (
-                any(not answers.may_be_early(model, scope, name, closing) for name in missing)
-                or still_open
-                or (
-                    is_patient
-                    and request not in model.expired
-                    and not (is_known and model.knows(request, scope))
-                )
+            lacks_required_branch = any(
+                not answers.may_be_early(model, scope, name, closing) for name in missing
             )
+            was_scope_used = is_known and model.knows(request, scope)
+            awaits_first_use = is_patient and request not in model.expired and not was_scope_used
+            has_reason = lacks_required_branch or still_open or awaits_first_use
             check(
                 "no wake-up is lost",
                 not answers.must_fail(model, request) and bool(has_reason),
