@@ -258,7 +258,7 @@ class Session:
     @property
     def earlier(self) -> EarlierRequests | None:
         """The requests that this one follows. They are not part of its context."""
-        return self._progress.earlier  # type: ignore[no-any-return]  # `progress.py` lacks the class
+        return self._progress.earlier  # type: ignore[no-any-return]  # `Progress` has it as Any
 
     def follow(self, sessions: Iterable[Session], *, patience_s: float | None = None) -> None:
         """Sets the requests that this one follows. See `EarlierRequests`."""
