@@ -10,7 +10,7 @@ application's cursor in a `FallbackCursor`, which returns the fetched rows.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -92,7 +92,10 @@ def fetch(primary: Link, cursor: Any, like: Any, execute: Callable[[Any], Any]) 
     for name in _OPTIONS:
         # A bound method belongs to the application's cursor or connection, and is not copied.
         if (value := getattr(like, name, None)) is not None and not hasattr(value, "__self__"):
-            setattr(cursor, name, value)
+            # SQLAlchemy 2.0 wraps psycopg's async cursor in a class that only lets options be read.
+            # The application's cursor has the same class, so nobody has set them there either.
+            with suppress(AttributeError):
+                setattr(cursor, name, value)
     with closing(cursor):
         try:
             returned = execute(cursor)
