@@ -143,7 +143,7 @@ def _report_loss(server: str, branch_id: str, error: BaseException | str) -> Non
     Only the first such marker for each server and kind of error is logged.
     """
     count_dropped("marker", 1)
-    if once.is_first(MARKER_LOST, server, type(error), hourly=True):
+    if once.is_first(MARKER_LOST, server, type(error).__name__, hourly=True):
         _log.error(MARKER_LOST, branch_id, error)
 
 

@@ -50,7 +50,7 @@ class ReadLimits:
         """Whether the read fails open, by its rule or because all reads of its request do."""
         self.began_s: float = clock.monotonic()
         budget = self._shared.budget
-        self._end_s = budget.end_s(session, math.inf, self.began_s, proceeds=self.proceeds)
+        self._end_s: float = budget.end_s(session, math.inf, self.began_s, proceeds=self.proceeds)
         """When the read must stop waiting, so that its caller gets an answer in time."""
 
     def is_cookie(self, required: RequiredWrites) -> bool:

@@ -347,10 +347,10 @@ class ReadWait:
                 blocked[required] = {one: lacking[one] for one in blockers}
             else:
                 self._note_unclear_server(required, lacking)
-        for required, lacking in list(blocked.items()):
+        for required in list(blocked):
             if _grace_s(required) > 0 and self._checks.failure is None:
                 continue
-            if not await self._keeps_waiting(required, lacking):
+            if not await self._keeps_waiting(required, blocked[required]):
                 del blocked[required]
         return blocked
 
