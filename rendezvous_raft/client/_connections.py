@@ -25,10 +25,9 @@ from google.protobuf.message import Message
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client._errors import FailedCall
 from rendezvous_raft.client._messages import EXECUTE_PATH, AnswerT, Method, ResultT
-from rendezvous_raft.client._pipeline import Pipeline, StreamCall, timer
-from rendezvous_raft.client.background import Scheduler
+from rendezvous_raft.client._pipeline import Pipeline, StreamCall
 from rendezvous_raft.errors import Unavailable
-from rendezvous_raft.system import clock, start_daemon
+from rendezvous_raft.system import clock, process
 
 if TYPE_CHECKING:
     from rendezvous_raft.client._calls import Routes
@@ -52,7 +51,7 @@ FILES_CHECK_S = 1.0
 
 _TIME_S_MIN = 86_400.0
 
-_file_checks = Scheduler("rendezvous-tls")
+_file_checks = process.Scheduler("tls")
 """Not the timer: a file system that hangs must not keep calls from timing out."""
 
 _PLAIN_CHANNEL = "grpc._channel"
@@ -157,7 +156,7 @@ class Connection:
         # Closing waits for gRPC's threads, and this may be one of them: the garbage collector ends
         # an abandoned stream in any thread.
         with suppress(RuntimeError):  # the process is about to exit
-            start_daemon(threading.Thread(target=self.channel.close))
+            process.start_thread("close", self.channel.close)
 
     @contextmanager
     def while_current(self, stream: StreamCall[Message]) -> Generator[None]:
@@ -337,7 +336,7 @@ class Connections:
             return
         if any(one.pipeline for one in tuple(self._newest.values())):
             with suppress(RuntimeError):  # no thread can start, so there is no stream
-                timer.call_soon(self.renew)
+                process.timer.call_soon(self.renew)
         else:  # gRPC closes a channel to which nothing refers
             self._newest.clear()
             self.open.clear()

@@ -12,6 +12,10 @@ A blocking call would occupy a thread of that pool for as long as it waits. It w
 memory that the thread still uses, if a timeout of the application ended its greenlet. So calls are
 futures here, for which gRPC waits with one thread for each channel.
 
+The switches of that mechanism are private, and users must be able to install grpcio's security
+updates. So a test call first proves that the switches work. If they do not, this module calls
+`init_gevent` after all. Without gevent, calls then block. One warning says what is lost.
+
 The process may be patched before or after the import of this package, so nothing here is decided at
 import. For the same reason, the SDK looks up `time.sleep` and `queue.SimpleQueue` at each use.
 """
@@ -27,12 +31,11 @@ from contextlib import suppress
 from functools import cache
 from importlib import import_module
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import grpc
 
-from rendezvous_raft.client.background import are_threads_patched
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import Logger, clock, process
 
 LIBRARIES = ("gevent", "eventlet")
 POLL_S_MIN = 0.001
@@ -43,34 +46,50 @@ WAKE_S_MAX = 0.1
 GEVENT_THREADS = 64
 """What gevent's pool may grow by. Its ten threads also resolve the names of the application."""
 
+UNKNOWN_VERSION = (
+    "Rendezvous does not know the internals of grpcio %s or of this version of %s (%r). %s. Upgrade"
+    " Rendezvous, or install earlier versions"
+)
+CHILD_MAY_HANG = "A process that is forked after a call to the cluster may hang at its exit"
+CALLS_BLOCK = "Each call to the cluster blocks all greenlets until it ends"
+
 ResultT = TypeVar("ResultT")
+_log = Logger("rendezvous_raft.client")
 
 
 def is_patched() -> bool:
     """Returns whether gevent or eventlet has patched the process."""
-    return are_threads_patched() or _library_of(time.sleep) in LIBRARIES
+    return process.are_threads_green() or _library_of(time.sleep) in LIBRARIES
 
 
-def prepare_grpc() -> None:
-    """Lets gRPC wait in real threads. Call it before a patched process opens a channel."""
-    if (library := _library_of(threading.get_ident)) in LIBRARIES:  # or gRPC has real threads
-        _hand_waits_over(library)
+def prepare_grpc() -> bool:
+    """Lets gRPC wait in real threads. Call it before a patched process opens a channel.
+
+    Returns False if gRPC has to wait in the greenlet of each call.
+    """
+    library = _library_of(threading.get_ident)
+    return library not in LIBRARIES or _set_up(library)  # Unpatched threads are real already.
 
 
-def wait_for(call: grpc.Future[ResultT]) -> ResultT:
-    """Returns the answer of a unary call. Cancels the call if the greenlet is killed.
+def call(stub: Any, request: object, timeout_s: float) -> tuple[Any, object]:
+    """Makes a unary call, and returns its answer and the ended call, as `with_call` does.
+
+    Cancels the call if the greenlet is killed.
 
     Raises:
         grpc.RpcError: The call failed.
     """
+    if not prepare_grpc():
+        return cast("tuple[Any, object]", stub.with_call(request, timeout=timeout_s))
+    future = stub.future(request, timeout=timeout_s)
     try:
         pause_s = POLL_S_MIN
-        while not (are_threads_patched() or call.done()):
+        while not (process.are_threads_green() or future.done()):
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, POLL_S_MAX)
-        return call.result()
+        return future.result(), future
     except BaseException:
-        call.cancel()
+        future.cancel()
         raise
 
 
@@ -86,17 +105,69 @@ def _library_of(function: Callable[..., object]) -> str:
 
 
 @cache
-def _hand_waits_over(library: str) -> None:
+def _set_up(library: str) -> bool:
+    """Hands gRPC's waits to real threads, and returns whether that works. Warns of any loss."""
+    try:
+        _hand_waits_over(_EventletPool() if library == "eventlet" else _GeventPool())
+    except Exception as error:  # noqa: BLE001 - an unknown version can fail in any way
+        works = library == "gevent" and _init_gevent()
+        loss = CHILD_MAY_HANG if works else CALLS_BLOCK
+        _log.warning(UNKNOWN_VERSION, grpc.__version__, library, error, loss)
+        return works
+    return True
+
+
+def _init_gevent() -> bool:
+    try:
+        import_module("grpc.experimental.gevent").init_gevent()
+    except Exception:  # noqa: BLE001 - the caller warns
+        return False
+    return True
+
+
+def _hand_waits_over(pool: object) -> None:
+    """Sets grpcio's private switches. Raises, and leaves them off, unless they prove to work."""
     core: Any = import_module("grpc._cython.cygrpc")
-    if library == "eventlet":
-        pool: Any = _EventletPool()
-    else:
-        pool = sys.modules["gevent"].get_hub().threadpool
-        pool.maxsize += GEVENT_THREADS
-    if not core.g_gevent_activated:  # or the application has called `init_gevent`
-        core.g_gevent_threadpool = pool
-        core.g_gevent_pool = SimpleNamespace(spawn=lambda _serve_callbacks: None)
-        core.g_gevent_activated = True
+    if core.g_gevent_activated:  # The application has called `init_gevent`.
+        return
+    before = core.g_gevent_threadpool, core.g_gevent_pool
+    waits: list[object] = []
+
+    def note_wait(function: Callable[..., object], arguments: Sequence[object]) -> object:
+        waits.append(function)
+        return function(*arguments)
+
+    core.g_gevent_threadpool = SimpleNamespace(apply=note_wait)
+    core.g_gevent_pool = SimpleNamespace(spawn=lambda _serve_callbacks: None)
+    core.g_gevent_activated = True
+    try:
+        # A test call shows whether gRPC uses the pool. Without an address, it fails at once.
+        with grpc.insecure_channel("ipv4:") as channel, suppress(grpc.RpcError):
+            stub: Any = channel.unary_unary("/check/Call")
+            stub(b"", timeout=0)
+        if not waits:
+            raise RuntimeError("gRPC ignores its switch for gevent")
+    except BaseException:
+        core.g_gevent_activated = False
+        core.g_gevent_threadpool, core.g_gevent_pool = before
+        raise
+    core.g_gevent_threadpool = pool
+
+
+class _GeventPool:
+    """gevent's own pool of real threads, with room for gRPC's waits."""
+
+    def __init__(self) -> None:
+        self._threads = sys.modules["gevent"].get_hub().threadpool
+        self._threads.maxsize += GEVENT_THREADS
+
+    def apply(self, function: Callable[..., ResultT], arguments: Sequence[object]) -> ResultT:
+        """Calls a function in a real thread, and blocks only the current greenlet."""
+        pid = os.getpid()
+        try:
+            return cast("ResultT", self._threads.apply(function, arguments))
+        finally:
+            process.stop_if_inherited(pid)  # The event that it has waited for is the parent's.
 
 
 class _EventletPool:
@@ -110,10 +181,9 @@ class _EventletPool:
         original = import_module("eventlet.patcher").original
         self._real_threading, self._real_os = original("threading"), original("os")
         self._thread = self._real_threading.get_ident()
-        self._start_real_thread = original("_thread").start_new_thread
         self._trampoline = import_module("eventlet.hubs").trampoline
         self._current_greenlet = import_module("greenlet").getcurrent
-        self._cache = vars(import_module("eventlet.green.threading")).get("__threadlocal")
+        self._cache = vars(import_module("eventlet.green.threading"))["__threadlocal"]
 
     def apply(self, function: Callable[..., ResultT], arguments: Sequence[object]) -> ResultT:
         """Calls a function in a real thread, and blocks only the current greenlet."""
@@ -127,8 +197,7 @@ class _EventletPool:
                     self._trampoline(
                         reader, read=True, timeout=WAKE_S_MAX, timeout_exc=TimeoutError
                     )
-                if os.getpid() != pid:  # This greenlet is a child's copy, and has no thread.
-                    threading.Event().wait()
+                process.stop_if_inherited(pid)  # A child's copy of this greenlet has no thread.
         finally:
             self._real_os.close(reader)
         if isinstance(result := outcome.pop(), BaseException):
@@ -140,7 +209,7 @@ class _EventletPool:
         ends: tuple[int, ...] = ()
         try:
             ends = self._real_os.pipe()
-            self._start_real_thread(self._call, (*work, ends[1]))
+            process.start_thread("grpc", self._call, *work, ends[1], real=True)
         except (OSError, RuntimeError):
             for end in ends:
                 self._real_os.close(end)
@@ -162,9 +231,8 @@ class _EventletPool:
         short-lived thread would never be freed.
         """
         try:
-            if self._cache is not None:
-                known = vars(self._cache).setdefault("active", {})
-                known[id(self._current_greenlet())] = self._real_threading.main_thread()
+            known = vars(self._cache).setdefault("active", {})
+            known[id(self._current_greenlet())] = self._real_threading.main_thread()
             outcome.append(function(*arguments))
         except BaseException as error:  # noqa: BLE001 - the greenlet raises it
             outcome.append(error)

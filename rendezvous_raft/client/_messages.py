@@ -292,7 +292,8 @@ def _plan(kind: type) -> tuple[_Convert, list[tuple[int, _Convert, str]]]:
     """Returns a reader of all fields, and the conversions, with a name if a field is optional."""
     # `SecurityStatus` is imported only when needed, and freezegun replaces the class `datetime`.
     names = {"SecurityStatus": object, "dt": SimpleNamespace(datetime=Timestamp)}
-    hints = get_type_hints(kind, localns=names)
+    # In a destructor at the exit, `get_type_hints` no longer finds the module of a class itself.
+    hints = get_type_hints(kind, localns=vars(results) | names)
     conversions: list[tuple[int, _Convert, str]] = []
     for place, (name, hint) in enumerate(hints.items()):
         is_optional = NoneType in get_args(hint)

@@ -7,41 +7,35 @@ it closes, and the process does so before it exits.
 Registrations are records, which `batches.py` hands to the stream when `thread` calls it. All code
 that blocks runs through `run_in_thread`.
 
-Python 3.12 starts no thread once the process has begun to exit. The work then uses the threads that
-exist, or that of its caller, and makes blocking calls.
+Python 3.12 starts no thread once the process has begun to exit, and no other thread runs beside a
+destructor at the exit. The work then uses the threads that still run, or that of its caller, and
+makes blocking calls.
 """
 
 from __future__ import annotations
 
-import _queue
-import atexit
-import heapq
 import importlib
-import itertools
-import os
-import queue
-import sys
 import threading
 import time
 from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from contextlib import suppress
-from contextvars import Context
-from functools import cache, partial
-from typing import Any, Protocol, TypeAlias
+from functools import partial
+from typing import Any, Protocol
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.context import Session, entered_session
 from rendezvous_raft.context.session import hurry_hooks
 from rendezvous_raft.errors import Overloaded
-from rendezvous_raft.system import Logger, clock, start_daemon
+from rendezvous_raft.system import Logger, clock, process
 
 RUNNING_MAX = 1_000
 """Threads of `run_in_thread`."""
 FINISH_S_MAX = 10.0
-"""How long a client or the process waits for the last calls."""
-BACKLOG_S_MAX = 20.0
-"""How much longer the exit waits for queued branches while their cluster answers."""
+"""How long a client or the process waits for the last calls. The exit may then wait on for queued
+branches, up to `process.EXIT_S_MAX`."""
+END_S_MAX = 1.0
+"""How long a stream may take to end: after its last call, before a fork, and at the exit."""
 SILENCE_S = 1.5
 """`is_down` takes a cluster for down when it has answered nothing for this long."""
 EXIT_SILENCE_S = 4.0
@@ -56,7 +50,6 @@ UNFINISHED = (
     " context of their requests may miss the data"
 )
 
-_Due: TypeAlias = tuple[float, int, Callable[..., object], tuple[object, ...]]
 _log = Logger(__name__)
 
 
@@ -78,118 +71,7 @@ class Backlog(Protocol):
         """Lets the work of a request leave next."""
 
 
-class Scheduler:
-    """A thread that calls functions at given times, one after the other. Thread-safe.
-
-    It stands in for an event loop where an application may have none, and must not meet one.
-    Each process starts its own thread when it first needs one.
-    """
-
-    def __init__(self, name: str) -> None:
-        self._name = name
-        self._numbers = itertools.count()
-        self._inboxes: dict[int, queue.SimpleQueue[_Due]] = {}
-
-    def start(self) -> queue.SimpleQueue[_Due]:
-        """Starts the thread unless it runs. Raises `RuntimeError` if the process cannot."""
-        pid = os.getpid()
-        inbox = self._inboxes.get(pid)
-        if inbox is None:
-            # gevent may have patched the queue alone, and its queue does not work between threads.
-            make = queue.SimpleQueue if are_threads_patched() else _queue.SimpleQueue
-            new: queue.SimpleQueue[_Due] = make()  # calls in progress are limited
-            start_daemon(threading.Thread(target=self._run, args=(new,), name=self._name))
-            inbox = self._inboxes.setdefault(pid, new)
-        return inbox
-
-    def call_at(self, when_s: float, function: Callable[..., object], *arguments: object) -> None:
-        """Calls a function at a monotonic time. Never blocks."""
-        self.start().put((when_s, next(self._numbers), function, arguments))
-
-    def call_soon_threadsafe(self, callback: Callable[..., object], *arguments: object) -> None:
-        """Does what an event loop's method of this name does."""
-        self.call_at(0.0, callback, *arguments)
-
-    call_soon = call_soon_threadsafe
-
-    def _run(self, inbox: queue.SimpleQueue[_Due]) -> None:
-        due: list[_Due] = []
-        while True:
-            left_s = due[0][0] - clock.monotonic() if due else None
-            if left_s is not None and left_s <= 0:
-                _call(*heapq.heappop(due)[2:])
-                continue
-            try:
-                heapq.heappush(due, inbox.get(timeout=left_s))
-            except queue.Empty:
-                continue
-
-
-class _Background(Scheduler):
-    """The scheduler of the work. If the exit allows no thread, those who wait run its functions."""
-
-    def __init__(self, name: str) -> None:
-        super().__init__(name)
-        self.lacks_thread = False
-        self.helper: int | None = None
-        """The thread that stands in at the moment."""
-        self._due: list[_Due] = []
-        self._helping = threading.Lock()
-
-    def start(self) -> queue.SimpleQueue[_Due]:
-        """Starts the thread. Raises `RuntimeError` if it cannot, except during the exit."""
-        try:
-            return super().start()
-        except RuntimeError:
-            if not is_exiting():
-                raise
-        self.lacks_thread = True
-        return self._inboxes.setdefault(os.getpid(), _queue.SimpleQueue())  # the work is limited
-
-    def stand_in(self) -> bool:
-        """Calls the next function that is due, if there is no thread. Returns whether it did."""
-        if not (self.lacks_thread and self._helping.acquire(blocking=False)):
-            return False
-        try:
-            inbox, due, self.helper = self.start(), self._due, threading.get_ident()
-            while not inbox.empty():
-                heapq.heappush(due, inbox.get())
-            if is_due := bool(due) and due[0][0] <= clock.monotonic():
-                _call(*heapq.heappop(due)[2:])
-            return is_due
-        finally:
-            self.helper = None
-            self._helping.release()
-
-
-def is_exiting() -> bool:
-    """Returns whether the main thread has ended. Python has no public sign of that."""
-    return bool(getattr(threading, "_SHUTTING_DOWN", False))
-
-
-def can_start_threads() -> bool:
-    """Returns False if the process exits, and Python starts no more threads."""
-    if is_exiting():
-        try:
-            start_daemon(threading.Thread())
-        except RuntimeError:
-            return False
-    return True
-
-
-def are_threads_patched() -> bool:
-    """Returns whether a new thread is a greenlet."""
-    return threading.get_ident.__module__ != "_thread"
-
-
-def _call(function: Callable[..., object], arguments: tuple[object, ...]) -> None:
-    try:
-        function(*arguments)
-    except Exception:  # noqa: BLE001 - the thread must continue
-        _log.exception("A background function of the Rendezvous client has failed")
-
-
-thread = _Background("rendezvous-background")
+thread = process.ExitScheduler("background")
 """Sends registrations, and takes their answers."""
 gathering: set[Any] = set()
 """The `StreamBatches` whose next batch is not due yet."""
@@ -203,9 +85,8 @@ _threads: dict[object, object] = {}
 """The futures of the threads that run, and the client of each."""
 unreported: dict[object, object] = {}
 """The futures of the reports that have not ended, and the client of each."""
-_late_s_left = FINISH_S_MAX if is_exiting() else 0.0
-"""How long writes may still wait for themselves, because no exit handler will. That is also so
-if an exit handler imports this module."""
+_has_given_up = False
+"""Whether the exit has left work undone. Later writes then do not wait again."""
 
 
 def is_current() -> bool:
@@ -281,11 +162,11 @@ def run_in_thread(client: object, call: Callable[[], object]) -> Future[Any]:
         except BaseException as error:  # noqa: BLE001 - the future has it
             done.set_exception(error)
 
-    prepare_exit(os.getpid())
+    process.prepare_exit()
     _threads[done] = client
     done.add_done_callback(lambda _: _threads.pop(done, None))
-    try:  # Since Python 3.14, a thread may inherit the context variables of its starter.
-        Context().run(start_daemon, threading.Thread(target=run, name="rendezvous-worker"))
+    try:
+        process.start_thread("worker", run)
     except RuntimeError as error:  # The process has reached its limit of threads.
         done.set_exception(Overloaded(f"not sent: {error}"))
     return done
@@ -332,21 +213,26 @@ def _finish(client: object, deadline_s: float, gives_up: Callable[[], bool]) -> 
                     time.sleep(POLL_S)
 
 
-def finish_for_exit() -> None:
+def _finish_for_exit() -> None:
     """Waits for all work, but not for the end of an outage. Counts and logs what is left."""
-    _finish_unless_down(_working_clients(), FINISH_S_MAX)
-    _finish_unless_down({one for one in pending.copy().values() if not is_down(one)}, BACKLOG_S_MAX)
-    _report_unfinished()
+    with process.the_exit.waiting() as limit_s:
+        deadline_s = limit_s - END_S_MAX  # leaves time for the next step
+        _finish_unless_down(_working_clients(), min(deadline_s, clock.monotonic() + FINISH_S_MAX))
+        # Queued branches get the remaining time, as long as their cluster answers.
+        _finish_unless_down(
+            {one for one in pending.copy().values() if not is_down(one)}, deadline_s
+        )
+    _give_up()
 
 
-def _finish_unless_down(clients: Collection[Any], timeout_s: float) -> None:
+def _finish_unless_down(clients: Collection[Any], deadline_s: float) -> None:
     began_s = clock.monotonic()
     for client in filter(is_down, clients):
         client.renew_connections()  # gRPC may pause before it connects again
         for backlog in _backlogs_of(client):
             backlog.probe_at(0.0)
     for client in clients:
-        _finish(client, began_s + timeout_s, partial(_is_hopeless, client, began_s))
+        _finish(client, deadline_s, partial(_is_hopeless, client, began_s))
 
 
 def _is_hopeless(client: object, began_s: float) -> bool:
@@ -359,55 +245,44 @@ def _is_hopeless(client: object, began_s: float) -> bool:
     )
 
 
-def _report_unfinished() -> None:
+def _give_up() -> None:
+    """Counts and forgets the remaining work, so that nothing waits for it again."""
+    global _has_given_up  # noqa: PLW0603
     if left := len(pending) + len(unreported):
         evidence.count_dropped("exit", left)
-        _log.error(UNFINISHED, left)
-
-
-def finish_first_at_exit() -> None:
-    """Lets the exit wait for the work before it runs the handlers that are registered so far."""
-    atexit.unregister(_at_exit)
-    atexit.register(_at_exit)
-
-
-def _at_exit() -> None:
-    global _late_s_left  # noqa: PLW0603
-    finish_for_exit()
-    _late_s_left = 0.0 if pending else FINISH_S_MAX
+        if not _has_given_up:
+            _log.error(UNFINISHED, left)
+        _has_given_up = True
+    for work in (pending, unreported, _threads):
+        work.clear()
 
 
 def finish_if_late(client: object) -> None:
-    """Waits for the work that an exit handler begins after the exit has waited for all others."""
-    global _late_s_left  # noqa: PLW0603
+    """Waits for work that begins after the exit's own wait, in an exit handler or a destructor."""
+    if not (process.the_exit.is_over or thread.lacks_thread):
+        return
     if thread.helper == threading.get_ident():
         return  # the caller is waiting already
-    if _late_s_left > 0 and threading.current_thread() is threading.main_thread():
-        deadline_s = clock.monotonic() + _late_s_left
-        _finish_unless_down([client], _late_s_left)
-        _late_s_left = deadline_s - clock.monotonic()
-        if _late_s_left <= 0 or is_down(client):
-            _late_s_left = 0.0
-            _report_unfinished()
+    if process.the_exit.is_over and threading.current_thread() is threading.main_thread():
+        with process.the_exit.waiting() as limit_s:
+            deadline_s = min(limit_s, clock.monotonic() + FINISH_S_MAX)
+            if not _has_given_up:
+                _finish_unless_down([client], deadline_s)
+        if _has_given_up or is_down(client) or clock.monotonic() >= deadline_s:
+            _give_up()
     elif thread.lacks_thread and not is_down(client):
-        _finish_unless_down([client], FINISH_S_MAX)
-
-
-@cache
-def prepare_exit(pid: int) -> None:  # noqa: ARG001 - once in each process
-    """A forked child of `multiprocessing` ends without `atexit`, but runs these finalizers."""
-    if (util := sys.modules.get("multiprocessing.util")) is not None:
-        util.Finalize(None, finish_for_exit, exitpriority=0)
+        _finish_unless_down([client], clock.monotonic() + FINISH_S_MAX)
 
 
 def _finish_imports() -> None:
     """A child hangs in a module that another thread was importing during the fork."""
     for name in ("_connection_failures", "_summary"):
         importlib.import_module(f"rendezvous_raft.client.{name}")
-    importlib.import_module("grpc._channel")
+    with suppress(ImportError):  # A grpcio without this module does not import it later either.
+        importlib.import_module("grpc._channel")
 
 
-os.register_at_fork(before=_finish_imports)
-for _work in (gathering, pending, backlogs, _threads, unreported):
-    os.register_at_fork(after_in_child=_work.clear)  # the parent does this work
+process.before_fork(_finish_imports)
+process.after_fork(gathering.clear, pending.clear, backlogs.clear, _threads.clear, unreported.clear)
+process.the_exit.add(process.ExitStep.SEND, _finish_for_exit)
 hurry_hooks.append(hurry)

@@ -19,7 +19,7 @@ backlog of an outage comes last.
 from __future__ import annotations
 
 import math
-import os
+import sys
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -44,9 +44,9 @@ from rendezvous_raft.client._policy import Retries
 from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.client.queue_budget import FULL, WeakSession, budget
 from rendezvous_raft.context import Session, variables_of
-from rendezvous_raft.errors import Overloaded, RendezvousError, UnknownName
+from rendezvous_raft.errors import Overloaded, RendezvousError, Unavailable, UnknownName
 from rendezvous_raft.protocol.window import Window
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, process
 
 if TYPE_CHECKING:
     from rendezvous_raft.client._async_client import AsyncClient
@@ -223,6 +223,9 @@ class Batches(ABC, Generic[BranchT]):
 
     def add(self, branch: BranchT, *, is_urgent: bool = False) -> None:
         """Sends a branch with the next batch, or at once if its writer waits for the answer."""
+        if sys.is_finalizing() and process.are_threads_green():  # Every green lock would raise.
+            self._end([branch], Unavailable("not sent: the process is exiting"), reason="exit")
+            return
         if not (is_urgent or budget.take(self, branch.size_bytes)):
             self._end([branch], Overloaded(FULL), reason="queue_full")
             return
@@ -331,7 +334,7 @@ class ThreadBatches(Batches[BranchT]):
                     return
                 lane.busy.add(branches[0].request)
             sent_s = clock.monotonic()
-            error = self._send(branches, Context(), CALL_S)
+            error = self._send(branches, Context(), _call_timeout_s())
             with self._lock:
                 lane.busy.discard(branches[0].request)
                 size = lane.window.size
@@ -353,11 +356,16 @@ class ThreadBatches(Batches[BranchT]):
         return None
 
 
+def _call_timeout_s() -> float:
+    """Returns the timeout of a call. One that blocks the exit must end when the exit gives up."""
+    return CALL_S if process.can_start_threads() else background.EXIT_SILENCE_S
+
+
 def _start_worker(client: object, work: Callable[[], None]) -> BaseException | None:
     """Returns why the worker cannot start, or None."""
     worker = background.run_in_thread(client, work)
     error = worker.exception() if worker.done() else None
-    if isinstance(error, Overloaded) and (background.is_current() or background.is_exiting()):
+    if isinstance(error, Overloaded) and (background.is_current() or process.is_exiting()):
         work()  # Python 3.12 starts no thread while the process waits for its last writes.
         return None
     return error
@@ -378,7 +386,7 @@ class StreamBatches(Batches[BranchT]):
         """Writers append here without a lock."""
         self._due_at = math.inf
         self._sent_at = -math.inf
-        background.prepare_exit(os.getpid())
+        process.prepare_exit()
 
     def _accept(self, branch: BranchT, *, is_urgent: bool) -> None:
         try:
@@ -396,7 +404,9 @@ class StreamBatches(Batches[BranchT]):
             return
         self._new.append(branch)
         self.request_ids.add(branch.request.request_id)
-        if self._due_at == math.inf:
+        if background.thread.lacks_thread:  # The writer sends the branch itself.
+            self.send_by(0.0)
+        elif self._due_at == math.inf:
             self.send_by(self._sent_at + branch.client._transport.node_delay_s / 2)
 
     def send_by(self, when_s: float) -> None:
@@ -484,7 +494,7 @@ class _Sending(Generic[BranchT]):
         zoned = request.restored() if request.zone else None
         draft = draft_of(request.request_id, specs, zoned, self._client._ids, is_single=is_single)
         method: Method[Any, Any] = REGISTER_BRANCH if is_single else REGISTER_BRANCHES
-        timeout_s = self._client._default_timeout_s if is_urgent else CALL_S
+        timeout_s = self._client._default_timeout_s if is_urgent else _call_timeout_s()
         self._call = Call(method, draft, timeout_s, may_delay=not is_urgent)
         self._call.start(self._client._routes)
         self._attempts: Generator[float] | None = None

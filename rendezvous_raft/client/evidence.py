@@ -6,19 +6,16 @@ proceed reports it here. `docs/guarantees.md` lists the reasons and their polici
 
 from __future__ import annotations
 
-import atexit
 import enum
 import os
 import sys
-import threading
 from contextlib import suppress
-from contextvars import Context
 from functools import cache
 from typing import Protocol
 
 from rendezvous_raft.client.arguments import OnTimeout
 from rendezvous_raft.errors import LimitExceeded, RendezvousError, RequestExpired, VisibilityUnknown
-from rendezvous_raft.system import Logger, once, start_daemon, tracing
+from rendezvous_raft.system import Logger, clock, once, process, tracing
 
 TOTALS_S = 60.0
 """How often an instrumented process logs its totals, if they have changed without a warning."""
@@ -57,14 +54,11 @@ class Reason(enum.StrEnum):
 _log = Logger(__name__)
 _counts: dict[str, int] = {}
 _dropped: dict[str, int] = {}
-_lock = threading.Lock()
-os.register_at_fork(
-    before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release
-)
+_lock = process.fork_lock
 
 
 class _Totals:
-    """Logs the totals, because most applications export no metrics. A thread waits only if due."""
+    """Logs the totals, because most applications export no metrics."""
 
     def __init__(self) -> None:
         self.is_on = False
@@ -81,10 +75,8 @@ class _Totals:
             if self._is_due or not self.is_on:
                 return
             self._is_due = True
-        timer = threading.Timer(TOTALS_S, self.log)
-        timer.name = "rendezvous-totals"
         with suppress(RuntimeError):  # Without a thread, the exit logs them.
-            Context().run(start_daemon, timer)
+            process.timer.call_at(clock.monotonic() + TOTALS_S, self.log)
 
     def log(self) -> None:
         """Logs the totals if they are due."""
@@ -99,8 +91,8 @@ class _Totals:
 
 
 _totals = _Totals()
-atexit.register(_totals.log)
-os.register_at_fork(after_in_child=_totals.forget)
+process.after_fork(_totals.forget)
+process.the_exit.add(process.ExitStep.LOG, _totals.log)
 
 
 def reads_without_evidence() -> dict[str, int]:

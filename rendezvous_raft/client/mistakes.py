@@ -6,8 +6,6 @@ writes of a slow clock look as if they had arrived long ago.
 
 from __future__ import annotations
 
-import os
-import threading
 from collections.abc import Callable
 from functools import cache
 
@@ -19,7 +17,7 @@ from rendezvous_raft.client.results import (
 )
 from rendezvous_raft.errors import UnknownName
 from rendezvous_raft.protocol.limits import CLOCK_SKEW_MS_MAX
-from rendezvous_raft.system import Logger, clock, once
+from rendezvous_raft.system import Logger, clock, once, process
 
 NAMES_MAX = 1_000
 """Names with a warning and a count. All further ones are counted as `OTHERS`."""
@@ -29,10 +27,7 @@ _ADVICE = "Correct the name, or start its monitor; see `rendezvous service list`
 _REGISTERED = (RegisterBranchResult, RegisterBranchesResult)
 _log = Logger(__name__)
 _counts: dict[str, int] = {}
-_lock = threading.Lock()
-os.register_at_fork(
-    before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release
-)
+_lock = process.fork_lock
 
 
 def unknown_names() -> dict[str, int]:

@@ -11,11 +11,11 @@ many bytes from `budget`.
 from __future__ import annotations
 
 import _thread
-import os
 from collections.abc import Collection
 from weakref import ref
 
 from rendezvous_raft.context import Session
+from rendezvous_raft.system import process
 
 BYTES_MAX = 28_000_000
 """What all queues of a process hold together. With the calls in flight, that stays below 32 MB."""
@@ -102,4 +102,4 @@ class WeakSession:
 
 
 budget = QueueBudget()
-os.register_at_fork(after_in_child=budget.reset)
+process.after_fork(budget.reset)

@@ -7,7 +7,6 @@ thread up, and waits as a record. A window (`protocol/window.py`) lets the repor
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 import threading
 import time
@@ -25,7 +24,7 @@ from rendezvous_raft.client.queue_budget import FULL, budget
 from rendezvous_raft.context import Session, entered_session
 from rendezvous_raft.errors import Overloaded, Unavailable
 from rendezvous_raft.protocol.window import Window
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, process
 
 THREAD_BYTES = 100_000
 """The memory of a thread that makes calls."""
@@ -42,7 +41,7 @@ Report: TypeAlias = Callable[[Callable[[float], None]], None]
 """Tells the cluster something as soon as other branches are registered, such as the end of a job.
 It gets a function that pauses between two of its attempts. See `report`."""
 _reports: WeakKeyDictionary[object, _Reports] = WeakKeyDictionary()
-os.register_at_fork(after_in_child=_reports.clear)  # the parent does this work
+process.after_fork(_reports.clear)  # the parent does this work
 
 
 def report(client: object, branches: int, work: Report) -> Future[None]:

@@ -50,7 +50,6 @@ from rendezvous_raft.client._errors import (
 )
 from rendezvous_raft.client._messages import AnswerT, Method, Registered, ResultT
 from rendezvous_raft.client._pipeline import (
-    END_S_MAX,
     EXTRA_S_MAX,
     Item,
     Loop,
@@ -58,7 +57,6 @@ from rendezvous_raft.client._pipeline import (
     StreamCall,
     call_in,
     crowd_s,
-    timer,
 )
 from rendezvous_raft.client._policy import MAP_KEY, Attempt, CallKind
 from rendezvous_raft.client.checks import check_text
@@ -71,7 +69,8 @@ from rendezvous_raft.errors import (
     Unavailable,
 )
 from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
-from rendezvous_raft.system import clock, start_daemon
+from rendezvous_raft.system import clock, process
+from rendezvous_raft.system.process import timer
 from rendezvous_raft.types import value
 
 if TYPE_CHECKING:
@@ -212,7 +211,7 @@ class Transport:
             raise not_sent()
         if not method.is_write and method.kind is CallKind.READ:
             background.start_now()
-        if not (method.execute_field and self._shares_streams):
+        if not (method.execute_field and self._shares_streams) or sys.is_finalizing():
             return None
         connections = self._here()
         pipeline = None if connections.is_green else connections.pipeline(endpoint)
@@ -263,10 +262,10 @@ class Transport:
             pipeline.flush_soon(loop)
             return item
         try:
-            if background.can_start_threads():
+            if process.can_start_threads():
                 return self._start_alone(call, attempt, partial(call_in, loop, wake))
         except RuntimeError:  # the exit may have begun in between
-            if not background.is_exiting():
+            if not process.is_exiting():
                 raise
         if loop is timer:  # it must not block
             raise not_sent()
@@ -408,15 +407,16 @@ class Transport:
         if self.closed and threading.current_thread().daemon and not background.is_current():
             closed_at = self._closed_by_main_at
             time.sleep(max(0.0, closed_at + EXIT_BEGINS_S - clock.monotonic()))
-            if background.is_exiting():
+            if process.is_exiting():
                 time.sleep(max(0.0, closed_at + EXIT_ENDS_S - clock.monotonic()))
 
     def _close(self) -> None:
+        if sys.is_finalizing():
+            self.closed = True
+            return  # a destructor calls, and closing would wait for threads that Python has stopped
         if threading.current_thread() is threading.main_thread():
             self._closed_by_main_at = clock.monotonic()
         self.closed = True
-        if sys.is_finalizing():
-            return  # a destructor calls, and closing would wait for threads that Python has stopped
         # Not those from before a monkey patch, which may have broken the threads that serve them.
         connections = self._by_process.pop((os.getpid(), has_green_threads()), None)
         if connections is not None:
@@ -473,8 +473,7 @@ class AsyncTransport(Transport):
         with ExitStack() as stack:
             stack.callback(room.release)  # ends the thread, after the call was cancelled
             call = stack.enter_context(self._streaming(endpoint, method, request))
-            read = partial(_read, call, loop, arrived.put_nowait, room)
-            start_daemon(threading.Thread(target=read, name="rendezvous-stream"))
+            process.start_thread("stream", _read, call, loop, arrived.put_nowait, room)
             while (message := await arrived.get()) is not None:
                 room.release()
                 if isinstance(message, grpc.RpcError):
@@ -487,7 +486,7 @@ class AsyncTransport(Transport):
 
     async def finish(self, client: object) -> None:
         """Waits until the calls of a client that continue in the background have ended."""
-        if not background.can_start_threads():
+        if not process.can_start_threads():
             background.finish(client)
         elif background.running(client):
             await asyncio.to_thread(background.finish, client)
@@ -539,7 +538,7 @@ class SyncTransport(Transport):
             response: AnswerT
             sent: object
             if has_green_threads():
-                response = _green().wait_for(sent := stub.future(call.request, timeout=timeout_s))
+                response, sent = _green().call(stub, call.request, timeout_s)
             else:
                 response, sent = stub.with_call(call.request, timeout=timeout_s)
         self._note_shards(call, attempt, sent)
@@ -607,7 +606,7 @@ _health_checks: dict[HealthCheck, list[Sent[Any]]] = {}
 
 def _cancel_unary_health_checks() -> None:
     """Prepares a fork. A check outlives its wait, and gRPC cannot fork safely during a call."""
-    deadline = clock.monotonic() + END_S_MAX
+    deadline = clock.monotonic() + background.END_S_MAX
     while clock.monotonic() < deadline:
         attempts = [sent[-1] if sent else None for sent in _health_checks.copy().values()]
         if all(isinstance(one, Item) for one in attempts):
@@ -618,7 +617,8 @@ def _cancel_unary_health_checks() -> None:
         time.sleep(0.001)
 
 
-os.register_at_fork(before=_cancel_unary_health_checks, after_in_child=_health_checks.clear)
+process.before_fork(_cancel_unary_health_checks)
+process.after_fork(_health_checks.clear)
 
 
 def _refuse_stream_at_exit() -> None:

@@ -37,7 +37,7 @@ from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.context.session import hurry_hooks
 from rendezvous_raft.context.value import Headers
 from rendezvous_raft.propagation.dropped_contexts import counting_drops, report_drop
-from rendezvous_raft.system import Logger
+from rendezvous_raft.system import Logger, process
 from rendezvous_raft.system.clock import monotonic
 
 if TYPE_CHECKING:
@@ -133,7 +133,7 @@ def context_with_space(*, blocks_loop: bool = False) -> RendezvousContext | None
     # requests come from a cookie, and the context does list their markers.
     if session.earlier is not None and session.earlier.patience_s is None:
         report_drop("message", "several_requests")
-    if blocks_loop or asyncio._get_running_loop() is None:  # noqa: SLF001 - it does not raise
+    if blocks_loop or not process.is_in_event_loop():
         _wait_for_space(session)
     return current_context()
 

@@ -24,8 +24,9 @@ import hmac
 import os
 import re
 from collections.abc import Iterator
-from functools import cache
 from itertools import combinations, count
+
+from rendezvous_raft.system import process
 
 SEEN = "rendezvous-seen"
 LETTERS = "abcdefghijklmnop"
@@ -72,13 +73,13 @@ def new_stamps(header: str, secret: str, expires_s: int, *, loss_until_s: int) -
     stamp = os.urandom(3).hex()
     seen = [stamp, *dict.fromkeys(_find_stamps(header)[-len(LETTERS) :])]
     text = f"{expires_s}.{loss_until_s}.{'-'.join(seen)}"
-    choices, turns = _choices(os.getpid())
+    choices, turns = _choices()
     stamps = (f"rendezvous-{letter}={stamp}" for letter in choices[next(turns) % len(choices)])
     return [f"{SEEN}={text}.{_signature(secret, text)}", *stamps]
 
 
-@cache
-def _choices(_process_id: int) -> tuple[list[str], Iterator[int]]:
+@process.per_process
+def _choices() -> tuple[list[str], Iterator[int]]:
     """Returns all choices of letters, and a counter with a random start for each process.
 
     A process takes the choices in turn, so its own parallel responses never make the same choice.

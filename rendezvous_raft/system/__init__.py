@@ -1,15 +1,14 @@
 """Small services of the operating system and of the Python installation.
 
-`Logger` and `start_daemon` are defined here, because a separate module would add an import to every
-start of the SDK.
+`Logger` is defined here, because a separate module would add an import to every start of the SDK.
 """
 
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Hashable
-from sys import is_finalizing
-from threading import Thread
+from typing import Any
 
 from rendezvous_raft.system.manual import locate_in_record
 from rendezvous_raft.system.once import is_first
@@ -36,19 +35,18 @@ class Logger(logging.LoggerAdapter[logging.Logger]):
             self._canary.disabled = self.logger.disabled = False
         return self.logger.isEnabledFor(level)
 
+    def log(
+        self, level: int, msg: object, *args: object, stacklevel: int = 1, **options: Any
+    ) -> None:
+        """Logs a message, also in a destructor at the exit, where greenlets break `logging`."""
+        try:
+            super().log(level, msg, *args, stacklevel=stacklevel + 1, **options)
+        except RuntimeError:
+            if not sys.is_finalizing():
+                raise
+            sys.stderr.write(f"{str(msg) % args}\n")
+
     def warn_once(self, message: str, *arguments: Hashable) -> None:
         """Logs a warning, unless this process has logged it with the same arguments."""
         if is_first(message, *arguments):
             self.warning(message, *arguments, stacklevel=2)
-
-
-def start_daemon(thread: Thread) -> None:
-    """Starts a thread that does not delay the exit. Raises `RuntimeError` if it could not run.
-
-    Destructors run at the exit after Python has stopped all other threads. In such a destructor,
-    `Thread.start` of Python 3.11 would block forever.
-    """
-    if is_finalizing():
-        raise RuntimeError("no thread can start, because the process is exiting")
-    thread.daemon = True
-    thread.start()

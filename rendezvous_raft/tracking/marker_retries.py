@@ -14,16 +14,14 @@ awaits a result only if necessary, and `run_now` runs the coroutine without an e
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context
 
 from rendezvous_raft.client.evidence import count_dropped
 from rendezvous_raft.client.queue_budget import FULL, budget
-from rendezvous_raft.system import Logger, clock, once, start_daemon
+from rendezvous_raft.system import Logger, clock, once, process
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.sync_async import resolved, run_now
@@ -106,10 +104,7 @@ class MarkerRetries:
             task.add_done_callback(abandon, context=Context())
             return
         try:  # Nothing waits for this thread: a missing privilege would delay every exit.
-            worker = threading.Thread(
-                target=lambda: run_now(self._work(key, time.sleep)), name="rendezvous-markers"
-            )
-            Context().run(start_daemon, worker)
+            process.start_thread("markers", lambda: run_now(self._work(key, process.pause)))
         except RuntimeError:
             abandon(None)
 
@@ -129,6 +124,7 @@ class MarkerRetries:
                     await resolved(sleep(backoff.note_failure()))
                     continue
                 _report_loss(key[0], branch_id, error)
+            process.stop_if_inherited()
             with self._lock:
                 queue.popleft()
                 budget.give_back(key, RETRY_BYTES)
@@ -148,4 +144,4 @@ def _report_loss(server: str, branch_id: str, error: BaseException | str) -> Non
 
 
 retries = MarkerRetries()
-os.register_at_fork(after_in_child=retries.reset)
+process.after_fork(retries.reset)

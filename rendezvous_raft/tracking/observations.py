@@ -9,7 +9,6 @@ sends its findings at once through a named pipe to `rendezvous run`, which print
 
 from __future__ import annotations
 
-import atexit
 import json
 import os
 import re
@@ -26,7 +25,7 @@ from typing import Any
 from rendezvous_raft.client.evidence import optional_counter
 from rendezvous_raft.context import current_session
 from rendezvous_raft.settings import inputs
-from rendezvous_raft.system import Logger
+from rendezvous_raft.system import Logger, process
 from rendezvous_raft.system.callers import place_in_application
 
 VARIABLE = "RENDEZVOUS_OBSERVE"
@@ -186,7 +185,6 @@ def _counter() -> Any:
     return optional_counter("rendezvous_observed", "Calls that --observe has seen.", "finding")
 
 
-@atexit.register
 def _print_unsent() -> None:
     """Prints the summary of a process that `rendezvous run` has not started, or has outlived."""
     with _lock:
@@ -202,4 +200,5 @@ def _forget() -> None:
     _unsent.clear()
 
 
-os.register_at_fork(after_in_child=_forget)
+process.after_fork(_forget)
+process.the_exit.add(process.ExitStep.LOG, _print_unsent)

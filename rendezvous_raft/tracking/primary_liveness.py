@@ -20,13 +20,12 @@ import os
 import socket
 import struct
 import sys
-import threading
 from collections.abc import Collection
 from concurrent import futures
 from contextlib import suppress as ignore
 from typing import Any
 
-from rendezvous_raft.system import clock, start_daemon
+from rendezvous_raft.system import clock, process
 
 EXTENSION_S_MAX = 5.0
 """How far answers can extend a time limit, so that a login cannot stall a request forever. It
@@ -84,7 +83,7 @@ def _resolve_in_background(host: str, port: int) -> Collection[object]:
             peers.update(one[4] for one in socket.getaddrinfo(host, port))
 
     with ignore(RuntimeError):  # The process is exiting, or has too many threads.
-        start_daemon(threading.Thread(target=resolve, name="rendezvous-resolve"))
+        process.start_thread("resolve", resolve)
     return peers
 
 

@@ -14,7 +14,6 @@ methods may run in different threads, without a lock.
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
@@ -32,7 +31,7 @@ from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.errors import LimitExceeded, RendezvousError, UnknownName
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.markers import WITHDRAWN
-from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.system import Logger, clock, process
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 RECORD_BYTES = 1_000
@@ -167,7 +166,7 @@ class _Queues:
 
 
 _queues: WeakKeyDictionary[Client | AsyncClient, _Queues] = WeakKeyDictionary()
-os.register_at_fork(after_in_child=_queues.clear)  # The parent sends what was queued.
+process.after_fork(_queues.clear)  # The parent sends what was queued.
 
 
 def _submit(branch: Registration, *, is_urgent: bool = False) -> None:

@@ -20,7 +20,6 @@ invoice's marker, so its worker waits for the invoice. Ten minutes later, the ma
 from __future__ import annotations
 
 import math
-import os
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -30,7 +29,7 @@ from weakref import WeakSet
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import FIRST_REVISION, UNCONFIRMED, RendezvousContext, Session
 from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, UNREPORTED, Lineage
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, process
 from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX
 from rendezvous_raft.tracking.script_budget import ScriptBudget
 
@@ -202,4 +201,4 @@ def _after_fork() -> None:
         session.continue_in_child()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+process.after_fork(_after_fork)

@@ -25,6 +25,7 @@ from rendezvous_raft.errors import (
     Unavailable,
 )
 from rendezvous_raft.protocol.ids import IdFactory
+from rendezvous_raft.system import process
 
 PATIENCE_S = 30
 WRITE = (_messages.CLOSE_BRANCH, pb.CloseBranchRequest(close=pb.CloseSpec(branch_id="b")))
@@ -391,7 +392,7 @@ def test_an_interrupt_while_a_stream_opens_harms_no_later_call(rig, monkeypatch)
         start(thread)
         raise KeyboardInterrupt
 
-    _pipeline.timer.start()
+    process.timer.start()
     with monkeypatch.context() as patch:
         patch.setattr(Thread, "start", interrupted)
         with pytest.raises(KeyboardInterrupt):

@@ -118,29 +118,61 @@ def test_a_wait_lets_other_greenlets_run(library, order, rendezvous_server, tmp_
     assert len(rendezvous_server.open_branches("shop")) == 40
 
 
-FORKS = """
-import os, signal, sys
-from rendezvous_raft.shims.tracking import WriteTracker
-def write(request_id):
-    with client.request(request_id), WriteTracker(client, "shop", regions=["us"]).track(bool):
-        pass
-client.register_request()
-for number in range(3):
-    write(f"parent-{number}")  # Its registration is still pending at the fork.
-    if not (child := os.fork()):
-        signal.alarm(30)  # ends a child that hangs
-        write(f"child-{number}")
-        sys.exit()
-    print(os.waitpid(child, 0)[1])
-client.close()
+ONE_WAIT = """
+branch = client.register_branch("shop", regions=["us"], request_id="r", monitored=False)
+wait = green.spawn(client.wait_request, "r", timeout=60)
+while not client.describe_request("r").waiters:
+    green.sleep(0.01)
+client.close_branch(branch.branch_id, "us")
+print(wait.get().timed_out)
+"""
+WITHOUT_NAME = """
+import sys, types, grpc
+from grpc._cython import cygrpc
+# grpcio keeps the real module, and the client finds this stand-in for that of another release.
+names = ("g_gevent_activated", "g_gevent_pool", "g_gevent_threadpool")
+kept = {{name: getattr(cygrpc, name) for name in names if name != {name!r}}}
+sys.modules[cygrpc.__name__] = None if {name!r} == "cygrpc" else types.SimpleNamespace(**kept)
+import logging
+logging.basicConfig(stream=sys.stdout, format="%(message)s")
+"""
+NO_EFFECT = "none is missing, but they have no effect"
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "g_gevent_activated",
+        pytest.param("g_gevent_threadpool", marks=pytest.mark.long),
+        pytest.param("g_gevent_pool", marks=pytest.mark.long),
+        pytest.param("cygrpc", marks=pytest.mark.long),
+        pytest.param(NO_EFFECT, marks=pytest.mark.long),
+    ],
+)
+def test_waits_let_others_run_without_a_name_of_grpcio(name, rendezvous_server, tmp_path):
+    program = PATCHES["gevent"] + WITHOUT_NAME.format(name=name) + CLIENT + ONE_WAIT
+    seen = output(tmp_path, program, RENDEZVOUS_ENDPOINTS=rendezvous_server.address)
+    warning, timed_out = seen.splitlines()
+    assert "may hang at its exit" in warning
+    assert timed_out == "False"
+
+
+WITHOUT_CACHE = """
+import logging, sys, types
+logging.basicConfig(stream=sys.stdout, format="%(message)s")
+sys.modules["eventlet.green.threading"] = types.SimpleNamespace()  # stands in for another release
 """
 
 
-@pytest.mark.parametrize("library", ["gevent", "eventlet"])
-def test_both_sides_of_a_fork_register_and_exit(library, rendezvous_server, tmp_path):
-    program = PATCHES[library] + CLIENT + FORKS
-    assert output(tmp_path, program, RENDEZVOUS_ENDPOINTS=rendezvous_server.address) == "0\n" * 3
-    assert len(rendezvous_server.open_branches("shop")) == 6
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "change", [WITHOUT_CACHE, WITHOUT_NAME.format(name=NO_EFFECT)], ids=["eventlet", "grpcio"]
+)
+def test_calls_work_under_eventlet_without_a_private_name(change, rendezvous_server, tmp_path):
+    program = PATCHES["eventlet"] + CLIENT + change + USE * 2
+    seen = output(tmp_path, program, RENDEZVOUS_ENDPOINTS=rendezvous_server.address)
+    (warning,) = seen.splitlines()
+    assert "blocks all greenlets" in warning
 
 
 GREEN_LOCKS = """

@@ -1,18 +1,27 @@
-"""The exit of a process sends its registrations and closes, or says that it could not."""
+"""The exit of a process sends its registrations and closes, or says that it could not.
+
+These are the unusual exits. `instrument/sql/test_process_life.py` has the usual ones.
+"""
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import sys
 
 import pytest
 
 pytestmark = pytest.mark.slow
+LONG = pytest.mark.long
 
-WRITE_WITH_DEFAULT_PATIENCE = """
+WRITE = """
 import atexit, contextlib, sys, threading
 def write():
     from rendezvous_raft import Client
+    from rendezvous_raft.client import background
+    # The exit takes a few seconds of silence for an outage, and a busy machine can cause those.
+    background.SILENCE_S = background.EXIT_SILENCE_S = background.FINISH_S_MAX = 120
+    background.process.EXIT_S_MAX = 120
     from rendezvous_raft.shims.tracking import WriteTracker
     client = Client(sys.argv[1])
     tracker = WriteTracker(client, "posts", regions=["eu"])
@@ -21,13 +30,6 @@ def write():
             if number % 4 == 0:
                 raise KeyError("rejected")
 """
-WRITE = WRITE_WITH_DEFAULT_PATIENCE.replace(
-    "def write():",
-    """def write():
-    from rendezvous_raft.client import background
-    background.SILENCE_S = background.EXIT_SILENCE_S = background.FINISH_S_MAX = 120""",
-)
-"""The exit takes a few seconds of silence for an outage, and a busy machine can cause those."""
 NO_LATE_THREADS = """
 import threading
 def start(thread, start=threading.Thread.start):
@@ -38,7 +40,6 @@ threading.Thread.start = start
 """
 """A stand-in for Python 3.12.0."""
 PATCHES = {
-    "threads": "",
     "no threads at the exit": NO_LATE_THREADS,
     "gevent": "import gevent.monkey; gevent.monkey.patch_all()",
     "gevent, real threads": "import gevent.monkey; gevent.monkey.patch_all(thread=False)",
@@ -51,7 +52,7 @@ def errors_of(program, address):
     return subprocess.run(command, check=True, capture_output=True, text=True).stderr
 
 
-@pytest.mark.parametrize("library", PATCHES)
+@pytest.mark.parametrize("library", ["no threads at the exit", "gevent, real threads"])
 def test_the_exit_sends_everything(library, rendezvous_server):
     errors = errors_of(PATCHES[library] + WRITE + "write()", rendezvous_server.address)
     assert len(rendezvous_server.open_branches("posts")) == 30, errors
@@ -65,13 +66,54 @@ def test_an_exit_handler_may_write(earlier, rendezvous_server):
     assert len(rendezvous_server.open_branches("posts")) == 30 * (1 + earlier)
 
 
-@pytest.mark.parametrize("library", ["threads", "gevent"])
-def test_the_exit_counts_what_an_outage_has_kept(library):
-    # If the exit waited for the end of the outage, the test would time out.
-    patient = "from rendezvous_raft.client import background; background.FINISH_S_MAX = 3600\n"
-    program = PATCHES[library] + WRITE_WITH_DEFAULT_PATIENCE + patient + "write()"
-    errors = errors_of(program, "127.0.0.1:1")
-    assert "40 branches are not registered" in errors
+DESTRUCTOR = """
+import contextlib, sys
+from rendezvous_raft import Client
+from rendezvous_raft.client import background
+from rendezvous_raft.shims.tracking import WriteTracker
+background.FINISH_S_MAX = background.process.EXIT_S_MAX = 3600  # A needless wait fails the test.
+client = Client(sys.argv[1])
+tracker = WriteTracker(client, "posts", regions=["eu"])
+class Owner:
+    def __del__(self):
+        for is_rejected in (False, True, False):
+            with client.request(), contextlib.suppress(KeyError), tracker.track(bool):
+                if is_rejected:
+                    raise KeyError("rejected")
+        client.close()
+        print("written", file=sys.stderr)
+owner = Owner()
+"""
+CONNECT = "client.register_request()\n"
+PATIENT = "background.SILENCE_S = background.EXIT_SILENCE_S = 120\n"
+
+
+def test_a_destructor_registers_its_writes_at_the_exit(rendezvous_server):
+    assert errors_of(DESTRUCTOR + PATIENT + CONNECT, rendezvous_server.address) == "written\n"
+    assert len(rendezvous_server.open_branches("posts")) == 2
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        pytest.param(DESTRUCTOR, id="no connection"),
+        pytest.param(PATCHES["gevent"] + DESTRUCTOR + CONNECT, id="gevent"),
+        pytest.param(PATCHES["eventlet"] + DESTRUCTOR + CONNECT, id="eventlet", marks=LONG),
+    ],
+)
+def test_a_destructor_that_cannot_reach_the_cluster_writes_and_says_so(program, rendezvous_server):
+    errors = errors_of(program, rendezvous_server.address)
+    assert errors.count("was not registered") == 3, errors
+    assert errors.endswith("written\n")
+
+
+@LONG
+def test_a_destructor_does_not_wait_for_a_silent_cluster():
+    attempt = "with contextlib.suppress(Exception): client.register_request(timeout=0.1)"
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        errors = errors_of(DESTRUCTOR + attempt, f"127.0.0.1:{silent.getsockname()[1]}")
+    assert "not registered" in errors
+    assert errors.endswith("written\n")
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,9 @@ import pytest
 pytestmark = pytest.mark.slow
 
 START = """
-import logging.config, os, sys, threading
+import logging.config, os, sys, threading, time
 from rendezvous_raft.client import evidence
+from rendezvous_raft.system import process
 from rendezvous_raft.tracking.reads import Reader
 Reader(None, None)
 evidence.TOTALS_S = 3_600
@@ -23,7 +24,8 @@ MINUTES = """
 evidence.TOTALS_S = 0
 for _ in range(2):
     count()
-    [one.join() for one in threading.enumerate() if one.daemon]
+    process.timer.call_at(time.monotonic(), (logged := threading.Event()).set)
+    logged.wait()
 """
 CONFIGURE = "logging.config.dictConfig({'version': 1, 'loggers': {%s}}); "
 

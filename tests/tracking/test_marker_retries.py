@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import weakref
 from contextvars import ContextVar, copy_context
-from threading import RLock
 from types import SimpleNamespace
 
 import pytest
@@ -18,13 +17,12 @@ from rendezvous_raft.tracking import marker_retries
 def threads(world, monkeypatch):
     """The threads that have started. A test calls their targets itself."""
 
-    def thread(**options):
-        new = SimpleNamespace(start=lambda: started.append(new), **options)
-        return new
+    def start(_name, target):
+        started.append(SimpleNamespace(target=target))
 
     started = []
-    monkeypatch.setattr(marker_retries, "threading", SimpleNamespace(Thread=thread, RLock=RLock))
-    monkeypatch.setattr(marker_retries, "time", world)
+    stand_in = SimpleNamespace(start_thread=start, pause=world.sleep, stop_if_inherited=bool)
+    monkeypatch.setattr(marker_retries, "process", stand_in)
     monkeypatch.setattr(marker_retries, "budget", queue_budget.QueueBudget())
     return started
 
@@ -51,11 +49,11 @@ async def test_markers_use_the_queue_budget_and_losses_are_counted(monkeypatch, 
     assert budget.taken_bytes == 0
 
 
-def test_each_server_has_one_thread_that_never_delays_the_exit(threads, caplog):
+def test_each_server_has_one_thread(threads, caplog):
     queue, written = marker_retries.MarkerRetries(), []
     for server, name in "xa", "yb", "xc":
         queue.add((server, None), name, OSError("denied"), lambda name=name: written.append(name))
-    assert [one.daemon for one in threads] == [True, True]
+    assert len(threads) == 2
     assert caplog.messages == [
         marker_retries.MARKER_FAILED % (*one, "denied") for one in ("ax", "by")
     ]
@@ -107,12 +105,10 @@ def test_each_server_logs_only_the_first_marker_that_it_loses(threads, monkeypat
 
 
 def test_a_marker_is_lost_if_no_thread_can_start(threads, monkeypatch, caplog):
-    def refuse():
+    def refuse(*_):
         raise RuntimeError("can't start new thread")
 
-    monkeypatch.setattr(
-        marker_retries.threading, "Thread", lambda **_: SimpleNamespace(start=refuse)
-    )
+    monkeypatch.setattr(marker_retries.process, "start_thread", refuse)
     queue, before = marker_retries.MarkerRetries(), evidence.dropped_branches().get("marker", 0)
     for name in "ab":
         queue.add(("db", None), name, None, bool)

@@ -19,10 +19,8 @@ awaitable, and `run_now` runs a synchronous client's coroutine without an event 
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterator, Sequence
 from concurrent.futures import Future
-from contextvars import copy_context
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
@@ -36,7 +34,7 @@ from pymongo.topology_description import TOPOLOGY_TYPE
 from rendezvous_raft.instrument.mongodb.markers import DatabaseNotes, MarkerCollection
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.ids import branch_prefix
-from rendezvous_raft.system import start_daemon
+from rendezvous_raft.system import process
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.checkpoints import note_answer
 from rendezvous_raft.tracking.primary_liveness import EXTENSION_S_MAX, wait_for_login
@@ -212,9 +210,9 @@ async def _in_background(
         _tasks.add(result := asyncio.create_task(work))
         result.add_done_callback(_forget)
     else:
-        result, target = Future(), partial(copy_context().run, run)
+        result = Future()
         try:
-            start_daemon(threading.Thread(target=target, name="rendezvous-connect"))
+            process.start_thread("connect", run, keeps_context=True)
         except RuntimeError:  # The process is exiting, or has too many threads.
             with timeout(timeout_s):
                 return await work

@@ -43,7 +43,7 @@ from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnect
 from rendezvous_raft.instrument.redis.commands import Command, text
 from rendezvous_raft.protocol import counters, horizon
 from rendezvous_raft.protocol.markers import MARKER_PREFIX, MARKER_TTL_S, marker_key, stream_key
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, process
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.database_identity import ID_LENGTH, DatabaseIdentity
 from rendezvous_raft.tracking.writes import ServerClock
@@ -262,7 +262,7 @@ def history_of(_identity: str) -> PrimaryHistory:
     return PrimaryHistory()
 
 
-os.register_at_fork(after_in_child=history_of.cache_clear)  # Processes must not share a counter.
+process.after_fork(history_of.cache_clear)  # Processes must not share a counter.
 _origins_without_info: dict[tuple[str, object, MarkerPlace], str] = {}
 """The last origin at each address, database and place. Without INFO, a `PrimaryHistory` ends with
 its connection, and the next connection must still restore the same id after a flush."""

@@ -31,14 +31,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import re
-import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from contextlib import suppress as ignore
-from contextvars import copy_context
-from functools import cache, partial
 from typing import NamedTuple, TypeVar
 
 from rendezvous_raft.instrument.rule import Rule
@@ -60,7 +56,7 @@ from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import MARKER_TABLE
 from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
-from rendezvous_raft.system import Logger, clock, start_daemon
+from rendezvous_raft.system import Logger, clock, process
 from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.read_source import AbsenceReason, NoCheckpoint, SeenMarkers
 from rendezvous_raft.tracking.sync_async import run_now
@@ -206,8 +202,7 @@ class SqlCheckpointWriter:
             if self._link.is_async:
                 asyncio.run_coroutine_threadsafe(attempt, asyncio.get_running_loop())
             else:
-                run = partial(copy_context().run, run_now, attempt)
-                start_daemon(threading.Thread(target=run, name="rendezvous-connect"))
+                process.start_thread("connect", run_now, attempt, keeps_context=True)
         return False
 
     async def _ask_named(self, rule: Rule, named: NamedPrimary, targets: list[Target]) -> None:
@@ -460,7 +455,7 @@ class SqlCheckpointWriter:
             return await self._on_connection(target, step)
         if self._link.is_async:
             return await asyncio.to_thread(lambda: run_now(self._on_connection(target, step)))
-        loop = _own_loop(os.getpid())
+        loop = _own_loop()
         return asyncio.run_coroutine_threadsafe(self._on_connection(target, step), loop).result()
 
     async def _on_connection(self, target: Target, step: _Step[ResultT]) -> ResultT:
@@ -619,11 +614,11 @@ def _as_failure(target: Target, error: Exception) -> NoCheckpoint:
     return kind(f"{target.address.server}: {cause}", is_silent=is_silent)
 
 
-@cache
-def _own_loop(_pid: int) -> asyncio.AbstractEventLoop:
+@process.per_process
+def _own_loop() -> asyncio.AbstractEventLoop:
     """Returns the event loop on which synchronous readers use a factory for asyncio."""
     loop = asyncio.new_event_loop()
-    start_daemon(threading.Thread(target=loop.run_forever, name="rendezvous-checkpoints"))
+    process.start_thread("checkpoints", loop.run_forever)
     return loop
 
 

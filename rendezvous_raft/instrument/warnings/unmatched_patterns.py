@@ -7,14 +7,13 @@ calls a server that the rules do not cover, which is the effect of a misspelling
 
 from __future__ import annotations
 
-import atexit
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 from weakref import WeakSet
 
 from rendezvous_raft.context import entered_session
-from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.system import Logger, clock, process
 
 PATIENCE_S = 60.0
 """How long after the first call a pattern may stay without a match. One call uses only some of the
@@ -85,7 +84,9 @@ class UnmatchedPatterns:
 _all: WeakSet[UnmatchedPatterns] = WeakSet()
 
 
-@atexit.register
 def _report_all() -> None:
     for unmatched in list(_all):
         unmatched.report()
+
+
+process.the_exit.add(process.ExitStep.LOG, _report_all)

@@ -324,7 +324,7 @@ class Proxy(ExitStack):
                     server = stack.enter_context(socket.create_connection(place))
                     peers |= {client: server, server: client}
                     is_awaited[server] = False
-                elif data := one.recv(65_536):
+                elif data := _received(one):
                     if one in is_awaited:
                         is_awaited[one] = False
                     else:
@@ -339,6 +339,13 @@ class Proxy(ExitStack):
                 else:
                     del peers[other := peers.pop(one)]
                     other.close()
+
+
+def _received(connection):
+    try:
+        return connection.recv(65_536)
+    except ConnectionResetError:  # Its process has exited with unread data.
+        return b""
 
 
 class SplittingProxy(ExitStack):

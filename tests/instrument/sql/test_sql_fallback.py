@@ -647,7 +647,7 @@ def test_the_timeout_of_one_request_keeps_no_other_from_the_primary(rig, applica
 
 
 WITH_GREENLETS = """
-import os, sys, time, psycopg2
+import sys, psycopg2
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy, primary_pool
 from rendezvous_raft.instrument.sql.adapters.psycopg2 import Psycopg2Link
 
@@ -656,10 +656,6 @@ link = Psycopg2Link(psycopg2.connect(sys.argv[1]))
 primary = primary_pool.shared_pool.take(primary_pool.Wanted(link.address()))
 primary.link, primary.budget.is_hidden = link, True
 primary_pool.shared_pool.give_back(primary)
-if not os.fork():
-    time.sleep(0.3)
-    os._exit(0)
-os.wait()
 link.connection.cursor().execute("SET client_connection_check_interval = 100")
 try:
     with primary.within(0.1):
@@ -674,7 +670,7 @@ except psycopg2.Error:
     ["import gevent.monkey; gevent.monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"],
 )
 @using([DJANGO])
-def test_with_greenlets_a_fork_is_quiet_and_a_blocking_driver_is_interrupted(rig, patch):
+def test_with_greenlets_a_blocking_driver_is_interrupted(rig, patch):
     command = [sys.executable, "-c", patch + WITH_GREENLETS, rig.servers.urls["eu"]]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert done.stdout == "True\n"

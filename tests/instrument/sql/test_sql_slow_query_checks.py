@@ -11,7 +11,6 @@ import pytest
 
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address
 from rendezvous_raft.instrument.sql.fallback import slow_query_checks
-from rendezvous_raft.instrument.sql.pool import primary_connection
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection, TimeLimit
 
 
@@ -37,7 +36,7 @@ def test_checks_become_rare_but_notice_a_dead_primary_when_the_manual_says(
     checks_s, limit = [0.0], TimeLimit(0.0, 0.0, 0.0)
     monkeypatch.setattr(slow_query_checks, "clock", SimpleNamespace(monotonic=lambda: checks_s[-1]))
     monkeypatch.setattr(PrimaryConnection, "within", lambda *_: nullcontext(limit))
-    monkeypatch.setattr(primary_connection, "unpatched", lambda _: call_without_a_thread)
+    monkeypatch.setattr(slow_query_checks, "process", SimpleNamespace(start_thread=call_directly))
     primary = PrimaryConnection(Address("db", 5432, "shop", ""), None, is_pooled=is_pooled)
     primary.link, primary.reopen = WorkingServer(), lambda: nullcontext(WorkingServer())
     primary.budget.note_usage(usage, 0.0)
@@ -52,5 +51,5 @@ def test_checks_become_rare_but_notice_a_dead_primary_when_the_manual_says(
     assert [later - earlier for earlier, later in pairwise(checks_s[2:])] == [pause_s] * 3
 
 
-def call_without_a_thread(function, arguments):
+def call_directly(_name, function, *arguments, real):
     Context().run(function, *arguments)

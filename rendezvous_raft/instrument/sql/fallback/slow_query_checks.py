@@ -26,11 +26,10 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 
 from rendezvous_raft.instrument.sql.language.catalog import Rows
-from rendezvous_raft.instrument.sql.pool import primary_connection
 from rendezvous_raft.instrument.sql.pool.connection_budget import is_full
 from rendezvous_raft.instrument.sql.pool.policy import CHECK_S, may_fill
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection, is_in_login
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, process
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.sync_async import run_now
 
@@ -94,7 +93,7 @@ class ProgressChecks:
             self._in_flight = asyncio.run_coroutine_threadsafe(self._check(), self._primary.loop)
         else:
             # This is a real thread even under gevent, where a driver in C blocks all greenlets.
-            primary_connection.unpatched("start_new_thread")(run_now, (self._check(),))
+            process.start_thread("progress", run_now, self._check(), real=True)
 
     def _schedule(self, pause_s: float) -> None:
         """Lets the query run until the answer to the next check is due."""

@@ -19,11 +19,7 @@ the call of any driver with an error.
 from __future__ import annotations
 
 import _socket
-import _thread
 import asyncio
-import os
-import sys
-import threading
 from collections.abc import Callable, Generator, Hashable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager
@@ -43,7 +39,7 @@ from rendezvous_raft.instrument.sql.pool.connection_budget import (
     is_full,
     mysql_usage,
 )
-from rendezvous_raft.system import clock, start_daemon
+from rendezvous_raft.system import clock, process
 from rendezvous_raft.tracking import primary_liveness
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.primary_liveness import wait_for_login
@@ -217,11 +213,7 @@ class PrimaryConnection(policy.Slot):
             return self.loop.create_task(in_task())
         login: Future[None] = Future()
         login.set_running_or_notify_cancel()
-        start_daemon(
-            threading.Thread(
-                target=copy_context().run, args=(in_thread,), name="rendezvous-connect"
-            )
-        )
+        process.start_thread("connect", in_thread, keeps_context=True)
         return login
 
     def note_backend(self, backend: str) -> None:
@@ -290,7 +282,7 @@ class _Watchdog:
     def reset(self) -> None:
         """Starts anew, as in a child process."""
         self._watched: dict[_socket.socket, tuple[PrimaryConnection, TimeLimit]] = {}
-        self._lock = unpatched("allocate_lock")()
+        self._lock = process.real_lock()
         self._is_running = False
 
     @contextmanager
@@ -303,7 +295,8 @@ class _Watchdog:
             with self._lock:
                 self._watched[socket] = primary, limit
                 if not self._is_running:
-                    unpatched("start_new_thread")(self._run, (unpatched("allocate_lock")(),))
+                    # A real thread, because no greenlet runs while a driver waits in C.
+                    process.start_thread("watchdog", self._run, process.real_lock(), real=True)
                     self._is_running = True
             yield limit
         finally:
@@ -340,17 +333,6 @@ class _Watchdog:
                     return
 
 
-def unpatched(name: str) -> Any:
-    """Returns a function of `_thread` as it was before gevent or eventlet patched it.
-
-    The watchdog needs a real thread, because no greenlet runs while a driver waits in C.
-    """
-    if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("_thread"):
-        return gevent.get_original("_thread", name)
-    eventlet = sys.modules.get("eventlet.patcher")
-    return getattr(eventlet.original("_thread") if eventlet else _thread, name)
-
-
 def _keep_alive(socket: _socket.socket) -> None:
     """Makes TCP notice within 20 s that the network has dropped this one connection.
 
@@ -363,5 +345,4 @@ def _keep_alive(socket: _socket.socket) -> None:
 
 
 _watchdog = _Watchdog()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_watchdog.reset)
+process.after_fork(_watchdog.reset)

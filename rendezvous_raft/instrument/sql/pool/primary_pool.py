@@ -19,10 +19,8 @@ asking how full the server is, and closes the connection when the policy says so
 
 from __future__ import annotations
 
-import _thread
 import asyncio
 import math
-import os
 import threading
 import time
 from collections.abc import Callable, Collection, Coroutine, Generator, Hashable
@@ -35,7 +33,7 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import Address, 
 from rendezvous_raft.instrument.sql.pool import connection_budget, policy
 from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted, ConnectionBudget
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, process
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
@@ -303,8 +301,7 @@ class PrimaryPool:
             was_sweeping, self._is_sweeping = self._is_sweeping, True
         try:
             if not was_sweeping:
-                # With gevent, a `Thread` would outlive a fork, and end there with a traceback.
-                _thread.start_new_thread(self._sweep, (os.getpid(),))
+                process.start_thread("sweep", self._sweep)
         except RuntimeError:  # the process is exiting, or has too many threads
             self._is_sweeping = False
             self.close_idle()
@@ -325,10 +322,10 @@ class PrimaryPool:
         for primary in due:
             _close_on_its_loop(primary)
 
-    def _sweep(self, process_id: int) -> None:
+    def _sweep(self) -> None:
         """Applies the policy to idle connections, until the pool is empty."""
-        pause = threading.Event()
-        while not pause.wait(SWEEP_S) and process_id == os.getpid():  # A greenlet survives a fork.
+        while True:
+            process.pause(SWEEP_S)
             self._close(_closes_without_rollback)
             for primary in self._all.copy():
                 if primary.can_send and _needs_upkeep(primary):
@@ -363,7 +360,7 @@ class PrimaryPool:
         elif steps := take():
             try:
                 # With a synchronous driver, `run_now` runs the coroutine without an event loop.
-                _thread.start_new_thread(run_now, (steps,))
+                process.start_thread("upkeep", run_now, steps)
             except RuntimeError:  # the process is exiting, or has too many threads
                 steps.close()
                 self.discard(primary)
@@ -420,5 +417,4 @@ def _close_on_its_loop(primary: PrimaryConnection) -> None:
 
 
 shared_pool = PrimaryPool()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=shared_pool.leave_to_parent)
+process.after_fork(shared_pool.leave_to_parent)

@@ -13,7 +13,6 @@ that succeeds in between changes nothing, because an overloaded server accepts s
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress as ignore
@@ -30,7 +29,7 @@ from rendezvous_raft.instrument.sql.pool.connection_budget import is_full
 from rendezvous_raft.instrument.sql.pool.policy import retry_pause_s
 from rendezvous_raft.instrument.sql.pool.primary_connection import is_in_login
 from rendezvous_raft.instrument.sql.pool.primary_pool import BUDGETS_MAX, shared_pool
-from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.system import Logger, clock, process
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.sync_async import resolved
 
@@ -106,7 +105,7 @@ def _vacate(
     the caller's thread.
     """
     servers = _addresses(named)
-    blocks_loop = blocks and asyncio._get_running_loop() is not None  # noqa: SLF001 - never raises
+    blocks_loop = blocks and process.is_in_event_loop()
     places, retries = frozenset(one.place for one in servers), len(refusals_s) - 1
     overload = _overload_of(places)
     # With `rendezvous run --observe`, reads only report, and need no connection to a primary.
