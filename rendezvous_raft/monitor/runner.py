@@ -11,7 +11,7 @@ import asyncio
 import gc
 import socket
 from collections.abc import Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from importlib import import_module
 from typing import Any
 
@@ -69,7 +69,8 @@ def run_monitor(config: MonitorConfig) -> int:
     if config.overriding_variables:
         _log.warning("environment_overrides_file", variables=config.overriding_variables)
     # gRPC polls every stream ten times a second for signals, but here the event loop handles them.
-    vars(import_module("grpc._common"))["MAXIMUM_WAIT_TIMEOUT"] = STREAM_POLL_S
+    with suppress(ImportError):  # Without this private module, the monitor only wakes more often.
+        vars(import_module("grpc._common"))["MAXIMUM_WAIT_TIMEOUT"] = STREAM_POLL_S
     status = 0
     try:
         with asyncio.Runner(loop_factory=MonitorLoop) as runner:

@@ -18,6 +18,14 @@ from django.db import transaction
 
 from rendezvous_raft.context import entered_session
 from rendezvous_raft.shims.tracking import WriteTracker
+from rendezvous_raft.system import Logger
+
+NO_COMMIT = (
+    "This version of Django has no `_commit`, so tagged() cannot tell an outer rollback from a"
+    " commit. The branch of such a rollback stays open, and its readers wait until it expires"
+)
+
+_log = Logger(__name__)
 
 
 @contextmanager
@@ -31,12 +39,16 @@ def tagged_atomic(
         return
     if connection.vendor not in {"postgresql", "mysql"}:
         raise ValueError(f"tagged() supports PostgreSQL and MySQL, not {connection.vendor}")
-    if "_commit" not in vars(connection):
+    sees_commits = hasattr(connection.__class__, "_commit")
+    if not sees_commits:
+        _log.warn_once(NO_COMMIT)
+    elif "_commit" not in vars(connection):
         connection._commit = partial(_commit, weakref.proxy(connection))  # noqa: SLF001
     with ExitStack() as outer, transaction.atomic(using=connection.alias), marked.reserve():
         write = tracker.begin(branch_id=branch_id)
         outer.enter_context(marked.explain(write.branch_id))
-        connection.on_commit(_CommitHook(marked, write.reject))
+        if sees_commits:
+            connection.on_commit(_CommitHook(marked, write.reject))
         with write.tracking():
             yield write.branch_id
             if connection.needs_rollback:

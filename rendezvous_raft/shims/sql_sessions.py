@@ -13,8 +13,15 @@ from sqlalchemy import Connection, event, inspect, table
 from sqlalchemy.orm import Session
 
 from rendezvous_raft.protocol.markers import MARKER_TABLE
+from rendezvous_raft.system import Logger
 
 DIALECTS = {"postgresql", "mysql", "mariadb"}
+NO_CONNECTIONS = (
+    "This version of SQLAlchemy hides the connections of a session, so tagged() may put its marker"
+    " into the wrong one of several databases. Begin tagged() before the session's first statement"
+)
+
+_log = Logger(__name__)
 
 
 class Writers:
@@ -32,8 +39,7 @@ class Writers:
         elif target.bind and type(target).get_bind is Session.get_bind:
             _check(target.connection())
         if isinstance(target, Session):
-            begun = target.get_transaction()
-            for connection, *_ in set(begun._connections.values()) if begun else ():  # noqa: SLF001
+            for connection in _connections_of(target):
                 self._watch(connection)
             self._listen(target, "after_begin", lambda *details: self._watch(details[-1]))
 
@@ -72,6 +78,16 @@ class Writers:
             query = "SELECT txid_current_if_assigned() IS NOT NULL"
             return bool(connection.exec_driver_sql(query).scalar())
         return self._has_written[connection] or not any(self._has_written.values())
+
+
+def _connections_of(session: Session) -> set[Connection]:
+    """Returns the connections that a session's transaction has used so far."""
+    if (begun := session.get_transaction()) is None:
+        return set()
+    if (used := getattr(begun, "_connections", None)) is None:
+        _log.warn_once(NO_CONNECTIONS)
+        return set()
+    return {connection for connection, *_ in used.values()}
 
 
 def _is_primary(connection: Connection) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing
 from threading import Barrier
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 from urllib.parse import urlsplit
@@ -19,6 +20,7 @@ import pytest
 import pytest_asyncio
 from contract import FeedContract, MarkerContract, run_store
 from django.conf import settings
+from django.db.backends.base.base import BaseDatabaseWrapper
 from instrumented_sql import InstrumentationContract
 from sql_servers import SqlProbeContract, empty
 from sqlalchemy import create_engine, event, text
@@ -270,6 +272,43 @@ async def test_autocommit_of_sqlalchemy_is_refused(
     ):
         pytest.fail("the block must not run")
     engine.dispose()
+
+
+async def test_tagged_works_and_warns_once_if_django_renames_its_commit(
+    store, rendezvous_server, monkeypatch, caplog
+):
+    async with DJANGO.open(store.url("eu")) as connection:
+        monkeypatch.delattr(BaseDatabaseWrapper, "_commit")
+        monkeypatch.setattr(BaseDatabaseWrapper, "commit", lambda self: self.connection.commit())
+        branch_ids = set()
+        for number in (1, 2):
+            with rendezvous_server.client("eu").request():
+                async with DJANGO.tagged(rendezvous_server, connection) as branch_id:
+                    await DJANGO.execute(connection, insert(number))
+            branch_ids.add(branch_id)
+    assert await markers(store) == set(rendezvous_server.open_branches("orders")) == branch_ids
+    assert caplog.text.count("This version of Django") == 1
+
+
+async def test_tagged_works_and_warns_once_if_sqlalchemy_hides_its_connections(
+    store, rendezvous_server, caplog
+):
+    class Changed(Session):
+        def get_transaction(self):
+            """Stands in for a release whose transaction has no `_connections`."""
+            return super().get_transaction() and SimpleNamespace()
+
+    engine = create_engine(store.url("eu").replace("postgresql", "postgresql+psycopg"))
+    client, branch_ids = rendezvous_server.client("eu"), set()
+    shim = SqlShim(client, "orders", regions=["eu"])
+    for number in (1, 2):
+        with client.request(), Changed(engine) as session, session.begin():
+            session.connection().exec_driver_sql(insert(number))
+            with shim.tagged(session) as branch_id:
+                branch_ids.add(branch_id)
+    engine.dispose()
+    assert await markers(store) == branch_ids
+    assert caplog.text.count("This version of SQLAlchemy") == 1
 
 
 async def test_a_tagged_block_of_django_is_an_atomic_block(

@@ -63,6 +63,7 @@ from rendezvous_raft.instrument.mongodb.checkpoint_writer import (
 )
 from rendezvous_raft.instrument.mongodb.markers import DatabaseNotes, MarkerCollection
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Snapshot, Source, Write
+from rendezvous_raft.instrument.patching import private_names
 from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
@@ -163,6 +164,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
 
         A hook in `Always` also runs outside of requests.
         """
+        private_names.require("pymongo")
         public = [
             ("collection.{}Collection", (*WRITES, *READS, *calls.DEFINITIONS), calls.of_collection),
             ("database.{}Database", calls.DATABASE_METHODS, calls.of_database),

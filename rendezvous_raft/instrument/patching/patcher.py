@@ -29,7 +29,7 @@ from typing import Any, ClassVar, Self, TypeAlias
 
 from rendezvous_raft.client.evidence import count_use_without_request
 from rendezvous_raft.context import claim_missing_context, current_session, entered_session
-from rendezvous_raft.instrument.patching import function_proxy, versions
+from rendezvous_raft.instrument.patching import function_proxy, private_names, versions
 from rendezvous_raft.instrument.patching.imports import after_each_import, forget
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.tracking.blocks import suppressed
@@ -303,6 +303,7 @@ class LibraryPatcher(Patcher):
     def _add(self, name: str, library: Library, module: str, adapter: _Adapter) -> None:
         """Patches one module of a library, which the application has just imported."""
         versions.check_version(name, library.version_min)
+        private_names.require(module)
         places = [place for place in library.hooks if place.partition(":")[0] == module]
         hooks = [_resolve(place, library.hooks[place]) for place in places]
         # A reloaded module may export a class that is patched already, which must not be patched
@@ -330,7 +331,9 @@ def _unbound(method: Any) -> Hook:
 
 
 def _check_library(library: Library) -> None:
-    places = (place for place in library.hooks if _can_import(place.partition(":")[0]))
+    places = [place for place in library.hooks if _can_import(place.partition(":")[0])]
+    for module in {place.partition(":")[0] for place in places}:
+        private_names.require(module)
     check_hooks(_resolve(place, library.hooks[place]) for place in places)
 
 

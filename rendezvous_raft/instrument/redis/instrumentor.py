@@ -49,6 +49,7 @@ from rendezvous_raft.client import evidence
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source
+from rendezvous_raft.instrument.patching import private_names
 from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.redis import markers as redis_markers
 from rendezvous_raft.instrument.redis.borrowed_connection import (
@@ -201,6 +202,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         `Always` makes a hook run outside of requests too. Most hooks need that, because an earlier
         SELECT decides which database a request uses.
         """
+        private_names.require("redis")
         for client in (redis.client, redis.asyncio.client):
             yield client.Redis, "_send_command_parse_response", Always(self._command)
             yield client.Pipeline, "_execute_transaction", Always(self._pipeline)

@@ -25,7 +25,7 @@ from importlib import import_module
 from typing import Any, ClassVar, Self
 
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source
-from rendezvous_raft.instrument.patching import versions
+from rendezvous_raft.instrument.patching import private_names, versions
 from rendezvous_raft.instrument.patching.imports import after_import, forget
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, check_hooks
 from rendezvous_raft.instrument.rule import Rule
@@ -277,6 +277,7 @@ def _factories() -> Iterator[Factory]:
 def _hooks(library: str, instrumentor: SqlInstrumentor | None) -> list[tuple[Any, str, Hook]]:
     versions.check_version(_name_on_pypi(library))
     hooks = adapter(library).hooks()
+    private_names.require(library)
     # The hooks also run outside of requests (`Always`), because a transaction may begin before its
     # request, and end after it.
     return [(owner, name, Always(hook, instrumentor)) for owner, name, hook in hooks]
