@@ -12,7 +12,15 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tidy import code_rules, core_rules, module_rules, raft_rules, text_rules, word_rules
+from tidy import (
+    application_rules,
+    code_rules,
+    core_rules,
+    module_rules,
+    raft_rules,
+    text_rules,
+    word_rules,
+)
 from tidy.tree import Finding, Source, Tree
 
 Rule = Callable[[Tree], Iterator[Finding]]
@@ -36,6 +44,10 @@ RULES: dict[str, Rule] = {
     "exits": code_rules.exits,
     "unbounded-queues": code_rules.unbounded_queues,
     "unsafe-loading": code_rules.unsafe_loading,
+    "process-life": application_rules.process_life,
+    "listed-threads": application_rules.listed_threads,
+    "private-names": application_rules.private_names,
+    "private-modules": application_rules.private_modules,
     "impurity": core_rules.impurity,
     "set-order": core_rules.set_order,
     "raft-state": raft_rules.raft_state,
@@ -85,6 +97,7 @@ def test_the_repository_is_looked_at(repository: Tree) -> None:
 CORE = "rendezvous_raft/core/example.py"
 NODE = "rendezvous_raft/node/example.py"
 SERVER = "rendezvous_raft/server/example.py"
+CLIENT = "rendezvous_raft/client/example.py"
 UNIT_TEST = "tests/node/test_example.py"
 
 # (rule, path, breach). One file each.
@@ -155,6 +168,19 @@ PLANTED = [
     ("impurity", CORE, "x = hash('a')\n"),
     ("impurity", CORE, "xs.sort(key=id)\n"),
     ("impurity", "rendezvous_raft/types.py", "from uuid import uuid4\n"),
+    ("process-life", CLIENT, "import threading\nthreading.Thread(target=f).start()\n"),
+    ("process-life", CLIENT, "from _thread import start_new_thread as go\ngo(f, ())\n"),
+    ("process-life", CLIENT, "import atexit\n@atexit.register\ndef f(): ...\n"),
+    ("process-life", CLIENT, "import os\nos.register_at_fork(before=f)\n"),
+    ("listed-threads", CLIENT, 'process.start_thread("new", f)\n'),
+    ("private-names", CLIENT, "connection._socket.close()\n"),
+    ("private-names", CLIENT, "getattr(connection, '_socket', None)\n"),
+    ("private-names", CLIENT, "vars(connection).get('_socket')\n"),
+    ("private-names", CLIENT, "from grpc import _channel\n"),
+    ("private-names", CLIENT, "import grpc\ngrpc._cython.cygrpc\n"),
+    ("private-modules", CLIENT, "import_module('grpc._cython.cygrpc')\n"),
+    ("private-modules", SERVER, "sys.modules['grpc._cython']\n"),
+    ("private-modules", NODE, "resolve_name('grpc._cython.cygrpc:Channel')\n"),
     ("raft-state", NODE, "engine._raft.commit_index = 1\n"),
     ("design-documents", CORE, ""),
     ("dead-modules", NODE, "x = 1\n"),
@@ -297,6 +323,10 @@ def test_a_transition_or_a_read_of_the_raft_state_is_left_alone(statement: str) 
 
 # (rule, path, innocent text): what a rule must not complain about.
 INNOCENT = [
+    ("process-life", CLIENT, "import threading\nthreading.Lock(), threading.main_thread()\n"),
+    ("process-life", SERVER, "import threading\nthreading.Thread(target=f)\n"),
+    ("private-names", CLIENT, "def _own(): ...\nother._own(), self._any, row._replace(a=1)\n"),
+    ("private-modules", CLIENT, "import_module('rendezvous_raft.client._green')\n"),
     ("columns", "README.md", "y" * 101),
     ("columns", NODE, "x" * 100),
     ("machine-paths", "README.md", "https://example.org/work/x and network/tmp/y\n"),
