@@ -37,7 +37,7 @@ from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sql.pool import refused_logins
 from rendezvous_raft.lab.stores.sql import _without_root
-from rendezvous_raft.tracking import backoff, checkpoints, primary_liveness
+from rendezvous_raft.tracking import backoff, checkpoints, primary_liveness, wait_budget
 from rendezvous_raft.tracking.sync_async import run_now
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
@@ -475,7 +475,8 @@ def test_a_login_that_ends_late_serves_the_next_request(
     app = rig.enter_context(Application(rig, monkeypatch))
     writer, reader = app.add(account.primary), app.add(account.replica)
     with monkeypatch.context() as hurry:
-        hurry.setattr(fallback_read, "ATTEMPT_S_MIN", 0.1)
+        for module in (fallback_read, wait_budget):
+            hurry.setattr(module, "ATTEMPT_S_MIN", 0.1)
         hurry.setattr(checkpoints, "ANSWER_S", 3.0)  # The login to the replica must not be late.
         assert visit() == {"guessed": 1}
     may_connect.set()
