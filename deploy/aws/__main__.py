@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import shlex
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
-from typing import TypeVar
 
 import click
 from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
@@ -29,52 +27,44 @@ from deploy.aws.account import (
     WHEEL_TAG,
     Account,
     Change,
-    NotReady,
     Refused,
     Step,
-    is_missing,
+    is_needed,
     missing,
-    unless_gone,
 )
+from deploy.aws.calls import NotReady, Patience, code_of, exists
 from deploy.aws.cluster import Machine, Region, UnusableFile, read_cluster, watch_files
 from deploy.aws.cost import credits_cost, has_credits, monthly_cost
 from deploy.aws.credentials import OtherAuthority, check_authority, settle_authorization
+from deploy.aws.launching import Restored
 from deploy.aws.layout import OtherLayout
 from deploy.aws.network import firewall, network
 from rendezvous_raft.tls.certificates import CertificateError
 
-T = TypeVar("T")
 PATIENCE_S = 300.0
-"""How long to repeat a step that AWS refuses because it has not finished the one before."""
+"""How long to repeat a step while AWS or the cluster only needs time."""
 PAUSE_S = 3.0
 THREADS = 8
 """How many machines `status` and `logs` ask at the same time."""
-UNFINISHED = {
-    "DependencyViolation",  # a machine is still stopping
-    "InvalidIPAddress.InUse",  # so is the machine that had the address
-    "InvalidStateTransition",  # a peering connection is not known in the other region
-    "DeleteConflict",
-    "ResourceInUse",  # a load balancer is still being deleted
-    "OperationAborted",  # a bucket of the same name was deleted just now
-    "PendingVerification",  # AWS checks the account at its first launch in a region
-}
 
 
 class Progress:
     """Takes one step after the other, and prints what was done."""
 
-    def __init__(self) -> None:
+    def __init__(self, patience: Patience) -> None:
         self.steps = 0
+        self._patience = patience
 
     @property
     def summary(self) -> str:
         """What an error message says about the steps before."""
         return f"\nBefore this, {self.steps} steps were finished (see above)." if self.steps else ""
 
-    def take_missing(self, steps: Iterable[Step]) -> None:
+    def take_missing(self, account: Account, steps: Iterable[Step]) -> None:
         """Takes the steps that are not done."""
-        for step in missing(steps):
-            self.take(step.title, step.do)
+        for step in steps:
+            if self._patience.repeat(step.title, partial(is_needed, step)):
+                self.take(step.title, account.attempts(step))
 
     def take_all(self, planned: Iterable[Change]) -> None:
         """Makes some changes."""
@@ -82,35 +72,10 @@ class Progress:
             self.take(title, do)
 
     def take(self, title: str, do: Callable[[], object]) -> None:
-        """Takes a step. Repeats it while AWS has not finished the one before."""
-        patiently(title, do)
+        """Takes a step. Repeats it while AWS or the cluster only needs time."""
+        self._patience.repeat(title, do, may_create=True)
         self.steps += 1
         click.echo(f"  {title}")
-
-
-def patiently(title: str, do: Callable[[], T]) -> T:
-    """Returns the result of a call. Repeats it while AWS or the cluster only needs time."""
-    deadline = time.monotonic() + PATIENCE_S
-    reason = ""
-    while True:
-        try:
-            return do()
-        except (NotReady, ClientError) as error:
-            if not may_pass(error) or time.monotonic() > deadline:
-                raise
-            if reason != (reason := str(error)):
-                click.echo(f"  waiting: {title}: {reason}", err=True)
-            time.sleep(PAUSE_S)
-
-
-def may_pass(error: NotReady | ClientError) -> bool:
-    """Tells whether AWS only needs time."""
-    if isinstance(error, NotReady):
-        return True
-    code, text = error.response["Error"]["Code"], error.response["Error"]["Message"]
-    is_invalid = code in {"InvalidParameterValue", "ValidationError"}
-    is_new_profile = is_invalid and "instance profile" in text.lower()
-    return code in UNFINISHED or is_missing(error) or is_new_profile
 
 
 @contextmanager
@@ -119,13 +84,22 @@ def opened(config: Path, *, writes: bool = True) -> Iterator[tuple[Account, Prog
 
     A command that `writes` only starts if the file is known to fit the cluster.
     """
-    progress = Progress()
+    patience = Patience(PATIENCE_S, PAUSE_S, lambda why: click.echo(f"  waiting: {why}", err=True))
+    progress = Progress(patience)
     try:
-        account = Account(read_cluster(config))
+        account = Account(read_cluster(config), patience)
         if not account.load_layout() and writes:
             account.require(*account.cluster.regions)
         shards.discover(account)
         yield account, progress
+    except Restored as error:
+        click.echo(f"  {error.machine.name}: launched with its previous size")
+        try:
+            progress.take(*machines.recovery(account, error.machine))
+            rest = ""
+        except NotReady as problem:
+            rest = f"\nThe new machine is not healthy yet: {problem}"
+        raise click.ClickException(f"{error}{rest}{progress.summary}") from error
     except (UnusableFile, OtherLayout, OtherAuthority, Refused) as error:
         raise click.ClickException(f"{error}{progress.summary}") from error
     except NoCredentialsError as error:
@@ -180,9 +154,7 @@ def print_cost(account: Account) -> None:
     try:
         costs = list(monthly_cost(account))
     except (BotoCoreError, ClientError, LookupError) as error:
-        simulated = (
-            isinstance(error, ClientError) and error.response["Error"]["Code"] == "Simulated"
-        )
+        simulated = isinstance(error, ClientError) and code_of(error) == "Simulated"
         click.echo(
             "The simulation costs nothing." if simulated else f"The cost is unknown: {error}"
         )
@@ -248,12 +220,12 @@ def up(config: Path, *, yes: bool, other_wheel: bool, wait: bool) -> None:
         check_file(account)
         if not other_wheel:
             check_wheel(account, creation.absent(account) + groups.absent(account))
-        additions = patiently("plan", partial(changes.additions, account, wait=wait))
+        additions = account.patience.repeat("plan", partial(changes.additions, account, wait=wait))
         left = changes.left_for_update(account)
         if not yes and (additions or any(missing(steps(account)))):
             print_cost(account)
             click.confirm("Create what is missing?", abort=True)
-        progress.take_missing(steps(account))
+        progress.take_missing(account, steps(account))
         progress.take_all(additions)
         complete = "Everything exists. Nothing was changed."
         click.echo("Everything was created." if progress.steps else complete)
@@ -370,10 +342,10 @@ def update(config: Path, *, yes: bool) -> None:
         absent = creation.absent(account)
         check_losses(account, absent)
         change(progress, list(machines.renewals(account)), yes=yes)
-        updates = patiently("plan", partial(changes.updates, account))
+        updates = account.patience.repeat("plan", partial(changes.updates, account))
         if not yes:
             confirm([step.title for step in missing(steps(account))] + [t for t, _ in updates])
-        progress.take_missing(steps(account))
+        progress.take_missing(account, steps(account))
         progress.take_all(updates)
         progress.take_all(machines.recovery(account, machine) for machine in absent)
         click.echo("All machines are up to date.")
@@ -445,9 +417,9 @@ def replace(config: Path, name: str, *, yes: bool, other_wheel: bool) -> None:
             check_wheel(account, (machine,))
         if not yes:
             click.confirm(f"Terminate {name} and all its data for good?", abort=True)
-        progress.take_missing([creation.bucket(account, region)])
-        progress.take_missing(creation.contents(account, (machine,)))
-        progress.take_missing([*network(account, region), *firewall(account, region)])
+        progress.take_missing(account, [creation.bucket(account, region)])
+        progress.take_missing(account, creation.contents(account, (machine,)))
+        progress.take_missing(account, [*network(account, region), *firewall(account, region)])
         progress.take_all(machines.renewals(account, without=[machine]))
         progress.take_all(machines.replacement(account, machine))
         progress.take(*machines.recovery(account, machine))
@@ -502,7 +474,7 @@ def down(config: Path, *, yes: bool) -> None:
         remove(account, progress, removal.connections, failures)
         remove(account, progress, removal.network, failures)
         for title, do in removal.roles(account) if all_terminated else ():
-            progress.take(title, partial(unless_gone, do))
+            progress.take(title, partial(exists, do))
         for last in (removal.files, removal.layout):  # they tell the next run about the regions
             if not failures:
                 remove(account, progress, last, failures)
@@ -528,13 +500,13 @@ def shard(config: Path, action: str, name: str, *, wait: bool) -> None:
         if action == "stop":
             shards.check_retired(account, name)
             for title, do in shards.removals(account, name):
-                progress.take(title, partial(unless_gone, do))
+                progress.take(title, partial(exists, do))
             return
         check_settled(account)
         members = shards.place(account, name)
         check_file(account)
         check_wheel(account, members)
-        progress.take_missing(shards.steps(account, members))
+        progress.take_missing(account, shards.steps(account, members))
         for machine in members if wait else ():
             progress.take(*machines.recovery(account, machine))
         click.echo(",".join(account.cluster.endpoints(account.cluster.regions[0], name)))
@@ -551,7 +523,7 @@ def remove(
     for region in (*account.leaving, *account.cluster.regions):
         try:
             for title, do in () if region in failures else removals(account, region):
-                progress.take(title, partial(unless_gone, do))
+                progress.take(title, partial(exists, do))
         except (BotoCoreError, ClientError) as error:
             failures[region] = str(error)
 

@@ -18,10 +18,9 @@ from threading import Lock
 from typing import Any
 
 import boto3
-from botocore.config import Config
-from botocore.exceptions import BotoCoreError, ClientError, HTTPClientError
-from botocore.exceptions import ConnectionError as NoConnection
+from botocore.exceptions import BotoCoreError, ClientError
 
+from deploy.aws.calls import LIMITS, NotReady, Patience, Service, exists, is_outage
 from deploy.aws.cluster import Cluster, Region
 from deploy.aws.layout import Layout, OtherLayout
 
@@ -49,16 +48,8 @@ RELEASE_TAG = "rendezvous-release"
 """Names what a machine has installed."""
 WHEEL_TAG = "rendezvous-wheel"
 """Names the wheel that a machine has installed."""
-LIMITS = Config(
-    connect_timeout=5, read_timeout=20, retries={"mode": "standard", "total_max_attempts": 3}
-)
-"""With these, a call to a region that is down fails after about a minute at most."""
 GONE = {"deleting", "deleted", "rejected", "expired", "failed", "shutting-down", "terminated"}
 """States of instances and peering connections that only AWS still remembers."""
-
-
-class NotReady(Exception):
-    """AWS does not show a resource yet that was just created."""
 
 
 class Refused(Exception):
@@ -80,25 +71,30 @@ Change = tuple[str, Callable[[], object]]
 
 def missing(steps: Iterable[Step]) -> Iterator[Step]:
     """Yields the steps that are not done, and looks at each only when it is its turn."""
-    for step in steps:
-        try:
-            is_done = step.is_done()
-        except NotReady:
-            is_done = False
-        if not is_done:
-            yield step
+    return filter(is_needed, steps)
+
+
+def is_needed(step: Step) -> bool:
+    """Asks AWS whether a step is still to be taken."""
+    try:
+        return not step.is_done()
+    except NotReady:
+        return True
 
 
 class Account:
     """The part of an AWS account that belongs to one cluster. All methods block."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, patience: Patience | None = None) -> None:
         self.cluster = cluster
+        self.patience = patience or Patience()
         self.outages: dict[Region, str] = {}
         """The regions that have not answered, with their errors."""
         self.session = boto3.Session()
         # A client takes long to create. There is one per service and region.
-        self.client_in = cache(self._client)
+        self.client_in: Callable[[str, str], Any] = cache(
+            lambda service, aws_region: Service(self._client(service, aws_region), self.patience)
+        )
         self._creating = Lock()
         self._account_id = ""
         self._existing: dict[tuple[Region, str], list[dict[str, Any]]] = {}
@@ -137,6 +133,24 @@ class Account:
     def client(self, service: str, region: Region) -> Any:
         """Returns the client of a service in a region of the cluster."""
         return self.client_in(service, region.aws_region)
+
+    def attempts(self, step: Step) -> Callable[[], None]:
+        """Returns a call that takes a step. From its second use on, it asks AWS before it does.
+
+        An attempt that has failed may have made its change nevertheless.
+        """
+        was_tried = False
+
+        def attempt() -> None:
+            nonlocal was_tried
+            if was_tried:
+                self.forget_all()
+                if not is_needed(step):
+                    return
+            was_tried = True
+            step.do()
+
+        return attempt
 
     def in_each_region(
         self, ask: Callable[[Region], Any], regions: Iterable[Region] | None = None
@@ -308,56 +322,12 @@ class Account:
 
 
 def listed(ec2: Any, call: str, result: str, wanted: dict[str, str]) -> list[dict[str, Any]]:
-    """Returns the resources from all pages of a list of EC2 that match some filters."""
+    """Returns the resources from a list of EC2 that match some filters."""
     filters = [{"Name": name, "Values": [value]} for name, value in wanted.items()]
-    pages = ec2.get_paginator(call).paginate(Filters=filters)
-    return [resource for page in pages for resource in page[result]]
-
-
-def is_outage(error: BotoCoreError | ClientError) -> bool:
-    """Tells whether a call failed because the service does not work."""
-    if isinstance(error, ClientError):
-        return bool(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0) >= 500)
-    return isinstance(error, NoConnection | HTTPClientError)
+    return list(getattr(ec2, call)(Filters=filters)[result])
 
 
 def state_of(resource: dict[str, Any]) -> object:
     """Returns the state of an instance or a peering connection. Other resources have none."""
     state = resource.get("State", resource.get("Status"))
     return state.get("Name", state.get("Code")) if isinstance(state, dict) else None
-
-
-def exists(call: Any, **arguments: Any) -> Any:
-    """Returns the answer of a call, or None if AWS says that its object does not exist."""
-    try:
-        return call(**arguments)
-    except ClientError as error:
-        if is_missing(error):
-            return None
-        raise
-
-
-def unless_gone(do: Callable[[], object]) -> None:
-    """Removes something that may have disappeared by itself."""
-    try:
-        do()
-    except ClientError as error:
-        if not is_missing(error):
-            raise
-
-
-def is_missing(error: ClientError) -> bool:
-    """Tells whether AWS refused a call because its object does not exist."""
-    code = str(error.response["Error"]["Code"])
-    missing = {
-        "404",
-        "NoSuchBucket",
-        "NoSuchKey",
-        "NoSuchTagSet",
-        "NoSuchEntity",
-        "LoadBalancerNotFound",
-        "TargetGroupNotFound",
-        "InvalidInstanceId",  # a machine that has not connected to Systems Manager
-        "InvocationDoesNotExist",
-    }
-    return code in missing or code.endswith((".NotFound", "NotFoundException", "ParameterNotFound"))

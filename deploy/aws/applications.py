@@ -11,7 +11,7 @@ from functools import cache, partial
 from ipaddress import IPv4Network
 from typing import Any
 
-from deploy.aws.account import GONE, Account, Change, Step, exists, listed, state_of
+from deploy.aws.account import GONE, Account, Change, Step, listed, state_of
 from deploy.aws.cluster import ApplicationVpc, Region, UnusableFile
 from deploy.aws.network import (
     PEERING,
@@ -137,8 +137,12 @@ def route_to_cluster(
 
     def is_done() -> bool:
         own = account.id_of(region, PEERING, part)
-        routes = ((one.get("DestinationCidrBlock"), one.get(TARGET)) for one in table["Routes"])
-        return (destination, own) in routes
+        ec2 = account.client_in("ec2", vpc.aws_region)
+        return any(
+            (one.get("DestinationCidrBlock"), one.get(TARGET)) == (destination, own)
+            for current in route_tables(ec2, {"route-table-id": table["RouteTableId"]})
+            for one in current["Routes"]
+        )
 
     def create() -> None:
         account.client_in("ec2", vpc.aws_region).create_route(
@@ -179,7 +183,7 @@ def disconnections(
                 place = side.get("Region", region.aws_region)
                 yield from route_deletions(account, place, side["VpcId"], found["id"])
             if state_of(found) not in GONE:
-                delete = partial(exists, ec2.delete_vpc_peering_connection, **{TARGET: found["id"]})
+                delete = partial(ec2.delete_vpc_peering_connection, **{TARGET: found["id"]})
                 yield f"{region.aws_region}: end of the {PEERING} {found['part']}", delete
 
 
@@ -192,7 +196,5 @@ def route_deletions(
         for found in () if table["RouteTableId"] in keep else table["Routes"]:
             if found.get(TARGET) == target and (block := found.get("DestinationCidrBlock")):
                 name = table["RouteTableId"]
-                delete = partial(
-                    exists, ec2.delete_route, RouteTableId=name, DestinationCidrBlock=block
-                )
+                delete = partial(ec2.delete_route, RouteTableId=name, DestinationCidrBlock=block)
                 yield f"{aws_region}: end of the route to {block} in {name} of {vpc}", delete

@@ -10,9 +10,11 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 
 from deploy.aws import creation, groups, machines, removal, shards
-from deploy.aws.account import Account, Change, NotReady, Refused, listed, missing
+from deploy.aws.account import Account, Change, Refused, missing
+from deploy.aws.calls import NotReady
 from deploy.aws.cluster import ZONED_PREFIX_MAX, Machine
 from deploy.aws.credentials import stored_authorizations
+from deploy.aws.launching import size_of, wanted_size
 from deploy.aws.planning import Action, Plan, Task, Unhealthy, Unsafe, plan_members
 
 
@@ -67,15 +69,10 @@ def left_for_update(account: Account) -> list[str]:
 
 def outdated_machines(account: Account) -> dict[Machine, str]:
     """Returns the machines whose type or disk differs from the file, with the difference."""
-    cluster, outdated = account.cluster, {}
-    for machine in cluster.machines:
+    wanted, outdated = dict(wanted_size(account)), {}
+    for machine in account.cluster.machines:
         for found in account.existing(machine.region, "instance", machine.name):
-            root = {"attachment.instance-id": found["id"], "attachment.device": creation.DISK}
-            disks = listed(
-                account.client("ec2", machine.region), "describe_volumes", "Volumes", root
-            )
-            values = [("instance_type", found["InstanceType"], cluster.instance_type)]
-            values += (("disk_gb", str(disk["Size"]), str(cluster.disk_gb)) for disk in disks)
+            values = ((key, old, wanted[key]) for key, old in size_of(account, machine, found))
             if reasons := [f"{key} from {old} to {new}" for key, old, new in values if old != new]:
                 outdated[machine] = ", ".join(reasons)
     return outdated

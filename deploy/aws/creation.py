@@ -32,11 +32,12 @@ from deploy.aws.account import (
     Account,
     Refused,
     Step,
-    exists,
     listed,
 )
+from deploy.aws.calls import code_of, exists, is_temporary
 from deploy.aws.cluster import HOOK, IDENTITY, Machine, Region, UnusableFile, watch_files
 from deploy.aws.credentials import read_secret, secret_names, secrets, store_parameter
+from deploy.aws.launching import DISK, Size, explain, start, wanted_size
 from deploy.aws.layout import Layout
 from deploy.aws.network import check_zone, firewall, network, peering
 from deploy.aws.permissions import permissions, policy, role_name
@@ -44,7 +45,6 @@ from rendezvous_raft.admin.machines import UNITS, packaged, shell_script
 
 ROOT = Path(__file__).resolve().parents[2]
 PARAMETER_BYTES_MAX = 8192
-DISK = "/dev/xvda"
 TAG = r"[\w .:/=+@-]"
 IMAGE = "/aws/service/ami-amazon-linux-latest/al2023-ami-kernel-default-{architecture}"
 """The public parameter with the latest image of Amazon Linux 2023."""
@@ -206,19 +206,23 @@ def stored_files(account: Account, region: Region, files: dict[str, bytes]) -> I
 def instance(account: Account, machine: Machine) -> Step:
     """Describes a machine that installs its programs when it boots for the first time."""
     region = machine.region
+
+    def run(size: Size) -> None:
+        account.client("ec2", region).run_instances(**launch(account, machine, size))
+
     return Step(
         f"{region.aws_region}: instance {machine.name} "
         f"({account.cluster.instance_type}, {machine.address})",
         lambda: account.existing(region, "instance", machine.name),
-        lambda: account.client("ec2", region).run_instances(**launch(account, machine)),
+        partial(start, account, machine, run),
     )
 
 
-def launch(account: Account, machine: Machine) -> dict[str, Any]:
+def launch(account: Account, machine: Machine, size: Size) -> dict[str, Any]:
     """Returns the arguments of the call that creates a machine."""
     cluster, region = account.cluster, machine.region
     disk = {
-        "VolumeSize": cluster.disk_gb,
+        "VolumeSize": size.disk_gb,
         "VolumeType": "gp3",
         "Encrypted": True,
         "DeleteOnTermination": True,
@@ -238,8 +242,8 @@ def launch(account: Account, machine: Machine) -> dict[str, Any]:
     if machine.shard:
         more |= {SHARD_TAG: machine.shard, SLOT_TAG: str(cluster.slots[machine.shard])}
     return {
-        "ImageId": image(account, region),
-        "InstanceType": cluster.instance_type,
+        "ImageId": image(account, region, size.instance_type),
+        "InstanceType": size.instance_type,
         "MinCount": 1,
         "MaxCount": 1,
         "IamInstanceProfile": {"Name": role_name(account, machine.name)},
@@ -258,8 +262,7 @@ def check_launch(account: Account, machine: Machine) -> None:
     """Makes sure, as far as AWS can tell in advance, that a machine can be created anew.
 
     Raises:
-        Refused: Something else has its address.
-        botocore.exceptions.ClientError: AWS would refuse the call.
+        Refused: Something else has its address, or AWS would refuse the call.
     """
     region = machine.region
     ec2 = account.client("ec2", region)
@@ -274,19 +277,21 @@ def check_launch(account: Account, machine: Machine) -> None:
                 f"{found['NetworkInterfaceId']} has {machine.address}, the address of "
                 f"{machine.name}. Remove it first."
             )
+    size = wanted_size(account)
     try:
-        ec2.run_instances(**launch(account, machine), DryRun=True)
+        ec2.run_instances(**launch(account, machine, size), DryRun=True)
     except ClientError as error:
-        if error.response["Error"]["Code"] != "DryRunOperation":
+        if is_temporary(error):
             raise
+        if code_of(error) != "DryRunOperation":
+            text = f"{explain(machine, size, error)}\n{machine.name} was not changed."
+            raise Refused(text) from error
 
 
 @cache
-def image(account: Account, region: Region) -> str:
-    """Returns the latest image for the processor of the machines."""
-    types = account.client("ec2", region).describe_instance_types(
-        InstanceTypes=[account.cluster.instance_type]
-    )
+def image(account: Account, region: Region, instance_type: str) -> str:
+    """Returns the latest image for the processor of a type."""
+    types = account.client("ec2", region).describe_instance_types(InstanceTypes=[instance_type])
     architecture = types["InstanceTypes"][0]["ProcessorInfo"]["SupportedArchitectures"][-1]
     name = IMAGE.format(architecture=architecture)
     found = account.client("ssm", region).get_parameter(Name=name)

@@ -15,8 +15,10 @@ from typing import Any
 from botocore.exceptions import BotoCoreError, ClientError
 
 from deploy.aws import creation
-from deploy.aws.account import RELEASE_TAG, Account, Change, NotReady, Refused, Step, exists, listed
+from deploy.aws.account import RELEASE_TAG, Account, Change, Refused, Step, listed
+from deploy.aws.calls import NotReady, exists
 from deploy.aws.cluster import HOOK, Gateways, Machine, Region
+from deploy.aws.launching import wanted_size
 
 TEMPLATE = "launch-template"
 INSTALLATION_S = 300
@@ -174,7 +176,7 @@ class Group:
         return {"Key": RELEASE_TAG, "Value": f"{tags[RELEASE_TAG]}-{size}"}
 
     def _template(self) -> dict[str, Any]:
-        data = creation.launch(self.account, self.region.gateway)
+        data = creation.launch(self.account, self.region.gateway, wanted_size(self.account))
         (interface,) = data["NetworkInterfaces"]
         del data["MinCount"], data["MaxCount"], interface["PrivateIpAddress"], interface["SubnetId"]
         script = base64.b64encode(data["UserData"].encode()).decode()

@@ -7,12 +7,13 @@ as root. Only one machine at a time is changed, and only while the cluster works
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import time
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,19 +21,12 @@ from typing import Any
 from botocore.exceptions import BotoCoreError, ClientError
 
 from deploy.aws import creation, dashboards
-from deploy.aws.account import (
-    RELEASE_TAG,
-    Account,
-    Change,
-    NotReady,
-    Refused,
-    exists,
-    is_outage,
-    missing,
-)
+from deploy.aws.account import RELEASE_TAG, Account, Change, Refused, missing, state_of
+from deploy.aws.calls import NotReady, exists, is_temporary
 from deploy.aws.cluster import IDENTITY, Machine
 from deploy.aws.creation import installation, release_tags
 from deploy.aws.credentials import secret_names, secrets
+from deploy.aws.launching import Size, remember, size_of
 from deploy.aws.planning import Member
 from rendezvous_raft.admin.machines import TLS, shell_script
 from rendezvous_raft.tls.certificates import CertificateError, parse_certificates
@@ -70,6 +64,25 @@ CERTIFICATES = f"cat {TLS}/{IDENTITY}.pem {TLS}/{IDENTITY}-operator.pem 2>/dev/n
 READY = "curl -sS --max-time 10 --fail-with-body {url} 2>&1"
 FAILURES = (BotoCoreError, ClientError, NotReady, Refused)
 """The ways in which a question to a machine can fail."""
+DANGEROUS_ADVICE = re.compile(r"[.;] (Only )?if [^.;]*`rendezvous cluster (init|recover)`[^.;]*")
+"""A new node suggests these while it looks for the others. Both can discard the cluster's data."""
+BOOT = timedelta(hours=1)
+"""A machine that is older than this has had its time to connect to Systems Manager."""
+
+
+class Booting(NotReady):
+    """A new machine has not connected to Systems Manager yet.
+
+    Its agent pauses for up to 30 minutes if it starts before the machine's role has taken effect.
+    """
+
+    patience_factor = 7
+
+
+class Installing(NotReady):
+    """A new machine is not installed yet. One attempt of install.sh may take 15 minutes."""
+
+    patience_factor = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,14 +119,18 @@ def run(account: Account, machine: Machine, script: str, limit_s: int = QUESTION
         Parameters={"commands": [script], "executionTimeout": [str(limit_s)]},
     )
     if not sent:
-        raise NotReady(f"{machine.name} is not connected to Systems Manager")
+        text = f"{machine.name} is not connected to Systems Manager"
+        for one in account.existing(machine.region, "instance", machine.name):
+            if datetime.now(UTC) - one["LaunchTime"] < BOOT:
+                raise Booting(f"{text}. A new machine can need 30 minutes for that")
+        raise NotReady(text)
     command = sent["Command"]["CommandId"]
 
     def look() -> Any:
         try:
             return exists(ssm.get_command_invocation, CommandId=command, InstanceId=instance)
         except (BotoCoreError, ClientError) as error:
-            if is_outage(error) or "ThrottlingException" in str(error):
+            if is_temporary(error):
                 return None  # the script still runs
             raise
 
@@ -144,24 +161,28 @@ def operate(account: Account, node: Machine, words: list[str]) -> None:
     try:
         run(account, node, script, CHANGE_S)
     except Refused as error:
-        raise NotReady(str(error)) from error
+        raise NotReady(DANGEROUS_ADVICE.sub("", str(error))) from error
 
 
-def problem(account: Account, machine: Machine, *, with_memory: bool = True) -> str:
+def problem(account: Account, machine: Machine) -> str:
     """Returns why a machine is not known to work. Empty only if it says that it does."""
     try:
-        if machine.role == "node":
-            view = view_from(account, machine)
-            if machine.name not in view.members:
-                return "it is not a member of the cluster"
-            memory = view.memory_problems.get(machine.name, "") if with_memory else ""
-            return view.members[machine.name].problem or memory
-        own = (f"http://{machine.address}:{account.cluster.http_port}/readyz",)
-        urls = own if machine.role == "monitor" else dashboards.READY_URLS
-        script = " && ".join(READY.format(url=url) for url in urls) + " && echo ' ready' || true"
-        answer = run(account, machine, script)
+        return _reported_problem(account, machine, with_memory=True)
     except FAILURES as error:
         return str(error)
+
+
+def _reported_problem(account: Account, machine: Machine, *, with_memory: bool) -> str:
+    if machine.role == "node":
+        view = view_from(account, machine)
+        if machine.name not in view.members:
+            return "it is not a member of the cluster"
+        memory = view.memory_problems.get(machine.name, "") if with_memory else ""
+        return view.members[machine.name].problem or memory
+    own = (f"http://{machine.address}:{account.cluster.http_port}/readyz",)
+    urls = own if machine.role == "monitor" else dashboards.READY_URLS
+    script = " && ".join(READY.format(url=url) for url in urls) + " && echo ' ready' || true"
+    answer = run(account, machine, script)
     return "" if answer.endswith(" ready\n") else answer.strip()
 
 
@@ -173,7 +194,7 @@ def view_from(account: Account, asked: Machine) -> View:
     """
     answer = run(account, asked, HEALTH)
     if not answer.startswith("{"):
-        raise NotReady(f"{asked.name} is not installed yet: {answer.strip()}")
+        raise Installing(f"{asked.name} is not installed yet: {answer.strip()}")
     cluster = account.cluster
     nodes = cluster.members_of(asked.shard)
     names = {f"{node.address}:{cluster.grpc_port}": node.name for node in nodes}
@@ -183,7 +204,9 @@ def view_from(account: Account, asked: Machine) -> View:
             for one in json.loads(answer)["members"]
             if one.get("shard") in {None, asked.shard or "home"}
         }
-        problems = {name: one["problem"] or "" for name, one in found.items()}
+        problems = {
+            name: DANGEROUS_ADVICE.sub("", one["problem"] or "") for name, one in found.items()
+        }
         if leaders := [one for one in found.values() if "standings" in one]:
             newest = max(leaders, key=lambda one: one["term"])
             standings = {name: Standing(text) for name, text in newest["standings"].items()}
@@ -274,7 +297,13 @@ def check(account: Account, machine: Machine) -> None:
     Raises:
         NotReady: It is not known to.
     """
-    if text := problem(account, machine, with_memory=False):
+    try:
+        text = _reported_problem(account, machine, with_memory=False)
+    except (Booting, Installing):
+        raise
+    except FAILURES as error:
+        text = str(error)
+    if text:
         raise NotReady(text if text.startswith(machine.name) else f"{machine.name}: {text}")
 
 
@@ -367,18 +396,23 @@ def replacement(account: Account, machine: Machine, reason: str = "") -> Iterato
         yield f"{machine.name}: the cluster works without it", majority
     for found in account.existing(machine.region, "instance", machine.name):
         title = f"{machine.name}: terminate" + (f", to change {reason}" if reason else "")
-        yield title, partial(terminate, account, machine, found)
+        yield title, partial(terminate, account, machine, found, size_of(account, machine, found))
     create = creation.instance(account, machine)
-    yield create.title, create.do
+    yield create.title, account.attempts(create)
 
 
-def terminate(account: Account, machine: Machine, found: dict[str, Any]) -> None:
+def terminate(account: Account, machine: Machine, found: dict[str, Any], size: Size) -> None:
     """Terminates an instance, and waits until its address is free."""
+    remember(account, machine, size)
     ec2 = account.client("ec2", machine.region)
     ec2.terminate_instances(InstanceIds=[found["id"]])
-    ec2.get_waiter("instance_terminated").wait(
-        InstanceIds=[found["id"]], WaiterConfig={"Delay": 5, "MaxAttempts": CHANGE_S // 5}
-    )
+
+    def check_ended() -> None:
+        for one in account.tagged(machine.region, "instance"):
+            if one["id"] == found["id"] and state_of(one) != "terminated":
+                raise NotReady(f"{found['id']} is {state_of(one)}")
+
+    account.patience.repeat(f"{machine.name}: terminate", check_ended)
     account.forget(machine.region, "instance")
 
 

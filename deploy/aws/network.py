@@ -7,7 +7,8 @@ from functools import cache, partial
 from ipaddress import IPv4Network
 from typing import Any
 
-from deploy.aws.account import Account, NotReady, Step, listed
+from deploy.aws.account import Account, Step, listed
+from deploy.aws.calls import NotReady
 from deploy.aws.cluster import Machine, Region, Subnet, UnusableFile
 
 EVERYWHERE = "0.0.0.0/0"  # tidy: allow all-interfaces: a route to the internet, no listener

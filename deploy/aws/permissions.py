@@ -11,7 +11,8 @@ from urllib.parse import parse_qs, urlsplit
 
 from botocore.exceptions import ClientError
 
-from deploy.aws.account import Account, Step, exists
+from deploy.aws.account import Account, Step
+from deploy.aws.calls import exists
 from deploy.aws.cluster import Machine, Region, UnusableFile, read_watches
 from rendezvous_raft.monitor.settings import AwsProbeSettings
 

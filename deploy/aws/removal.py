@@ -11,7 +11,8 @@ from functools import partial
 from typing import Any
 
 from deploy.aws import applications, groups
-from deploy.aws.account import Account, Change, Refused, exists, listed, unless_gone
+from deploy.aws.account import Account, Change, Refused, listed
+from deploy.aws.calls import exists
 from deploy.aws.cluster import PER_REGION_MAX, Region
 from deploy.aws.network import PEERING, SHARDS_RULE, permission, reservations, route_tables, rules
 from deploy.aws.permissions import role_name
@@ -83,7 +84,7 @@ def network(account: Account, region: Region) -> Iterator[Change]:
     ec2 = account.client("ec2", region)
     yield from gateways(account, region)
     for title, subnet in tagged(account, region, "subnet"):
-        for found in reservations(ec2, subnet["id"]):
+        for found in exists(partial(reservations, ec2, subnet["id"])) or ():
             ids = {"SubnetCidrReservationId": found["SubnetCidrReservationId"]}
             yield f"{title} ({found['Cidr']})", partial(ec2.delete_subnet_cidr_reservation, **ids)
     for kind in ("subnet", "security-group", "vpc"):
@@ -111,6 +112,15 @@ def retirements(account: Account) -> Iterator[Change]:
 
 def region_removals(account: Account, region: Region) -> Iterator[Change]:
     """Yields the removal of a region whose members have left the cluster."""
+
+    def remove(removals: Callable[[Account, Region], Iterable[Change]]) -> None:
+        if region in account.outages:  # waiting for minutes would not help
+            raise Refused(
+                f"{region.aws_region} does not answer, so its resources remain: "
+                f"{account.outages[region]}\nRepeat the command when the region is back."
+            )
+        remove_now(account, partial(removals, account, region))
+
     for title, removals in {
         "machines and their data": instances,
         "connections from other regions": _connections_to,
@@ -120,15 +130,14 @@ def region_removals(account: Account, region: Region) -> Iterator[Change]:
         "bucket": files,
         "layout": layout,
     }.items():
-        remove = partial(remove_now, account, partial(removals, account, region))
-        yield f"{region.aws_region}: remove the {title}", remove
+        yield f"{region.aws_region}: remove the {title}", partial(remove, removals)
 
 
 def remove_now(account: Account, removals: Callable[[], Iterable[Change]]) -> None:
     """Finds and removes resources, including those that this command has created on its way."""
     account.forget_all()
     for _, do in removals():
-        unless_gone(do)
+        exists(do)
 
 
 def _connections_to(account: Account, leaving: Region) -> Iterator[Change]:
@@ -210,9 +219,8 @@ def gateways(account: Account, region: Region) -> Iterator[Change]:
 def parameters(account: Account, region: Region, path: str) -> Iterator[Change]:
     """Yields the deletions of certificates."""
     ssm = account.client("ssm", region)
-    pages = ssm.get_paginator("get_parameters_by_path").paginate(Path=path, Recursive=True)
-    for name in [found["Name"] for page in pages for found in page["Parameters"]]:
-        if name != account.layout_parameter:
+    for found in ssm.get_parameters_by_path(Path=path, Recursive=True)["Parameters"]:
+        if (name := found["Name"]) != account.layout_parameter:
             title = f"end of the secret {name.removeprefix(account.path)}"
             yield title, partial(ssm.delete_parameter, Name=name)
 
@@ -241,13 +249,11 @@ def roles(account: Account, only: Collection[str] | None = None) -> Iterator[Cha
             iam.detach_role_policy(RoleName=name, PolicyArn=policy["PolicyArn"])
         iam.delete_role(RoleName=name)
 
-    pages = iam.get_paginator("list_instance_profiles").paginate(PathPrefix=account.path)
-    for profile in [found for page in pages for found in page["InstanceProfiles"]]:
+    for profile in iam.list_instance_profiles(PathPrefix=account.path)["InstanceProfiles"]:
         name, members = profile["InstanceProfileName"], [r["RoleName"] for r in profile["Roles"]]
         if only is None or name in only:
             yield f"end of the profile {name}", partial(delete_profile, name, members)
-    pages = iam.get_paginator("list_roles").paginate(PathPrefix=account.path)
-    for name in [found["RoleName"] for page in pages for found in page["Roles"]]:
+    for name in [one["RoleName"] for one in iam.list_roles(PathPrefix=account.path)["Roles"]]:
         if only is None or name in only:
             yield f"end of the role {name}", partial(delete_role, name)
 
@@ -258,8 +264,7 @@ def files(account: Account, region: Region) -> Iterator[Change]:
     bucket = account.bucket(region)
     if not exists(s3.head_bucket, **bucket):
         return
-    pages = s3.get_paginator("list_objects_v2").paginate(**bucket)
-    for key in [found["Key"] for page in pages for found in page.get("Contents", ())]:
+    for key in [one["Key"] for one in s3.list_objects_v2(**bucket).get("Contents", ())]:
         title = f"{region.aws_region}: file {key.rpartition('/')[2]}"
         yield title, partial(s3.delete_object, **bucket, Key=key)
     yield f"{region.aws_region}: bucket {bucket['Bucket']}", partial(s3.delete_bucket, **bucket)

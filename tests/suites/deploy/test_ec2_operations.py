@@ -29,7 +29,8 @@ from moto import mock_aws
 
 from deploy.aws import creation, credentials, dashboards, machines
 from deploy.aws.__main__ import main
-from deploy.aws.account import Account, NotReady
+from deploy.aws.account import Account
+from deploy.aws.calls import NotReady
 from deploy.aws.cluster import Cluster, read_cluster
 from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.settings.toml import to_toml
