@@ -1,7 +1,4 @@
-"""`scripts/ec2` when something is broken, and with networks, dashboards and roles.
-
-moto stands in for AWS, in this process. It has no machines, so `Faults` gives their answers.
-"""
+"""`scripts/ec2` when something is broken, and with networks, dashboards and roles."""
 
 from __future__ import annotations
 
@@ -14,21 +11,16 @@ import shutil
 import sys
 import tomllib
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 from typing import Any, get_args
 
 import boto3
 import pytest
-from botocore.client import BaseClient
-from botocore.exceptions import ClientError, EndpointConnectionError
-from click.testing import CliRunner, Result
 from dashboards_machine import DashboardsMachine
 from ec2_account import interruptions, resources
-from moto import mock_aws
+from ec2_faults import EU, IN_EU, IN_US, MONITOR, TOP, US, Faults, empty_account, refusal, watch
 
 from deploy.aws import creation, credentials, dashboards, machines
-from deploy.aws.__main__ import main
 from deploy.aws.account import Account
 from deploy.aws.calls import NotReady
 from deploy.aws.cluster import Cluster, read_cluster
@@ -38,148 +30,10 @@ from rendezvous_raft.tls.identity import identify
 
 pytestmark = pytest.mark.slow
 
-EU, US = "eu-central-1", "us-east-1"
-TOP = 'cluster_id = "shop"\nwheel = "a.whl"\ncertificates = "certs"\n'
-IN_EU = f'[[regions]]\nname = "eu"\naws_region = "{EU}"\nnetwork = "10.0.1.0/24"\n'
-IN_US = f'[[regions]]\nname = "us"\naws_region = "{US}"\nnetwork = "10.0.2.0/24"\n'
-MONITOR = 'watches = "watches.toml"\nmonitors = 1\n'
-READS = ("Get", "Describe", "List", "Head")
-
-
-def watch(service: str, endpoint: str) -> str:
-    probe = f'{{ kind = "{endpoint.partition(":")[0]}", endpoints = ["{endpoint}"] }}'
-    return f'[[watch]]\nservice = "{service}"\nregion = "eu"\nprobe = {probe}\n'
-
-
-class Faults:
-    """Records the calls to AWS, lets regions and calls fail, and answers for the machines."""
-
-    def __init__(self, config: Path, session: boto3.Session) -> None:
-        self.config = config
-        self.client = session.client
-        self.calls: list[tuple[str, dict[str, Any]]] = []
-        self.down: set[str] = set()
-        self.answers: dict[str, Any] = {}
-        self.health: dict[str, str | None] = {}
-        """The problems of nodes. None: the report leaves the node out."""
-        self.standings: dict[str, str] = {}
-        """The leader's list of members. The first `up` bootstraps it."""
-        self.memory_problem = ""
-
-    def answer(self, client: BaseClient, operation: str, arguments: dict[str, Any]) -> Any:
-        if client.meta.region_name in self.down:
-            raise EndpointConnectionError(endpoint_url=client.meta.region_name)
-        self.calls.append((operation, arguments))
-        if operation in self.answers:
-            return self.answers[operation](arguments)
-        if operation == "GetCommandInvocation":
-            return {"Status": "Success", "StandardOutputContent": self._output(arguments)}
-        return {
-            "SendCommand": {"Command": {"CommandId": str(len(self.calls) - 1)}},
-            "CancelCommand": {},
-            "GetProducts": {"PriceList": []},
-        }.get(operation)
-
-    def _output(self, arguments: dict[str, Any]) -> str:
-        (script,) = self.calls[int(arguments["CommandId"])][1]["Parameters"]["commands"]
-        if found := re.search(r"rendezvous cluster add (\S+)", script):
-            self.standings[found[1]] = "non-voter" if "--non-voter" in script else "voter"
-        if found := re.search(r"rendezvous cluster remove (\S+)", script):
-            del self.standings[found[1]]
-        if script != machines.HEALTH:
-            return " ready\n"
-        members = [
-            {"name": name, "problem": problem or None, "memory_problem": self.memory_problem}
-            for name in self.standings
-            if (problem := self.health.get(name, "")) is not None
-        ]
-        members[0] |= {"term": 1, "standings": self.standings}
-        return json.dumps({"members": members})
-
-    def run(self, line: str) -> Result:
-        self.calls.clear()
-        words = [*line.split(), "--config", str(self.config)]
-        return CliRunner().invoke(main, words, catch_exceptions=False)
-
-    def succeed(self, line: str) -> str:
-        result = self.run(line)
-        assert result.exit_code == 0, result.output
-        return result.output
-
-    def up(self, text: str) -> None:
-        self.write("cluster.toml", text)
-        self.standings = self.standings or {
-            node.name: "voter" if node.votes else "non-voter"
-            for node in read_cluster(self.config).members
-        }
-        self.succeed("up --yes --no-wait")
-
-    def refuses(self, line: str, reason: str) -> None:
-        """Runs a command that must fail before it changes anything."""
-        result = self.run(line)
-        assert result.exit_code == 1
-        assert reason in result.output
-        harmless = (*READS, "SendCommand")
-        changes = [
-            n for n, given in self.calls if not (n.startswith(harmless) or "DryRun" in given)
-        ]
-        assert not changes
-
-    def write(self, name: str, text: str) -> None:
-        (self.config.parent / name).write_text(text, encoding="utf-8")
-
-    def instances(self, region: str) -> dict[str, dict[str, Any]]:
-        running = [{"Name": "instance-state-name", "Values": ["running"]}]
-        groups = self.client("ec2", region).describe_instances(Filters=running)["Reservations"]
-        return {one["PrivateIpAddress"]: one for group in groups for one in group["Instances"]}
-
-    def secret(self, name: str) -> str:
-        ssm = self.client("ssm", EU)
-        found = ssm.get_parameter(Name=f"/rendezvous/shop/{name}", WithDecryption=True)
-        return found["Parameter"]["Value"]
-
-
-def refusal(code: str) -> Any:
-    def refuse(_: object) -> None:
-        raise ClientError({"Error": {"Code": code, "Message": code}}, "call")
-
-    return refuse
-
-
-@pytest.fixture(scope="module")
-def sessions() -> list[boto3.Session]:
-    """Holds one session, which loads the descriptions of the services only once."""
-    return []
-
 
 @pytest.fixture
-def aws(
-    sessions: list[boto3.Session], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Faults]:
-    for name in [name for name in os.environ if name.startswith("AWS_")]:
-        monkeypatch.delenv(name)
-    monkeypatch.setenv("AWS_CONFIG_FILE", os.devnull)
-    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
-    monkeypatch.setenv("MOTO_EC2_LOAD_DEFAULT_AMIS", "false")  # thousands, and slow
-    monkeypatch.setattr("deploy.aws.__main__.PATIENCE_S", 0.0)
-    monkeypatch.setattr("deploy.aws.__main__.PAUSE_S", 0.0)
-    # moto is slow to load the public parameters of a region, and does so after each reset.
-    monkeypatch.setattr(creation, "image", lambda *_: "ami-12345678")
-    with mock_aws():
-        if not sessions:
-            sessions.append(boto3.Session())
-            sessions[0].client = cache(sessions[0].client)
-        monkeypatch.setattr("boto3.Session", lambda: sessions[0])
-        faults = Faults(tmp_path / "cluster.toml", sessions[0])
-        call = BaseClient._make_api_call
-
-        def with_faults(client: BaseClient, operation: str, arguments: dict[str, Any]) -> Any:
-            answer = faults.answer(client, operation, arguments)
-            return call(client, operation, arguments) if answer is None else answer
-
-        monkeypatch.setattr(BaseClient, "_make_api_call", with_faults)
-        faults.write("a.whl", "wheel")
-        faults.write("watches.toml", watch("posts", "redis://10.0.1.200"))
+def aws(tmp_path: Path) -> Iterator[Faults]:
+    with empty_account(tmp_path) as faults:
         yield faults
 
 
