@@ -193,6 +193,11 @@ func isRetryable(err error, trailer metadata.MD) bool {
 	if answer := trailer.Get("rendezvous-retryable"); len(answer) > 0 {
 		return answer[0] == "true"
 	}
-	// No node has answered, and the write may have happened. With the same ids, a retry is safe.
-	return status.Code(err) == codes.Unavailable
+	// No node has answered. One that shuts down, for example, ends its newest calls with Canceled.
+	// The write may have happened, but with the same ids, a retry is safe.
+	switch status.Code(err) {
+	case codes.Unauthenticated, codes.PermissionDenied, codes.Unimplemented:
+		return false
+	}
+	return true
 }

@@ -4,67 +4,8 @@
 
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
-import { fileURLToPath } from "node:url";
 
-import grpc from "@grpc/grpc-js";
-import protoLoader from "@grpc/proto-loader";
-
-const protos = fileURLToPath(new URL("../../proto", import.meta.url));
-const { rendezvous } = grpc.loadPackageDefinition(
-  protoLoader.loadSync("rendezvous/v1/metadata_service.proto", {
-    includeDirs: [protos],
-    longs: String, // revisions and identities do not fit into a number
-    defaults: true,
-  }),
-);
-
-const CHANNEL_OPTIONS = {
-  // A firewall may forget a connection silently. Without pings, a wait would never notice.
-  "grpc.keepalive_time_ms": 10_000,
-  "grpc.keepalive_timeout_ms": 5_000,
-  // Find a restarted node within a second. The default backoff grows to two minutes.
-  "grpc.initial_reconnect_backoff_ms": 100,
-  "grpc.max_reconnect_backoff_ms": 1_000,
-};
-
-/** A client of one node. It connects when a call first needs it. */
-class Node {
-  #client;
-
-  constructor(address) {
-    const credentials = grpc.credentials.createInsecure();
-    this.#client = new rendezvous.v1.MetadataService(address, credentials, CHANNEL_OPTIONS);
-  }
-
-  /** Repeats a call with the same ids until it succeeds, a retry cannot help, or time is up. */
-  async call(method, request, timeoutMs = 30_000) {
-    const deadline = Date.now() + timeoutMs;
-    for (let pauseMs = 100; ; pauseMs = Math.min(2 * pauseMs, 1_000)) {
-      try {
-        return await new Promise((resolve, reject) => {
-          this.#client[method](request, { deadline }, (error, answer) =>
-            error ? reject(error) : resolve(answer),
-          );
-        });
-      } catch (error) {
-        if (!isRetryable(error) || Date.now() + pauseMs > deadline) throw error;
-        await sleep(pauseMs);
-      }
-    }
-  }
-
-  close() {
-    this.#client.close();
-  }
-}
-
-/** Returns whether the same call may succeed later. */
-function isRetryable(error) {
-  const [answer] = error.metadata?.get("rendezvous-retryable") ?? [];
-  if (answer !== undefined) return answer === "true";
-  // No node has answered, and the write may have happened. With the same ids, a retry is safe.
-  return error.code === grpc.status.UNAVAILABLE;
-}
+import { Node } from "./client.js";
 
 /** Registers a write, and returns the context that travels with the notification. */
 async function writePost(eu, branchId) {

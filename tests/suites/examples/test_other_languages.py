@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
@@ -17,12 +18,15 @@ from pathlib import Path
 
 import grpc
 import pytest
+from grpc import StatusCode as Status
+from support.waiting import until
 
 from rendezvous_raft import RendezvousContext
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2 import (
     RegisterBranchRequest,
     WaitRequestRequest,
 )
+from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, NodeChange
 
 pytestmark = [
     pytest.mark.slow,
@@ -41,14 +45,40 @@ OUTPUT = re.compile(
     r"without waiting: visible = false\n"
     r"after the wait:  visible = true\n"
 )
+LOAD = """
+import { randomUUID } from "node:crypto";
+import { Node } from "./client.js";
+
+const [address, pid] = process.argv.slice(2);
+const node = new Node(address);
+let answers = 0;
+async function call(method, request) {
+  await node.call(method, request, 240_000);
+  if (++answers === 200) process.kill(Number(pid), "SIGTERM");
+}
+async function caller() {
+  while (answers < 1_200) {
+    const requestId = randomUUID(), branchId = randomUUID(), region = "eu";
+    const branch = { branchId, service: "s", regions: [region] };
+    await call("registerBranch", { requestId, branch });
+    await call("closeBranch", { close: { branchId, region } });
+    await call("waitRequest", { requestId, scope: { region }, timeout: { seconds: 10 } });
+  }
+}
+await Promise.all(Array.from({ length: 64 }, caller));
+node.close();
+console.log(answers);
+"""
+"""Stops a node gracefully while 64 callers use it. A call that fails for good ends the program."""
 
 
 class LossyNode(grpc.GenericRpcHandler):
-    """Forwards calls to a node, but loses the answers to the first two registrations."""
+    """Forwards calls to a node, but loses the answers to the first registrations."""
 
     def __init__(self, address: str) -> None:
         self.channel = grpc.insecure_channel(address)
         self.registrations: list[bytes] = []
+        self.statuses = [Status.UNAVAILABLE, Status.CANCELLED, Status.INTERNAL]
         self.mistypes_region = False
 
     def service(self, call: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler:
@@ -64,9 +94,9 @@ class LossyNode(grpc.GenericRpcHandler):
                 self.registrations.append(request)
                 if len(self.registrations) == 1:  # as a node that lost its leader
                     context.set_trailing_metadata((("rendezvous-retryable", "true"),))
-                    context.abort(grpc.StatusCode.UNKNOWN, "the outcome is unknown")
-                if len(self.registrations) == 2:  # as a broken connection
-                    context.abort(grpc.StatusCode.UNAVAILABLE, "the connection is lost")
+                    context.abort(Status.UNKNOWN, "the outcome is unknown")
+                if self.statuses:  # as gRPC or a proxy, which send no trailer
+                    context.abort(self.statuses.pop(), "the answer is lost")
             return answer
 
         return grpc.unary_unary_rpc_method_handler(forward)
@@ -153,7 +183,7 @@ def run_java(directory: Path) -> str:
     return output_of(directory, "java", "-cp", classpath, "FirstSteps")
 
 
-def run_node(directory: Path) -> str:
+def install_node(directory: Path) -> Path:
     modules = BUILD / "node" / "node_modules"
     if not modules.is_dir():
         pytest.skip("gRPC for Node.js is not installed; run scripts/install_languages")
@@ -161,7 +191,11 @@ def run_node(directory: Path) -> str:
     shutil.copytree(EXAMPLES / "node", program, ignore=shutil.ignore_patterns("node_modules"))
     (program / "node_modules").symlink_to(modules)
     (directory / "proto").symlink_to(ROOT / "proto")
-    return output_of(program, "node", "main.js")
+    return program
+
+
+def run_node(directory: Path) -> str:
+    return output_of(install_node(directory), "node", "main.js")
 
 
 each_language = pytest.mark.parametrize(
@@ -177,7 +211,7 @@ def test_a_client_waits_and_repeats_lost_calls_with_the_same_ids(
     found = OUTPUT.fullmatch(output)
     assert found, output
     first, *others = lossy_node.registrations
-    assert others == [first, first]
+    assert others == [first] * 4
     context = RendezvousContext.decode(found["context"])
     assert context is not None
     assert context.request_id == RegisterBranchRequest.FromString(first).request_id
@@ -198,3 +232,33 @@ def test_a_client_fails_if_its_wait_names_an_unknown_region(
     with pytest.raises(AssertionError, match=message) as failed_run:
         run(tmp_path)
     assert "visible = true" not in str(failed_run.value)
+
+
+@each_language
+def test_a_client_does_not_repeat_a_call_that_a_proxy_refuses(
+    run: Callable[[Path], str], lossy_node: LossyNode, tmp_path: Path
+) -> None:
+    lossy_node.statuses = [Status.PERMISSION_DENIED]
+    with pytest.raises(AssertionError, match="the answer is lost"):
+        run(tmp_path)
+    assert len(lossy_node.registrations) == 2
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+async def test_a_rolling_restart_fails_no_call_of_the_client_in_node_js(tmp_path: Path) -> None:
+    program, changes = install_node(tmp_path), []
+    (program / "load.js").write_text(LOAD, encoding="utf-8")
+    settings = ClusterSettings(
+        node_count=3,
+        regions=("eu",),
+        data_dir=tmp_path / "cluster",
+        restart=True,
+        ready_timeout_s=240,
+    )
+    async with DevCluster(settings, report=lambda event: changes.append(event.change)) as cluster:
+        for node in cluster.nodes:
+            changes.clear()
+            words = ("node", "load.js", node.grpc_address, str(cluster.process(node.name).pid))
+            assert int(await asyncio.to_thread(output_of, program, *words)) >= 1_200
+            await until(lambda: NodeChange.RESTARTED in changes, "the restart", timeout_s=240)

@@ -2,6 +2,7 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
 import com.google.protobuf.Duration;
+import io.grpc.Context;
 import io.grpc.ManagedChannel;
 import io.grpc.ManagedChannelBuilder;
 import io.grpc.Metadata;
@@ -66,7 +67,7 @@ public final class FirstSteps {
                     .addRegions("us"))
             .build();
     var node = stub(eu);
-    var answer = retry(() -> node.registerBranch(request));
+    var answer = retry(node, () -> node.registerBranch(request));
     // Write the data to the datastore here.
     String context =
         "1;r=" + URLEncoder.encode(answer.getRequestId(), UTF_8) + ";v=" + answer.getRevision();
@@ -81,11 +82,11 @@ public final class FirstSteps {
     var node = stub(us);
 
     var look = wait.clone().setLookOnce(true).build();
-    var result = retry(() -> node.waitRequest(look));
+    var result = retry(node, () -> node.waitRequest(look));
     System.out.println("without waiting: visible = " + isVisible(result));
 
     var tenSeconds = wait.setTimeout(Duration.newBuilder().setSeconds(10)).build();
-    result = retry(() -> node.waitRequest(tenSeconds));
+    result = retry(node, () -> node.waitRequest(tenSeconds));
     System.out.println("after the wait:  visible = " + isVisible(result));
   }
 
@@ -106,7 +107,7 @@ public final class FirstSteps {
     var arrived = CloseSpec.newBuilder().setBranchId(branchId).setRegion("us");
     var request = CloseBranchRequest.newBuilder().setClose(arrived).build();
     var node = stub(eu);
-    retry(() -> node.closeBranch(request));
+    retry(node, () -> node.closeBranch(request));
   }
 
   /**
@@ -151,12 +152,13 @@ public final class FirstSteps {
   }
 
   /** Repeats a call with the same ids, until it succeeds, a retry cannot help, or time is up. */
-  private static <T> T retry(Supplier<T> call) {
+  private static <T> T retry(MetadataServiceBlockingStub node, Supplier<T> call) {
     for (long pauseMillis = 100; ; pauseMillis = Math.min(2 * pauseMillis, 1_000)) {
       try {
         return call.get();
       } catch (StatusRuntimeException error) {
-        if (!isRetryable(error)) {
+        boolean isLate = node.getCallOptions().getDeadline().isExpired();
+        if (isLate || Context.current().isCancelled() || !isRetryable(error)) {
           throw error;
         }
         pause(pauseMillis);
@@ -170,8 +172,12 @@ public final class FirstSteps {
     if (trailers != null && trailers.containsKey(RETRYABLE)) {
       return trailers.get(RETRYABLE).equals("true");
     }
-    // No node has answered, and the write may have happened. With the same ids, a retry is safe.
-    return error.getStatus().getCode() == Status.Code.UNAVAILABLE;
+    // No node has answered. One that shuts down, for example, ends its newest calls with CANCELLED.
+    // The write may have happened, but with the same ids, a retry is safe.
+    Status.Code code = error.getStatus().getCode();
+    return code != Status.Code.UNAUTHENTICATED
+        && code != Status.Code.PERMISSION_DENIED
+        && code != Status.Code.UNIMPLEMENTED;
   }
 
   private static void pause(long millis) {
