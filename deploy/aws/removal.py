@@ -236,8 +236,9 @@ def roles(account: Account, only: Collection[str] | None = None) -> Iterator[Cha
     """Yields the deletions of all or some instance profiles, and then of their roles."""
     iam = account.client("iam", account.cluster.regions[0])
 
-    def delete_profile(name: str, members: list[str]) -> None:
-        for role in members:
+    def delete_profile(name: str) -> None:
+        found = exists(iam.get_instance_profile, InstanceProfileName=name)
+        for role in [one["RoleName"] for one in found["InstanceProfile"]["Roles"]] if found else ():
             iam.remove_role_from_instance_profile(InstanceProfileName=name, RoleName=role)
         iam.delete_instance_profile(InstanceProfileName=name)
 
@@ -250,12 +251,12 @@ def roles(account: Account, only: Collection[str] | None = None) -> Iterator[Cha
         iam.delete_role(RoleName=name)
 
     for profile in iam.list_instance_profiles(PathPrefix=account.path)["InstanceProfiles"]:
-        name, members = profile["InstanceProfileName"], [r["RoleName"] for r in profile["Roles"]]
+        name = profile["InstanceProfileName"]
         if only is None or name in only:
-            yield f"end of the profile {name}", partial(delete_profile, name, members)
+            yield f"end of the profile {name}", partial(delete_profile, name)
     for name in [one["RoleName"] for one in iam.list_roles(PathPrefix=account.path)["Roles"]]:
         if only is None or name in only:
-            yield f"end of the role {name}", partial(delete_role, name)
+            yield f"end of the role {name}", partial(exists, delete_role, name=name)
 
 
 def files(account: Account, region: Region) -> Iterator[Change]:

@@ -166,7 +166,7 @@ def test_a_cluster_works_through_updates_and_the_loss_of_a_machine(
     write_and_read()
 
     before = succeed(config, "status")
-    succeed(config, "replace", "us-1", "--yes")
+    assert "cluster init" not in succeed(config, "replace", "us-1", "--yes")
     after = succeed(config, "status")
     changed = set(before.splitlines()) ^ set(after.splitlines())
     assert {line.split()[0] for line in changed} == {"us-1"}
