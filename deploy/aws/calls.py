@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError, HTTPClientError
@@ -124,7 +124,7 @@ class NotReady(Exception):
     """How many times the usual patience this kind of wait gets."""
 
 
-Failure = NotReady | BotoCoreError | ClientError
+Failure: TypeAlias = NotReady | BotoCoreError | ClientError
 
 
 @dataclass(slots=True)

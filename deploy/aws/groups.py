@@ -118,7 +118,9 @@ class Group:
         releases = [tag["Value"] for tag in listed(self.ec2, "describe_tags", "Tags", wanted)]
         if releases != [self._release()["Value"]]:
             is_begun = releases == [self._begun()["Value"]]
-            start = partial(self._refresh, template["id"], is_begun=is_begun)
+            # With this token, a repeated step adds no second version to the template.
+            token = f"{template['id']}-{template['LatestVersionNumber']}"
+            start = partial(self._refresh, template["id"], token, is_begun=is_begun)
             yield self._title("start of the replacement"), start
             yield self._title("rolling replacement"), partial(self._await_refresh, template["id"])
 
@@ -261,7 +263,7 @@ class Group:
         found = self.scaling.describe_instance_refreshes(**self._own)["InstanceRefreshes"]
         return next((one for one in found if one["Status"] not in REFRESH_ENDS), None)
 
-    def _refresh(self, template: str, *, is_begun: bool) -> None:
+    def _refresh(self, template: str, token: str, *, is_begun: bool) -> None:
         """Makes AWS replace the gateways, each after its successor is ready."""
         if active := self._active_refresh():
             if active["Status"] != "Cancelling":
@@ -272,7 +274,7 @@ class Group:
             raise NotReady("AWS is cancelling the replacement of an earlier update")
         self.ec2.create_tags(Resources=[template], Tags=[self._begun()])
         self.ec2.create_launch_template_version(
-            LaunchTemplateId=template, LaunchTemplateData=self._template()
+            LaunchTemplateId=template, LaunchTemplateData=self._template(), ClientToken=token
         )
         # Only now: the template of a group without the hook may not complete it.
         self.scaling.put_lifecycle_hook(**self._own, **LAUNCH_HOOK)

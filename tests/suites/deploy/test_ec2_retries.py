@@ -28,6 +28,7 @@ from deploy.aws.__main__ import Progress
 from deploy.aws.account import KINDS, Account
 from deploy.aws.calls import Patience, Service, is_temporary
 from deploy.aws.cluster import read_cluster
+from rendezvous_raft.tls.authority import Authority
 
 pytestmark = pytest.mark.slow
 
@@ -184,6 +185,7 @@ def test_the_commands_succeed_despite_a_temporary_error_at_each_call(
     kind: str, tmp_path: Path, seed: int, record_property: Callable[[str, object], None]
 ) -> None:
     rng, calls, known = random.Random(seed), list[Call](), {}
+    Authority.open(tmp_path / "certs", cluster_id="shop").revoke(())  # as in all later runs
     live(tmp_path, Errors(calls.append, rng), known)
     # For a question, a lost answer is the same as a failure.
     left = {call: kind for call in calls if kind != "lost" or not call[3].startswith(READS)}
