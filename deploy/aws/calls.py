@@ -107,7 +107,7 @@ EXPIRED = {"ExpiredToken", "ExpiredTokenException"}
 QUESTIONS = ("describe_", "get_", "head_", "list_")
 REPEATABLE = (*QUESTIONS, "send_command", "cancel_command")
 """Calls that create nothing. A machine may run each of our scripts twice."""
-REMOVALS = ("delete_", "detach_", "remove_", "revoke_")
+REMOVALS = ("delete_", "detach_", "remove_", "revoke_", "terminate_")
 PAGE_TOKENS = {
     "NextToken": "NextToken",
     "Marker": "Marker",
