@@ -49,7 +49,7 @@ def for_post(post: Post, _number: int) -> pb.WaitRequestRequest:
         request_id=post.request_id,
         scope=types.Scope(services=[SERVICE], region=REGIONS[0]),
         min_revision=post.revision,
-        cut_off_patience_ms=None if post.is_patient else 0,
+        cut_off_patience_ms=2**32 - 1 if post.is_patient else 0,
     )
     if post.times_out_at is not None:
         wait.timeout.FromMilliseconds(max(1, round((post.times_out_at - time.monotonic()) * 1e3)))

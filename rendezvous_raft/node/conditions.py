@@ -20,7 +20,7 @@ from rendezvous_raft.core.model import Branch, HiddenBranches, Request, State
 from rendezvous_raft.node import absence
 from rendezvous_raft.node.calls import CloseGuard, OpenBranch, WaitAnswer, WaitQuery
 from rendezvous_raft.node.leases import Lease
-from rendezvous_raft.node.ports import Clock, Replicator
+from rendezvous_raft.node.ports import Replicator
 from rendezvous_raft.protocol.limits import OPEN_BRANCHES_SHOWN_MAX
 from rendezvous_raft.types import (
     BranchId,
@@ -172,6 +172,17 @@ class Wakes:
         self.branches.setdefault(request_id, {})[branch_id] = None
 
 
+class Cohort:
+    """The conditions that have parked since the node last failed all waits.
+
+    They share one error, so failing them takes one assignment, however many there are.
+    """
+
+    def __init__(self) -> None:
+        self.conditions: dict[Condition, None] = {}
+        self.error: errors.RendezvousError | None = None
+
+
 class Condition:
     """What one or more parked waits of a request wait for. They share its evaluation and its lease.
 
@@ -185,7 +196,9 @@ class Condition:
         early: EarlyReleases | None,
         *,
         awaits_registration: bool,
+        cohort: Cohort | None = None,
     ) -> None:
+        self.cohort = cohort or Cohort()
         self.request_id = query.request_id
         self.scope = query.scope
         self.required_branches = query.required_branches
@@ -221,6 +234,7 @@ class Condition:
             query.required_branches,
             awaits_registration,
             query.await_place,
+            cohort,
         )
         """Waits with equal content share the condition."""
         self._await_place = query.await_place
@@ -230,6 +244,9 @@ class Condition:
 
     def evaluate(self, wall_ms: int) -> bool:
         """Evaluates the condition. Returns True if it is over, with an answer or an error."""
+        if self.cohort.error is not None:
+            self.error, self.is_over, self.missing = self.cohort.error, True, []
+            return True
         state = self._replicator.machine.state
         if self.revision != state.revision:
             self._still_open = None
@@ -462,12 +479,8 @@ class Waiter:
     """Whether it is one of the waiters of `condition`."""
     since_s = 0.0
     """When it parked, in monotonic seconds. 0 if it was over at once."""
-    alarm_ms: int | None = None
-    """See `Alarms`."""
     catching_up: asyncio.Task[None] | None = None
     """Makes the replica as fresh as the wait asks."""
-    error: errors.RendezvousError | None = None
-    """Why the node has ended the wait."""
     was_blocked = False
     """Whether a branch was open, or required and missing, or what it awaited was registered.
     Otherwise the wait has not prevented an inconsistency (R2)."""
@@ -484,6 +497,11 @@ class Waiter:
         self.deadline_s = deadline_s
         self.end_s = min(started_s + query.timeout_s, deadline_s)
         self._leave = leave
+
+    @property
+    def is_decided(self) -> bool:
+        """Whether its condition has an answer or an error, which only awaits its step."""
+        return self.has_condition and (self.condition.is_over or bool(self.condition.cohort.error))
 
     def cancel(self) -> None:
         """Ends the wait without an answer, unless it has ended (G7)."""
@@ -509,41 +527,6 @@ class Waiter:
             return outcomes[0]
         # The traceback of the error refers to this frame, so no variable may keep the error.
         raise cast("Exception", outcomes.pop())
-
-
-class Alarms:
-    """The timers of parked waits. Waits that end in the same millisecond share one."""
-
-    def __init__(self, clock: Clock, ring: Callable[[Waiter], None]) -> None:
-        self._clock = clock
-        self._ring = ring
-        self._by_ms: dict[int, tuple[asyncio.TimerHandle, dict[Waiter, None]]] = {}
-
-    def set(self, waiter: Waiter, at_s: float) -> None:
-        """Calls `ring` with the waiter at this time. The waiter must have no alarm."""
-        at_ms = waiter.alarm_ms = round(at_s * 1000)
-        if at_ms not in self._by_ms:
-            left_s = max(0.0, at_s - self._clock.monotonic_s())
-            timer = asyncio.get_running_loop().call_later(left_s, self._rang, at_ms)
-            self._by_ms[at_ms] = timer, {}
-        self._by_ms[at_ms][1][waiter] = None
-
-    def clear(self, waiter: Waiter) -> None:
-        """Removes the alarm of a waiter, if it has one."""
-        if waiter.alarm_ms is not None:
-            timer, waiters = self._by_ms[waiter.alarm_ms]
-            del waiters[waiter]
-            if not waiters:
-                timer.cancel()
-                del self._by_ms[waiter.alarm_ms]
-            waiter.alarm_ms = None
-
-    def _rang(self, at_ms: int) -> None:
-        _, waiters = self._by_ms.pop(at_ms)
-        for waiter in waiters:
-            waiter.alarm_ms = None
-        for waiter in waiters:
-            self._ring(waiter)
 
 
 class Conditions:

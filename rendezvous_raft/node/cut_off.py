@@ -7,13 +7,13 @@ whether it reaches a better node, so each wait says how long it wants to stay.
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Callable
 
 from rendezvous_raft import errors
 from rendezvous_raft.node.conditions import Waiter
 from rendezvous_raft.node.ports import Clock, Replicator
+from rendezvous_raft.protocol.slices import Alarms, Slicer, copy_of
 
 
 def cut_off_error(reason: str) -> errors.NoLeader:
@@ -35,39 +35,40 @@ class ImpatientWaits:
         self,
         replicator: Replicator,
         clock: Clock,
+        slicer: Slicer,
         send_back: Callable[[Waiter, errors.RendezvousError], None],
     ) -> None:
         self._replicator = replicator
-        self._clock = clock
+        self._slicer = slicer
         self._send_back = send_back
         self._without_timer: dict[Waiter, None] = {}
         """All of them while the node keeps up, so that a wait then costs no second timer."""
-        self._timers: dict[Waiter, asyncio.TimerHandle] = {}
+        self._timers = Alarms(clock, slicer, self._end_patience)
 
     def add(self, waiter: Waiter) -> None:
         """Takes a wait that was not over at once."""
-        if waiter.query.cut_off_patience_s < math.inf:
+        if waiter.query.cut_off_patience_s == math.inf:
+            return
+        if self._replicator.cut_off is None:
             self._without_timer[waiter] = None
-            self.review()
+        else:
+            self._set_timer(waiter)
 
     def remove(self, waiter: Waiter) -> None:
         """Forgets a wait that has ended."""
         self._without_timer.pop(waiter, None)
-        if self._timers and (timer := self._timers.pop(waiter, None)) is not None:
-            timer.cancel()
+        self._timers.clear(waiter)
 
     def review(self) -> None:
         """Sets the timers if the node is cut off."""
-        if self._replicator.cut_off is None:
-            return
-        call_later, now_s = asyncio.get_running_loop().call_later, self._clock.monotonic_s()
-        for waiter in self._without_timer:
-            left_s = max(0.0, waiter.started_s + waiter.query.cut_off_patience_s - now_s)
-            self._timers[waiter] = call_later(left_s, self._end_patience, waiter)
-        self._without_timer.clear()
+        if self._replicator.cut_off is not None and self._without_timer:
+            waiters, self._without_timer = copy_of(self._without_timer), {}
+            self._slicer.run(map(self._set_timer, (one for one in waiters if one.is_in_progress)))
+
+    def _set_timer(self, waiter: Waiter) -> None:
+        self._timers.set(waiter, waiter.started_s + waiter.query.cut_off_patience_s)
 
     def _end_patience(self, waiter: Waiter) -> None:
-        del self._timers[waiter]
         if (reason := self._replicator.cut_off) is None:
             self._without_timer[waiter] = None
         else:

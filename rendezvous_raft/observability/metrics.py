@@ -764,6 +764,9 @@ class ServerMetrics:
             "build_info", "Always 1. The labels contain the versions.", ["version", "python"]
         )
         build.labels(version, python).set(1)
+        self.connections_max = registry.gauge(
+            "grpc_connections_max", "Connections that the memory and descriptors allow a gRPC port."
+        )
         self.outcomes, self.tally = registry.call_outcomes, registry.tally
         labels = ["grpc_service", "grpc_method"]
         self.started = registry.counter(

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from itertools import chain
 from typing import Generic
 
 from rendezvous_raft import errors
 from rendezvous_raft.protocol.consensus import Clock
+from rendezvous_raft.protocol.slices import Sleepers
 from rendezvous_raft.replication.entries import Entry, read_entry
 from rendezvous_raft.replication.group_commit import GroupCommit
 from rendezvous_raft.replication.machines import CommandT, MachineKind, MachineT, ResultT
@@ -38,10 +40,10 @@ class Replica(Generic[MachineT, CommandT, ResultT]):
         self.visible = self.machine
         """The state that callers read. It differs from `machine` only during a replay."""
         self._origin = origin
-        self._clock = clock
+        self._sleepers = Sleepers(clock)
         self._listener: Callable[[Sequence[ResultT]], None] = lambda _batch: None
         self._state_replaced: Callable[[], None] = lambda: None
-        self._revision_waiters: list[tuple[Revision, asyncio.Future[None]]] = []
+        self._revision_waiters: dict[Revision, dict[asyncio.Future[bool], None]] = {}
         self._checked: dict[bytes, Entry[CommandT]] = {}
         self._checked_bytes = 0
 
@@ -104,31 +106,25 @@ class Replica(Generic[MachineT, CommandT, ResultT]):
         """See `Replicator.wait_applied`."""
         if self.visible.revision >= revision:
             return
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        waiter = (revision, future)
-        self._revision_waiters.append(waiter)
+        future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._revision_waiters.setdefault(revision, {})[future] = None
         try:
-            async with asyncio.timeout(max(0.0, deadline_s - self._clock.monotonic_s())):
-                await future
-        except TimeoutError:
+            await self._sleepers.sleep(future, deadline_s)
+        finally:
+            if (futures := self._revision_waiters.get(revision)) is not None:
+                futures.pop(future, None)
+                if not futures:
+                    del self._revision_waiters[revision]
+        if self.visible.revision < revision:
             raise errors.DeadlineExceeded(
                 f"revision {revision} did not reach this node in time; it has revision"
                 f" {self.visible.revision}, and nothing was changed",
                 revision=self.visible.revision,
-            ) from None
-        finally:
-            # A waiter that was woken has left the list, and a search would take long.
-            if (future.cancelled() or not future.done()) and waiter in self._revision_waiters:
-                self._revision_waiters.remove(waiter)
+            )
 
     def _wake_waiters(self) -> None:
         if not self._revision_waiters:
             return
         revision = self.visible.revision
-        still = []
-        for waiter in self._revision_waiters:
-            if waiter[0] > revision:
-                still.append(waiter)
-            elif not waiter[1].done():
-                waiter[1].set_result(None)
-        self._revision_waiters = still
+        if reached := [one for one in self._revision_waiters if one <= revision]:
+            self._sleepers.wake(chain(*map(self._revision_waiters.pop, reached)))

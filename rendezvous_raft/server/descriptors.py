@@ -7,9 +7,9 @@ connections, and HTTP some. The ports other than gRPC's close the oldest connect
 
 from __future__ import annotations
 
+import os
 import resource
 import socket
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ OWN_DESCRIPTORS = 512
 the Raft port that have sent no handshake (64), HTTP (96), host names that are looked up (100), gRPC
 and the event loop (50). The rest is a margin."""
 DESCRIPTORS_MAX = 16_384
-"""For the whole process. Each idle TLS connection also takes 20 KB of memory."""
+"""For the whole process. With little memory, `process/memory.py` allows fewer connections."""
 DESCRIPTORS_MIN = 640
 HTTP_SHARE = 16
 """Of the descriptors beyond the first 1,024, HTTP gets one in so many, for calls that block."""
@@ -46,7 +46,7 @@ def set_limit() -> None:
 def usage() -> dict[str, int]:
     """Returns how many descriptors are open, and how many gRPC connections leave free."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    is_open = sum(1 for _ in Path("/dev/fd").iterdir())
+    is_open = len(os.listdir("/dev/fd"))  # noqa: PTH208  a `Path` for each would take long
     return {"open": is_open, "max": limit, "reserved": OWN_DESCRIPTORS + http_spare()}
 
 
@@ -55,11 +55,12 @@ def http_spare() -> int:
     return max(0, min(_limit(), DESCRIPTORS_MAX) - 1_024) // HTTP_SHARE
 
 
-def grpc_connections_max(binds: Collection[Address]) -> int:
+def grpc_connections_max(binds: Collection[Address], *, fitting: int = DESCRIPTORS_MAX) -> int:
     """Returns how many connections each gRPC listener may have.
 
     Args:
         binds: the addresses of all gRPC ports. A host name has one listener per IP address.
+        fitting: how many connections fit into the memory.
 
     Raises:
         OSError: the process may open too few files, or a host name is unknown.
@@ -71,7 +72,7 @@ def grpc_connections_max(binds: Collection[Address]) -> int:
     listeners = 0
     for bind in binds:
         listeners += len(socket.getaddrinfo(bind.host, bind.port, type=socket.SOCK_STREAM))
-    return (limit - OWN_DESCRIPTORS - http_spare()) // listeners
+    return min(fitting, limit - OWN_DESCRIPTORS - http_spare()) // listeners
 
 
 def _limit() -> int:

@@ -283,9 +283,8 @@ class NodeBench:
         assert self.node.statistics().waits_in_progress == 0
         assert len(self.node._waits) == 0
         waits = self.node._waits
-        assert waits._parked == waits._requiring == waits._alarms._by_ms == waits._woken == {}
-        assert not waits._timed_out
-        assert waits.impatient._timers == waits.impatient._without_timer == {}
+        assert waits._parked == waits._requiring == waits.impatient._without_timer == {}
+        assert len(waits._alarms) == len(waits.impatient._timers) == 0
         assert self.node._awaited_branches._futures == {}
         assert self.node._awaited_branches._awaiting_first == 0
         assert len(self.node._request_streams) == 0

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 
 import pytest
 
 from chaos.benches.fake_clock import LoopClock
-from chaos.benches.virtual_time import advance, in_virtual_time, now_s, settle
+from chaos.benches.virtual_time import advance, in_virtual_time, now_s, settle, turns
 from rendezvous_raft import errors
+from rendezvous_raft.protocol.slices import STEPS_MAX
 from rendezvous_raft.replication.observer import SilentEngineObserver
 from rendezvous_raft.replication.raft.read_barriers import RETRY_S, ReadBarriers
 
@@ -170,7 +172,7 @@ async def test_it_goes_on_when_a_leader_can_be_asked_again() -> None:
     bench = Bench()
     bench.reachable = False
     reader = bench.read()
-    await advance(3)
+    await advance(6.5 * RETRY_S)
     assert bench.asked == []
     bench.reachable = True
     await advance(RETRY_S)
@@ -212,3 +214,23 @@ async def test_an_answer_to_an_earlier_life_answers_nobody() -> None:
     await settle()
     assert reader.done()
     earlier_reader.cancel()
+
+
+@pytest.mark.parametrize("event", ["confirmed", "applied", "timeout"])
+@in_virtual_time
+async def test_a_crowd_shares_its_retries_and_ends_in_slices(event: str) -> None:
+    bench, ended = Bench(), []
+    for _ in range(5 * STEPS_MAX):
+        bench.read(3).add_done_callback(lambda task: ended.append((turns(), task.exception())))
+    await settle()
+    before = turns()
+    await advance(4.5 * RETRY_S)
+    assert (bench.asked, turns() - before < 20) == ([1, 2, 3, 4, 5], True)
+    if event != "timeout":
+        bench.barriers.confirmed(5, 10 if event == "confirmed" else 12)
+        await settle()
+        bench.apply(12)
+    await advance(1)
+    assert [error is not None for _, error in ended] == [event == "timeout"] * 5 * STEPS_MAX
+    assert max(Counter(turn for turn, _ in ended).values()) <= STEPS_MAX
+    bench.nothing_is_left()

@@ -86,6 +86,7 @@ def test_the_ports_share_what_the_node_does_not_need() -> None:
     with soft_limit(1024):
         assert descriptors.grpc_connections_max([one]) == 512
         assert descriptors.grpc_connections_max([one, one]) == 256
+        assert descriptors.grpc_connections_max([one, one], fitting=100) == 50
         assert descriptors.grpc_connections_max([name]) == 512 // listeners
     with soft_limit(2624):
         assert (descriptors.grpc_connections_max([one]), descriptors.http_spare()) == (2012, 100)

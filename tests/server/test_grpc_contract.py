@@ -264,6 +264,13 @@ async def test_oversized_and_unknown_calls_reach_no_handler(rig):
     assert not rig.contexts
 
 
+async def test_the_limit_of_metadata_is_sharp(rig):
+    rig.go.set()
+    for size, code in ((19_500, Code.OK), (20_500, Code.RESOURCE_EXHAUSTED)):
+        for _ in range(10):
+            assert await rig.call(b"", metadata=[("a", "b" * size)]).code() is code
+
+
 async def test_an_oversized_message_ends_its_stream(rig):
     stream = rig.channel.stream_stream("/s/echo")()
     with suppress(grpc.aio.AioRpcError):

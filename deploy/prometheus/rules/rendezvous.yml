@@ -340,6 +340,7 @@ groups:
       - alert: RendezvousConnectionsNearLimit
         expr: |
           process_open_fds{job="rendezvous", role="node"} > 0.9 * (process_max_fds - 512)
+          or process_open_fds{job="rendezvous", role="node"} > 0.9 * rendezvous_grpc_connections_max
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -17,14 +17,15 @@ from functools import partial
 
 from rendezvous_raft import errors
 from rendezvous_raft.protocol.consensus import Clock
+from rendezvous_raft.protocol.slices import Sleepers, Slicer, copy_of
 from rendezvous_raft.replication.observer import EngineObserver
 from rendezvous_raft.replication.raft.links import wire
 from rendezvous_raft.replication.raft.rules.raft import Raft
 from rendezvous_raft.types import NodeName
 
 RETRY_S = 0.5
-"""When a read index that nobody answered is requested again. A late answer to the first request
-still counts, because its index is from after the read began."""
+"""How often the node asks again for the readers without an index. A late answer to the first
+request still counts, because its index is from after the read began."""
 
 EARLY_READS_MAX = 1024
 """The requests that a new leader keeps. The readers of older ones ask again after `RETRY_S`."""
@@ -59,10 +60,15 @@ class ReadBarriers:
         self._clock = clock
         self._observer = observer
         self._next_id = int.from_bytes(run_id[:_RUN_ID_BYTES])
-        self._readers: dict[asyncio.Future[None], None] = {}
-        self._asked: dict[int, list[asyncio.Future[None]]] = {}
-        self._gathering: list[asyncio.Future[None]] = []
-        self._confirmed: dict[asyncio.Future[None], int] = {}
+        self._readers: dict[asyncio.Future[bool], None] = {}
+        self._asked: dict[int, list[asyncio.Future[bool]]] = {}
+        self._gathering: list[asyncio.Future[bool]] = []
+        self._confirmed: dict[asyncio.Future[bool], int] = {}
+        self._leader_changes = 0
+        self._retry: asyncio.TimerHandle | None = None
+        """Runs while there are readers."""
+        self._slicer = Slicer()
+        self._sleepers = Sleepers(clock, self._slicer)
 
     async def wait(self, deadline_s: float, leader: Callable[[], str | None]) -> None:
         """Blocks until this node has applied everything that was acknowledged before the call.
@@ -71,29 +77,34 @@ class ReadBarriers:
             NoLeader: there is no leader, or it could not be reached or confirmed in time.
             DeadlineExceeded: this node did not apply the log in time.
         """
-        started_s = self._clock.monotonic_s()
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        started_s, loop = self._clock.monotonic_s(), asyncio.get_running_loop()
+        if deadline_s <= started_s:
+            raise _too_late(leader(), confirmed=False)
+        future: asyncio.Future[bool] = loop.create_future()
         self._readers[future] = None
+        self._retry = self._retry or loop.call_later(RETRY_S, self._ask_after_silence)
         try:
-            while not future.done():
-                left_s = deadline_s - self._clock.monotonic_s()
-                confirmed = future in self._confirmed
-                if left_s <= 0:
-                    raise _too_late(leader(), confirmed=confirmed)
-                if not confirmed:
-                    self._gather(future)
-                await asyncio.wait((future,), timeout=min(left_s, RETRY_S))
+            self._gather([future])
+            if not await self._sleepers.sleep(future, deadline_s):
+                raise _too_late(leader(), confirmed=future in self._confirmed)
             self._observer.read_barrier_done(self._clock.monotonic_s() - started_s)
         finally:
             future.cancel()
             del self._readers[future]
             self._confirmed.pop(future, None)
+            if not self._readers:
+                self._retry.cancel()
+                self._retry = None
 
-    def _gather(self, future: asyncio.Future[None]) -> None:
-        """Adds a reader to the request that leaves at the end of this loop iteration."""
-        if not self._gathering:
+    def _ask_after_silence(self) -> None:
+        self._retry = asyncio.get_running_loop().call_later(RETRY_S, self._ask_after_silence)
+        self.ask_again()
+
+    def _gather(self, futures: list[asyncio.Future[bool]]) -> None:
+        """Adds readers to the request that leaves at the end of this loop iteration."""
+        if futures and not self._gathering:
             asyncio.get_running_loop().call_soon(self._send)
-        self._gathering.append(future)
+        self._gathering += futures
 
     def _send(self) -> None:
         gathering, self._gathering = self._gathering, []
@@ -110,10 +121,15 @@ class ReadBarriers:
 
     def confirmed(self, read_id: int, index: int) -> None:
         """Lets the readers of a request wait until the log is applied up to `index`."""
-        for future in self._asked.pop(read_id, ()):
-            if not future.done():
-                self._confirmed[future] = min(index, self._confirmed.get(future, index))
-        self.applied()
+        futures, changes = copy_of(self._asked.pop(read_id, ())), self._leader_changes
+        pending = (one for one in futures if not one.done())
+        self._slicer.run(map(partial(self._confirm, index, changes), pending))
+
+    def _confirm(self, index: int, leader_changes: int, future: asyncio.Future[bool]) -> None:
+        if index <= self._applied_index():
+            future.set_result(True)
+        elif leader_changes == self._leader_changes:  # otherwise the reader asks again
+            self._confirmed[future] = min(index, self._confirmed.get(future, index))
 
     def refused(self, read_id: int) -> None:
         """Forgets a request that reached a node that does not lead. Its readers ask again."""
@@ -121,24 +137,24 @@ class ReadBarriers:
 
     def leader_changed(self, commit_index: int) -> None:
         """Lets readers ask again whose index is not committed: the next log may end before it."""
+        self._leader_changes += 1
         self._confirmed = {
             future: index for future, index in self._confirmed.items() if index <= commit_index
         }
 
     def ask_again(self) -> None:
         """Asks for all readers that have no index, because the leader or its connection is new."""
-        for future in self._readers:
-            if future not in self._confirmed:
-                self._gather(future)
+        self._gather([one for one in self._readers if one not in self._confirmed])
 
     def applied(self) -> None:
         """Releases the readers whose index is applied; called after each applied slice."""
         if not self._confirmed:
             return
         applied_index = self._applied_index()
-        for future in [one for one, index in self._confirmed.items() if index <= applied_index]:
-            del self._confirmed[future]
-            future.set_result(None)
+        if released := [one for one, index in self._confirmed.items() if index <= applied_index]:
+            for future in released:
+                del self._confirmed[future]
+            self._sleepers.wake(released)
 
 
 class EarlyReads:

@@ -125,6 +125,8 @@ class Connections:
         """The addresses of the gRPC servers with TLS."""
         self._owners: dict[str, tuple[Caller, int]] = {}
         """The owner of each connection that has made a call, and the review before its last one."""
+        self._callers: set[Caller] = set()
+        """The same owners, so that a review need not visit each connection."""
         self._reviews = 0
         self._owners_max = CLOSED_CONNECTIONS_MAX
         self._unknown_end_at = 0
@@ -132,6 +134,7 @@ class Connections:
     def note(self, peer: str, owner: Caller) -> None:
         """Notes a call on the connection from this address, as gRPC spells it."""
         self._owners[peer] = owner, self._reviews
+        self._callers.add(owner)
 
     def suspect_unknown(self) -> None:
         """Ends the connections without any call at the next review: the list has a new entry.
@@ -148,24 +151,27 @@ class Connections:
             busy: the callers with a call in progress, whose result must arrive first.
         """
         self._reviews += 1
-        revoked = {one for one, _ in self._owners.values() if one not in busy and is_revoked(one)}
+        revoked = {one for one in self._callers if one not in busy and is_revoked(one)}
         ends_unknown = self._reviews == self._unknown_end_at
         if not (revoked or ends_unknown or len(self._owners) > self._owners_max):
             return 0
+        peers = list(self._owners)
+        endpoints = await asyncio.to_thread(lambda: {peer: endpoint_of(peer) for peer in peers})
         descriptors = await asyncio.to_thread(_accepted, self.listeners)
         ended = []
         for peer, (owner, called_at) in list(self._owners.items()):
-            endpoint = endpoint_of(peer)
+            endpoint = endpoints.get(peer) or endpoint_of(peer)
             descriptor = descriptors.pop(endpoint, None)
             is_quiet = self._reviews - called_at > QUIET_REVIEWS
             if is_quiet and (descriptor is None or owner in revoked):
                 del self._owners[peer]
                 if descriptor is not None:
                     ended.append((endpoint, descriptor))
+        self._callers = {owner for owner, _ in self._owners.values()}
         self._owners_max = len(self._owners) + CLOSED_CONNECTIONS_MAX
         if ends_unknown:
             ended += descriptors.items()
-        return sum(_shut_down(descriptor, endpoint) for endpoint, descriptor in ended)
+        return await asyncio.to_thread(lambda: sum(_shut_down(fd, peer) for peer, fd in ended))
 
 
 def endpoint_of(peer: str) -> Endpoint:

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import TYPE_CHECKING, Literal
 
 from rendezvous_raft.errors import PermissionDenied, RendezvousError, Unauthenticated
 from rendezvous_raft.observability.logs import get_logger
+from rendezvous_raft.protocol.slices import Slicer, copy_of
 from rendezvous_raft.server.access.callers import (
     ApplicationCertificates,
     CallerCertificates,
@@ -77,6 +79,9 @@ class Access:
         self.after_review: list[Callable[[], None]] = []
         """Functions to call after each review."""
         self._open: dict[Callable[[Unauthenticated], None], Caller] = {}
+        self._busy: Counter[Caller] = Counter()
+        """The values of `_open`, so that a review need not visit each call."""
+        self._slicer = Slicer()
         self._reviews: asyncio.Task[None] | None = None
         self._cluster_id = cluster_id
         self._compat = compat
@@ -249,10 +254,19 @@ class Access:
     def watch(self, caller: Caller, end: Callable[[Unauthenticated], None]) -> None:
         """Calls `end` once if the certificate is revoked or expires before `unwatch`."""
         self._open[end] = caller
+        self._busy[caller] += 1
 
     def unwatch(self, end: Callable[[Unauthenticated], None]) -> None:
         """Forgets a call that has ended."""
-        self._open.pop(end, None)
+        if (caller := self._open.pop(end, None)) is not None:
+            self._busy[caller] -= 1
+            if not self._busy[caller]:
+                del self._busy[caller]
+
+    def _end_if_invalid(self, end: Callable[[Unauthenticated], None]) -> None:
+        if end in self._open and (error := self._invalidity(self._open[end])):
+            self.unwatch(end)
+            end(error)
 
     def start(self) -> None:
         """Starts to reload the revocation list, and to end the calls of invalid certificates."""
@@ -283,12 +297,10 @@ class Access:
             before, self.revoked = self.revoked, newest
             if before is not None and newest is not before and newest.entries - before.entries:
                 self.connections.suspect_unknown()
-        busy = {caller.via or caller for caller in self._open.values()}
-        invalid = {caller for caller in set(self._open.values()) if self._invalidity(caller)}
-        for end, caller in list(self._open.items()) if invalid else ():
-            if caller in invalid and (error := self._invalidity(caller)):
-                del self._open[end]
-                end(error)
+        busy = {caller.via or caller for caller in self._busy}
+        if invalid := {caller for caller in self._busy if self._invalidity(caller)}:
+            ends = [end for end, caller in self._open.items() if caller in invalid]
+            self._slicer.run(map(self._end_if_invalid, copy_of(ends)))
         self.quotas.forget_idle()
         self._cached.cache_clear()
         self._metrics.set_client_expiries(self.application_certificates.expiries())

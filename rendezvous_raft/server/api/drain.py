@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from rendezvous_raft.protocol.slices import Slicer, copy_of
+
 
 class DrainSignal:
     """Tells long-lived streams that the node is shutting down, so that they end.
 
-    The listeners run in the same turn of the event loop in which the signal is given.
+    The listeners run in the order of their registration: the first ones at once, and a crowd in
+    later turns of the event loop.
     """
 
     def __init__(self) -> None:
@@ -16,13 +19,18 @@ class DrainSignal:
         self.given = False
         """Whether the node is shutting down."""
 
+    @property
+    def streams(self) -> int:
+        """The number of listeners. Each stream and each forwarded wait has one."""
+        return len(self._listeners)
+
     def give(self) -> None:
         """Calls every listener. Later calls have no effect."""
         if self.given:
             return
         self.given = True
-        for listener in list(self._listeners):
-            listener()
+        if listeners := self._listeners:
+            Slicer().run(listener() for listener in copy_of(listeners) if listener in listeners)
 
     def add_listener(self, listener: Callable[[], None]) -> None:
         """Registers a listener. Remove it when its stream ends."""

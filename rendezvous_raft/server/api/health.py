@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 import grpc
 from grpc_health.v1 import health_pb2
 
+from rendezvous_raft.server.api.polling import Polled
+
 if TYPE_CHECKING:
     from rendezvous_raft.node.member import AnyMember
     from rendezvous_raft.node.ports import ClusterStatus
@@ -24,8 +26,6 @@ if TYPE_CHECKING:
 
 IDLE_S_MAX = 5.0
 """The event loop or an engine that has not run for this long is stuck."""
-WATCH_INTERVAL_S = 0.5
-"""How often `Watch` checks whether the status has changed."""
 AFTER_DIVERGENCE = 'keep its data directory, and follow "A member has diverged" in docs/recovery.md'
 HEALTH_SERVICE = "grpc.health.v1.Health"
 
@@ -113,7 +113,7 @@ class HealthChecks:
     def ready(self, *, exclude: Collection[str] = ()) -> HealthReport:
         """Checks whether the node can serve clients."""
         status = self._node.status()
-        draining = self._drain.given or self._node.statistics().draining
+        draining = self._drain.given or self._node.draining
         raft = _raft_detail(status)
         checks = (
             CheckResult("started", self._started, "ok" if self._started else "not yet"),
@@ -187,6 +187,7 @@ class HealthService:
 
     def __init__(self, checks: Readiness, *, services: Collection[str], drain: DrainSignal) -> None:
         self._checks = checks
+        self._is_ready = Polled(lambda: checks.ready().ok)
         self._services = frozenset({"", *services})
         self._drain = drain
 
@@ -208,36 +209,28 @@ class HealthService:
         """Returns the status now. Fails with NOT_FOUND for a service that the node lacks."""
         if request.service not in self._services:
             await context.abort(grpc.StatusCode.NOT_FOUND, "no such service")
-        return health_pb2.HealthCheckResponse(status=self._serving_status(request.service))
+        return self._response(request.service, is_ready=self._checks.ready().ok)
 
     async def watch(self, request: Any, context: Context) -> None:
         """Sends the status now and after every change, until the node drains."""
-        drained = asyncio.Event()
-        self._drain.add_listener(drained.set)
-        last = None
+        changed, last = asyncio.Event(), None
+        self._drain.add_listener(changed.set)
         try:
-            while True:
-                draining = self._drain.given  # read first: the signal may come during the write
-                status = self._serving_status(request.service)
-                if status != last:
-                    await context.write(health_pb2.HealthCheckResponse(status=status))
-                    last = status
-                if draining:
-                    return
-                await _wait_at_most(drained, WATCH_INTERVAL_S)
+            with self._is_ready.listening(changed.set):
+                while True:
+                    changed.clear()
+                    draining = self._drain.given  # read first: the signal may come during the write
+                    is_ready = bool(self._is_ready.value) and not draining
+                    if (response := self._response(request.service, is_ready=is_ready)) != last:
+                        await context.write(last := response)
+                    if draining:
+                        return
+                    await changed.wait()
         finally:
-            self._drain.remove_listener(drained.set)
+            self._drain.remove_listener(changed.set)
 
-    def _serving_status(self, service: str) -> int:
-        values = health_pb2.HealthCheckResponse
+    def _response(self, service: str, *, is_ready: bool) -> Any:
+        response = health_pb2.HealthCheckResponse
         if service not in self._services:
-            return int(values.SERVICE_UNKNOWN)
-        return int(values.SERVING if self._checks.ready().ok else values.NOT_SERVING)
-
-
-async def _wait_at_most(event: asyncio.Event, seconds: float) -> None:
-    try:
-        async with asyncio.timeout(seconds):
-            await event.wait()
-    except TimeoutError:
-        return
+            return response(status=response.SERVICE_UNKNOWN)
+        return response(status=response.SERVING if is_ready else response.NOT_SERVING)

@@ -13,6 +13,7 @@ from aiohttp import web
 from rendezvous_raft import errors
 from rendezvous_raft.observability.http_connection import HttpConnection
 from rendezvous_raft.protocol.hooks import BACKLOG
+from rendezvous_raft.protocol.slices import Slicer
 from rendezvous_raft.server import descriptors
 from rendezvous_raft.server.access.callers import QUIET_REVIEWS
 from rendezvous_raft.server.api.http_tls import HANDSHAKES_MAX, TlsListener
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
 CONNECTIONS_MAX = 64
 """Beside the spare ones. A new connection closes the oldest one without a call of the API, so that
 silent callers keep no health check out."""
+STEPS_PER_REQUEST = 4
+"""Beginning an HTTP request costs about as much as this many steps of a `Slicer`."""
 HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 _STATUS: tuple[tuple[type[errors.RendezvousError], int], ...] = (
     (errors.InvalidArgument, 400),
@@ -78,12 +81,15 @@ class HttpPort:
 
     async def start(self, listener: socket.socket, application: web.Application) -> None:
         """Starts to serve on a listening socket, which its owner closes."""
+        slicer = Slicer()
 
         @web.middleware
-        async def renew(request: web.Request, handler: Handler) -> web.StreamResponse:
+        async def surround(request: web.Request, handler: Handler) -> web.StreamResponse:
+            if not slicer.take(STEPS_PER_REQUEST):
+                await slicer.turn(STEPS_PER_REQUEST)
             return self._ending_outdated(request, await handler(request))
 
-        application.middlewares.insert(0, renew)
+        application.middlewares.insert(0, surround)
         self._runner = web.AppRunner(
             application,
             shutdown_timeout=1.0,

@@ -35,6 +35,7 @@ from rendezvous_raft.server.api.forwarding import (
     map_message,
     send_map,
 )
+from rendezvous_raft.server.api.polling import Polled
 from rendezvous_raft.server.api.rpcs import Call
 from rendezvous_raft.server.api.shard_closes import ShardCloses
 
@@ -47,8 +48,6 @@ if TYPE_CHECKING:
     from rendezvous_raft.server.api.rpcs import Context, Method, Rpc
     from rendezvous_raft.tls.client_files import ClientTlsFiles
 
-MAP_CHECK_S = 0.5
-"""How often a subscription to all shards looks whether there are others."""
 BROKEN_S = 5.0
 """How long such a subscription continues with the other shards when one has failed."""
 _SYNCED = pb.SUBSCRIPTION_EVENT_KIND_SYNCED
@@ -91,6 +90,7 @@ class Routing:
         )
         self._forwarder: Forwarder | None = None
         self._local: dict[str, Rpc] = {}
+        self._polled_names = Polled(self._names)
 
     def wrap(self, rpcs: dict[str, Rpc], *, are_items: bool = False) -> dict[str, Rpc]:
         """Returns methods that route each call, and give those of this shard to `rpcs`."""
@@ -258,22 +258,20 @@ class Routing:
         """Merges the subscriptions to all shards. Ends when a shard joins or retires."""
         await self._ask_home_for_map(call)
         names, timeout = self._names(), asyncio.timeout(None)
-        watcher = asyncio.create_task(self._end_at_change(names, timeout))
+
+        def end_after_change() -> None:
+            if timeout.when() is None and self._polled_names.value != names:
+                timeout.reschedule(0)
+
         try:
             async with timeout:
-                if len(names) == 1:
-                    await self._local["Subscribe"].method(request, call)
-                else:
-                    await self._merge(names, request, call)
+                with self._polled_names.listening(end_after_change):
+                    if len(names) == 1:
+                        await self._local["Subscribe"].method(request, call)
+                    else:
+                        await self._merge(names, request, call)
         except TimeoutError:
             raise Unavailable("a shard has joined or retired; subscribe again") from None
-        finally:
-            watcher.cancel()
-
-    async def _end_at_change(self, names: list[str], limit: asyncio.Timeout) -> None:
-        while self._names() == names:  # noqa: ASYNC110 - the map is part of the replicated state
-            await asyncio.sleep(MAP_CHECK_S)
-        limit.reschedule(0)
 
     async def _merge(self, names: list[str], request: pb.SubscribeRequest, call: Call) -> None:
         accept_batches(request, call)

@@ -1,4 +1,4 @@
-"""How much memory this process may use, and how much of it the state and the waits may take."""
+"""How much memory this process may use, and the shares of the state, waits and connections."""
 
 from __future__ import annotations
 
@@ -17,6 +17,12 @@ WAITS_SHARE = 0.25
 """The part of the free memory that waits in progress may take."""
 GATEWAY_WAITS_SHARE = 0.7
 """The same for a gateway, which holds no state."""
+CONNECTIONS_SHARE = 0.15
+GATEWAY_CONNECTIONS_SHARE = 0.25
+"""The parts of the free memory that the gRPC connections of a node and of a gateway may take."""
+TLS_CONNECTION_BYTES = 70_000
+PLAIN_CONNECTION_BYTES = 20_000
+"""The memory of an idle gRPC connection."""
 
 ADDRESSES_RESERVED = 256 * 1024 * 1024
 """Bytes of address space for threads that start later. They reserve much more than they use."""
@@ -37,6 +43,12 @@ def room_for_waits(config: NodeConfig) -> float:
     if "waiters_max" in config.limits:
         return math.inf
     return free_bytes() * WAITS_SHARE
+
+
+def room_for_connections(*, has_tls: bool, share: float = CONNECTIONS_SHARE) -> int:
+    """Returns how many gRPC connections fit into their share of the memory."""
+    size_bytes = TLS_CONNECTION_BYTES if has_tls else PLAIN_CONNECTION_BYTES
+    return int(max(free_bytes(), LEFT_MIN) * share / size_bytes)
 
 
 def room_for_state(root: Path = Path("/")) -> int:

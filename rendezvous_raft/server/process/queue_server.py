@@ -11,7 +11,7 @@ gRPC puts exactly one completion with that tag into the queue, even if the opera
 One thread reads the queue at a time. While completions keep coming, that is the event loop, which
 never blocks on the queue. When the queue stays empty, the loop hands it to the *watcher* thread.
 The watcher blocks until the next completion, and gives the queue back together with it. All other
-code runs on the event loop.
+code runs on the event loop, except for two calls of the shutdown.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import contextvars
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
@@ -32,13 +33,12 @@ import grpc.aio
 from grpc._cython import cygrpc  # type: ignore[attr-defined]  # noqa: TID251
 
 from rendezvous_raft.observability.logs import get_logger
+from rendezvous_raft.protocol.slices import SLICE_S
 
 CALLS_PER_TURN_MAX = 64
 """New calls in one turn of the event loop. The others wait in gRPC's core."""
 COMPLETIONS_PER_TURN_MAX = 4 * CALLS_PER_TURN_MAX
 """A unary call has up to four. Thousands arrive at once when a client with parked waits leaves."""
-SLICE_S = 0.01
-"""Time in one turn for starting handlers, so that expensive calls do not delay heartbeats."""
 QUIET_TURNS = 2
 """Turns without a completion before the watcher takes over. Most answers leave within them."""
 _NO_DEADLINE_S = 1e12
@@ -73,6 +73,9 @@ class QueueServer:
         """Handlers that wait for the slice of a later turn."""
         self._should_watch = SimpleQueue[bool]()  # tidy: allow unbounded-queues: one item at most
         self._is_started = self._is_stopping = False
+        self._shutdown: asyncio.Future[None] | None = None
+        self._ending = threading.Lock()
+        """Keeps the server alive while a thread visits its connections."""
         self._stopped: asyncio.Future[None] = self.loop.create_future()
 
     def add_generic_rpc_handlers(self, services: Iterable[grpc.GenericRpcHandler], /) -> None:
@@ -105,15 +108,30 @@ class QueueServer:
         """Refuses new calls, cancels the others after `grace` seconds, and frees the ports."""
         if not self._is_started:
             await self.start()  # gRPC can only free a server that has run
-        if not self._is_stopping:
+        if self._shutdown is None:
             self._is_stopping = True
-            self._server.shutdown(self._queue, _ignore)
             self.operations += 1
+            self._shutdown = self._for_all_connections(self._server.shutdown, self._queue, _ignore)
+        await asyncio.shield(self._shutdown)
         if grace:
             await asyncio.wait([self._stopped], timeout=grace)
         if not self._stopped.done():
-            self._server.cancel_all_calls()
+            await self._for_all_connections(self._server.cancel_all_calls)
             await asyncio.shield(self._stopped)
+
+    def _for_all_connections(
+        self, method: Callable[..., None], *arguments: object
+    ) -> asyncio.Future[None]:
+        """Calls gRPC in a thread, because it writes to every connection before it returns."""
+
+        def call() -> None:
+            with self._ending:
+                method(*arguments)
+
+        thread = ThreadPoolExecutor(1, "grpc-shutdown")
+        called = self.loop.run_in_executor(thread, call)
+        thread.shutdown(wait=False)
+        return called
 
     # Reading the queue
 
@@ -145,7 +163,8 @@ class QueueServer:
             else:  # every live call has an operation, and so has a server that accepts calls
                 self._should_watch.put(item=False)
                 self._stopped.set_result(None)
-                self._server.destroy()
+                with self._ending:
+                    self._server.destroy()
 
     def _accept_more(self) -> None:
         while self._accepting + self._postponed < CALLS_PER_TURN_MAX and not self._is_stopping:

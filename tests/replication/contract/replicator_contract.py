@@ -150,7 +150,7 @@ class ReplicatorContract:
         await asyncio.sleep(0)
         waiting.cancel()
         await asyncio.gather(waiting, return_exceptions=True)
-        assert engines.any._replica._revision_waiters == []  # type: ignore[attr-defined]
+        assert not engines.any._replica._revision_waiters  # type: ignore[attr-defined]
 
     async def test_a_command_that_is_too_large_is_refused_definitely(
         self, engines: Engines

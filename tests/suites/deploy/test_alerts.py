@@ -500,6 +500,18 @@ def test_an_alert_fires_when_it_must_and_only_then(name: str, tmp_path: Path) ->
 
 
 @pytest.mark.slow
+def test_the_memory_can_be_the_limit_of_connections(tmp_path: Path) -> None:
+    query = 'group(ALERTS{alertname="RendezvousConnectionsNearLimit", alertstate="firing"})'
+    limit = 'rendezvous_grpc_connections_max{job="rendezvous", role="node"}'
+    _, few_descriptors = CASES["ConnectionsNearLimit"]
+    check(
+        tmp_path,
+        expecting(few_descriptors | {limit: "900x60"}, {query: {"{}": 1}}),
+        expecting(few_descriptors | {limit: "1000x60"}, {query: {}}),
+    )
+
+
+@pytest.mark.slow
 def test_a_shard_that_is_down_raises_an_alert_and_a_retired_one_does_not(tmp_path: Path) -> None:
     query = 'group by (cluster) (ALERTS{alertname="RendezvousNoNodeAnswers", alertstate="firing"})'
     values = {"shop": "1x60", "shop/down": "0x60", "shop/retired": GONE}
