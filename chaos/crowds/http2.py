@@ -60,7 +60,7 @@ class Connection:
         stream = self._last_stream = self._last_stream + 2
         self._calls[stream] = receive, bytearray()
         fields = {":method": "POST", ":scheme": "http", ":path": path, ":authority": "localhost"}
-        fields |= {"content-type": "application/grpc", "te": "trailers"}
+        fields |= {"content-type": "application/grpc", "te": "trailers"}  # codespell:ignore te
         block = "".join(f"\0{chr(len(k))}{k}{chr(len(v))}{v}" for k, v in fields.items())
         self._write(_frame(_HEADERS, _END_HEADERS, stream, block.encode()))
         if request is not None:
