@@ -135,7 +135,8 @@ class Reader:
             with tracing.delay(tracing.READ) as delay:
                 if delay.is_traced:
                     services = (one.service for one in rules)
-                    delay.describe(services, self._region(rules), session.request_id)
+                    region = _region(rules, self._clusters[is_async])
+                    delay.describe(services, region, session.request_id)
                     delay.extend(shared.undecided_s)
                     shared.undecided_s = 0.0
                 has_fallen_back = await self._wait_for_rules(
@@ -232,14 +233,15 @@ class Reader:
             startup.end(rules, is_final=decides, has_fallen_back=has_fallen_back)
         return has_fallen_back
 
-    def _region(self, rules: Sequence[RuleSettings]) -> str:
-        """Returns the region of this process, for a span."""
-        if (cluster := self._clusters[False]) is not None:
-            return str(cluster.client.region)
-        return tracing.own_region({region for rule in rules for region in rule.regions})
-
     def _startup_session(self, session: Session) -> ScriptSession | None:
         """Returns the session if it is that of a script, or of a server that is still starting."""
         if isinstance(session, ScriptSession) and session.is_starting and not self.observes:
             return session
         return None
+
+
+def _region(rules: Sequence[RuleSettings], cluster: ClusterAccess | None) -> str:
+    """Returns the region of this process, for a span."""
+    if cluster is not None:
+        return str(cluster.client.region)
+    return tracing.own_region({region for rule in rules for region in rule.regions})
