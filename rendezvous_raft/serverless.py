@@ -22,6 +22,7 @@ from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.propagation import lambda_events
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.messages import find_context, parse_json
+from rendezvous_raft.system import tracing
 from rendezvous_raft.tracking.waits import WaitBeforeRead
 
 WAIT_S_MIN = 0.1
@@ -126,6 +127,15 @@ class _Waits:
 
     def wait(self, records_left: int) -> None:
         """Returns when the handler may read the data of the current request."""
+        # The span includes the policy, which accepts some errors of `wait_request`.
+        with tracing.delay(tracing.WAIT) as delay:
+            session = entered_session()
+            request_id = "" if session is None else session.request_id
+            delay.describe(self.gate.services, self.client.region, request_id)
+            self._wait(records_left)
+            delay.note(tracing.Outcome.VISIBLE)
+
+    def _wait(self, records_left: int) -> None:
         left_s = self.invocation.get_remaining_time_in_millis() / 1_000
         self.total_s = self.total_s or left_s
         kept_s = max(min(self.reserve_s * records_left, self.total_s / 2), self.reserve_s)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from math import inf
 from types import SimpleNamespace
 
@@ -175,6 +175,41 @@ def test_the_wait_of_a_lambda_function_gets_a_span(rendezvous_server, page):
     handler = rendezvous_handler(client, wait_for=["posts"])(lambda *_: None)
     handler(event, SimpleNamespace(get_remaining_time_in_millis=lambda: 60_000))
     assert summary(page) == ["rendezvous.wait visible"]
+
+
+@pytest.mark.parametrize(
+    ("has_context", "writes", "options", "expected"),
+    [
+        (True, False, {}, "visible"),
+        (False, False, {"start_request": True}, "visible"),
+        (True, True, {"on_timeout": "proceed"}, "unproven timeout"),
+        (False, False, {"on_missing": "proceed"}, "unproven no_context"),
+    ],
+)
+def test_the_span_of_a_lambda_function_that_runs_has_no_error(
+    rendezvous_server, page, has_context, writes, options, expected
+):
+    client = rendezvous_server.client("us")
+    with client.request():
+        if writes:
+            client.register_branch("posts", regions=["us"], monitored=False)
+        event = {"rendezvous_context": current_context().encode()} if has_context else {}
+    handler = rendezvous_handler(client, wait_for=["posts"], **options)(lambda *_: None)
+    handler(event, SimpleNamespace(get_remaining_time_in_millis=lambda: 60_000 - 58_000 * writes))
+    assert summary(page) == [f"rendezvous.wait {expected}"]
+
+
+def test_a_wait_that_proves_nothing_does_not_call_the_writes_visible(rendezvous_server, page):
+    client = rendezvous_server.client("us")
+    client.wait_request(service="posts", on_missing="proceed")
+    with client.request(), closing(client.subscribe("posts", "us")) as monitor:
+        next(monitor)
+        client.register_branch("posts", regions=["us"])
+        client.wait_request(service="psots", timeout=60)
+    assert summary(page) == [
+        "rendezvous.wait unproven no_context",
+        "rendezvous.wait unproven unannounced",
+    ]
 
 
 def test_rendezvous_never_imports_opentelemetry():
