@@ -142,6 +142,7 @@ def surplus(budget: ConnectionBudget, slots: Sequence[SlotT]) -> list[SlotT]:
     """Returns the connections that do not fit a new usage. The most recently used ones stay."""
     kept: list[SlotT] = []
     for one in sorted(slots, key=last_use_s, reverse=True):
+        # The usage is that of one user and database, so it judges only their connections.
         if not one.is_unwanted and (one.budget is not budget or fits(one, kept)):
             kept.append(one)
     return [one for one in slots if one not in kept]
@@ -169,6 +170,7 @@ def choose(
         return PoolChoice.WAIT, None
     may_add = _may_add(new, slots, now_s)
     # Replace an idle connection of another kind if the process may add none, or has enough.
+    # "Enough" is `REPLACING_SHARE` of the server's limit, or `FEW_CONNECTIONS` if none is known.
     limit = min((one.budget.limit for one in slots), default=math.inf)
     enough = FEW_CONNECTIONS if limit == math.inf else max(REPLACING_SHARE * limit, 2)
     idle = [one for one in spare_for(new, slots) if not may_add or len(slots) >= enough]
@@ -188,12 +190,11 @@ def must_close(slot: Slot, now_s: float, *, can_check: bool = True) -> bool:
     `can_check` is False if it cannot ask for the usage, because its event loop has stopped.
     """
     budget = slot.budget
-    worth_s = DISTANT_LOGINS * budget.login_s
-    life_s = max(TURN_S, worth_s) if may_queue(budget, now_s) else LIFE_S
-    if budget.is_visible and budget.share > FEW_SHARE_MAX:
-        idle_s = GAP_S
-    else:
-        idle_s = max(IDLE_S if budget.is_visible and can_check else TURN_S, worth_s)
+    several_logins_s = DISTANT_LOGINS * budget.login_s
+    life_s = max(TURN_S, several_logins_s) if may_queue(budget, now_s) else LIFE_S
+    is_tight = budget.is_visible and budget.share > FEW_SHARE_MAX
+    can_watch_usage = budget.is_visible and can_check
+    idle_s = GAP_S if is_tight else max(IDLE_S if can_watch_usage else TURN_S, several_logins_s)
     return slot.is_unwanted or now_s >= min(slot.created_s + life_s, last_use_s(slot) + idle_s)
 
 
@@ -257,8 +258,10 @@ def _is_first(slot: Slot, others: Collection[Slot]) -> bool:
 
 def _may_add(new: Slot, slots: Collection[Slot], now_s: float) -> bool:
     """Returns whether a login is worth trying. Without a recent usage, only a login can tell."""
+    # Count the logins in progress. On an ample server, those that have stalled do not count.
     since_s = now_s - STALLED_S if is_ample(new.budget, now_s) else -math.inf
     logins = sum(not one.is_admitted and one.created_s > since_s for one in slots)
-    may_fit = now_s >= new.budget.checked_s + 2 * CHECK_S or fits(new, slots)
+    is_usage_outdated = now_s >= new.budget.checked_s + 2 * CHECK_S
+    may_fit = is_usage_outdated or fits(new, slots)
     is_within_limits = len(slots) < CONNECTIONS_MAX and logins < FEW_CONNECTIONS
     return _is_first(new, slots) or (may_fit and is_within_limits)
