@@ -120,6 +120,8 @@ class CheckpointQueue:
         while True:
             timeout_s = within_deadline(usual_s) if proceeds else usual_s
             latest, now_s = self._latest, clock.monotonic()
+            # Reuse the latest attempt if it began late enough, even if it has failed. A read that
+            # fails open also accepts an older failure during the back-off.
             if latest.failure is None:
                 if latest.serves(since_s) and latest.is_recent(now_s):
                     return latest
@@ -150,7 +152,7 @@ class CheckpointQueue:
                 else:
                     other.result(patience_s)
             except TimeoutError:
-                if self.answered_s > now_s:
+                if self.answered_s > now_s:  # The primary has answered meanwhile, so keep waiting.
                     continue
                 failure = NoCheckpoint("the primary has not answered in time", is_silent=True)
                 return Checkpoint(now_s, clock.monotonic(), failure=failure)
@@ -194,5 +196,6 @@ class CheckpointQueue:
     def _backs_off(self, failed: Checkpoint) -> bool:
         """Returns whether to skip the checkpoint. Only one read retries an unresponsive primary."""
         is_silent = failed.failure and failed.failure.is_silent
+        # Another read is already retrying the silent primary, which has not answered since.
         is_tried = is_silent and self._in_flight and self.answered_s <= failed.ended_s
         return bool(is_tried) or self.backoff.is_active

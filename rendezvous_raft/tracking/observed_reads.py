@@ -42,10 +42,12 @@ async def observe(
         if cluster is not None:
             _observe_at_node(cluster, requests, rule)
         return
+    # Collect the markers that the read needs for all its requests, and check for them once.
     all_required = [RequiredWrites(one, rule, None, answers) for one in requests]
     wanted = {k: v for one in all_required for k, v in one.wanted(in_snapshot=False).items()}
     checks = MarkerChecks(session, rule, source)
     absent = await checks.absent(wanted)
+    # An *uncertainty* is an error that says why the read may need more than these markers.
     uncertainty = next(filter(None, (one.uncertainty() for one in all_required)), None)
     if uncertainty is None and fresh_since_s(session, rule) is not None:
         uncertainty = missing_evidence.no_checkpoint(source.server, "an observer writes none")
@@ -58,7 +60,7 @@ async def observe(
         error = uncertainty or f"{source.server} cannot show the write {next(iter(absent))}"
         cause, finding = str(error).removeprefix("nothing was read: "), Finding.UNKNOWN
     else:
-        if wanted:
+        if wanted:  # A read that needs no write gives no finding.
             observations.note(Finding.FRESH, rule.service)
         return
     observations.note(finding, rule.service, place_in_application(), cause)

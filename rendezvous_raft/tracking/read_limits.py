@@ -103,6 +103,7 @@ class ReadLimits:
                 budget.charge(self.began_s, now_s)
 
     def _left_of_limit_s(self, required: RequiredWrites) -> float:
+        # The limit of a script's checkpoint counts from its commit, and uses no wait budget.
         if isinstance(required, CheckpointWrites) and is_optional(required):
             return required.checkpoint.ended_s + self.limit_s(required) - clock.monotonic()
         spent_s = self._budget(required).spent_s(self.began_s) + self.waited_s()

@@ -69,13 +69,14 @@ def track_mode(
         _modes.get(connection, (None, DEFAULT_MODE)) if _modes else (None, DEFAULT_MODE)
     )
     if socket is not None and socket is not _socket(connection):
-        before = DEFAULT_MODE
+        before = DEFAULT_MODE  # The connection has reconnected, which resets its mode.
     after = before
     for command in commands:
         if (name := name_of(command)) not in _MODAL:
             continue
         is_occupied = after.is_occupied
         if name == "CLIENT":
+            # CLIENT REPLY OFF or SKIP suppresses answers, and CLIENT REPLY ON restores them.
             options = [text(word).upper() for word in words_of(command)[1:3]]
             is_occupied = options[1:] != ["ON"] if options[:1] == ["REPLY"] else is_occupied
         elif name != "SELECT":

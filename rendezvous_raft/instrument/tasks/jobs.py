@@ -94,6 +94,7 @@ def fields_to_send(previous: Fields | None = None, *, blocks_loop: bool = True) 
     is_damaged = other is None and kept.get(CONTEXT)
     if session is None or (session.is_lasting and is_damaged):
         return kept  # A worker that queues a task again must not hide its damaged context.
+    # From here on, `other` is set only if another request has sent the task before.
     if other is not None and other.request_id == session.request_id:
         other = None
     # The current session has no writes to add, so the task keeps its original context.
@@ -112,6 +113,7 @@ def fields_to_send(previous: Fields | None = None, *, blocks_loop: bool = True) 
         own = context.lineage or Lineage(unnamed=session.unnamed)
         context = replace(context, lineage=Lineage.union([markers, own]))
     fields = {CONTEXT: context.encode()}
+    # Encoding drops the markers that do not fit into a context. A second field then carries them.
     sent = RendezvousContext.decode(fields[CONTEXT])
     lineage = context.lineage
     if lineage and sent and len((sent.lineage or Lineage()).markers) < len(lineage.markers):
@@ -150,6 +152,7 @@ def arrive(
     """
     context = _context_in(fields) if fields.get(ALL_MARKERS) else None
     session = Session(context) if context else incoming.of_message(fields)
+    # The task also needs the writes of its dependencies, and those of its own previous run.
     for text in (*after, *filter(None, [fields.get(AT_END)])):
         end = RendezvousContext.decode(text)
         if session is None:

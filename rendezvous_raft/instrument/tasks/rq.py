@@ -60,6 +60,7 @@ def _execute(_: object, original: Hook, pipeline: Any, /, *arguments: Any, **opt
     The application may have written more data since it added a job to the pipeline.
     """
     stack = pipeline.command_stack if "rq.job" in sys.modules else []
+    # RQ stores a job with `HSET key name value name value ...`, and `_CREATED` is among the names.
     for at, (words, more) in enumerate(stack):
         is_hash = words and isinstance(words[0], str) and words[0] == "HSET"
         if is_hash and any(type(name) is str and name == _CREATED for name in words[2::2]):
@@ -168,7 +169,10 @@ def _name_of(job: Any) -> object:
 
 
 def _ask_for_end(has_ended: Callable[[Any], object]) -> Hook:
-    """Returns the hook for a method of a job whose answer may say that the job has ended."""
+    """Returns the hook for a method of a job whose answer may say that the job has ended.
+
+    After such an answer, the current request learns of the job's writes from its end context.
+    """
 
     def ask(_: object, original: Hook, job: Any, *arguments: Any, **options: Any) -> Any:
         answer = original(job, *arguments, **options)

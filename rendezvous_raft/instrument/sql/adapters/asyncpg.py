@@ -62,8 +62,8 @@ class AsyncpgLink(Link):
         place, settings = self.connection._addr, self.connection._params
         host, port = place.rpartition("/.s.PGSQL.")[::2] if isinstance(place, str) else place[:2]
         standby = getattr(self.connection.get_settings(), "in_hot_standby", None)
-        # An address's `role` is no PostgreSQL role. It is all else that a query's result depends
-        # on.
+        # `Address.role` is not a PostgreSQL role. It holds whatever a query's result depends on,
+        # besides the server and the database.
         role = f"{settings.user} {settings.server_settings} {standby}"
         return Address(host, int(port), settings.database, role)
 

@@ -19,6 +19,8 @@ never appear. So `ROLLBACK AND CHAIN` follows each check, and begins an equal tr
 through a `Link`, the interface that all drivers share, and caches the server's answers in a
 `Catalog`. A query *fixes the snapshot* if it is the first one of a transaction at REPEATABLE READ
 or above: the transaction then sees no write that arrives later.
+
+A transaction is *pristine* while BEGIN is all that it has seen, as in the table's second row.
 """
 
 from __future__ import annotations
@@ -119,6 +121,8 @@ class InternalStatements:
         try:
             await self._run(text, "ROLLBACK")
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
+            # In MySQL, `empty_insert` always fails: with `SEVERAL_ROWS` on a replica, and with
+            # `NOT_NULL` on a primary.
             if (code := error_code(error)) in {*READ_ONLY, SEVERAL_ROWS}:
                 catalog.refused.add(text)
                 return False
@@ -146,6 +150,7 @@ class InternalStatements:
         With `notes_refusal`, the catalog remembers a query that fails with one of `REFUSALS`.
         """
         try:
+            # The query for the isolation level is exempt, because `_protect_snapshot` sends it.
             if not self.dialect.is_mysql and query != self.dialect.isolation:
                 await self._protect_snapshot()
             return await self._run(query, "ROLLBACK")
@@ -166,6 +171,8 @@ class InternalStatements:
         rows: list[Sequence[str]] = []
         for batch in batches(branch_ids):
             query = self.dialect.marker_query(schema, batch, is_ordered=facts.is_ordered)
+            # Rendezvous's own connection needs none of the protection of `_run`, once a check has
+            # succeeded.
             is_safe = self._is_private and self.catalog.has_checked
             try:
                 rows += await (self._link.run(query) if is_safe else self._run(query, "ROLLBACK"))
@@ -268,6 +275,8 @@ class InternalStatements:
         """Returns the transaction's isolation level in lower case, or "" if it is unknown."""
         state, link = self._state, self._link
         level = state.isolation or link.isolation() or state.session_isolation
+        # An empty level stands for the server's default, which the facts name. Unless the facts are
+        # cached, asking for them could fix the snapshot of a transaction that has not read yet.
         if level == "" and (self.catalog.known_facts or not self._awaits_first_read()):
             level = (await self.facts()).isolation
         if not level and (rows := await self.ask(link.dialect.isolation)):
@@ -326,6 +335,7 @@ class InternalStatements:
                 await link.run(f"{verb} AND CHAIN")  # repeats the BEGIN of the application
             elif not link.has_autocommit():
                 await link.end(verb)
+            # This transaction has used up what MySQL's SET TRANSACTION chose for the next one.
             if self._state.for_next and not self._state.is_open and link.status() in _USABLE:
                 await link.run(f"SET TRANSACTION {', '.join(self._state.for_next.values())}")
 
@@ -342,6 +352,7 @@ class InternalStatements:
                 return await link.run(f"{SAVEPOINT}; {trial}; RELEASE {SAVEPOINT}; {text}")
             if text.startswith("INSERT"):
                 return await link.run(f"{SAVEPOINT}; {text}; RELEASE {SAVEPOINT}")
+            # The caller may need the rows of this statement, so it is sent alone.
             await link.run(SAVEPOINT)
             rows = await link.run(text)
             await link.run(f"RELEASE {SAVEPOINT}")
@@ -362,7 +373,8 @@ async def insert_elsewhere(
     """Commits markers on a new connection.
 
     Raises `RuntimeError` unless the server has this `DatabaseFacts.identity`, because a failover
-    may have lost the data. With None, any server will do.
+    may have lost the data. With None, any server will do. An empty identity means that the writer's
+    server is not known, so no server will do.
     """
     async with reopen() as link:
         internal = InternalStatements.apart(link)

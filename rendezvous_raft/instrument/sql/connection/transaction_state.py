@@ -146,6 +146,7 @@ class TransactionState:
         kind = kinds[0] if is_chain else statement.only_kind
         in_transaction = was_open or not had_autocommit
         if status is Status.LOST:
+            # The server rolls back a lost connection's transaction, but some calls may commit it.
             is_undone = in_transaction and set(kinds) <= {*_WITHIN_TRANSACTION, Kind.ROLLBACK}
             self.is_open = False
             return self._end(WriteOutcome.ROLLED_BACK if is_undone else WriteOutcome.UNCLEAR)
@@ -198,7 +199,7 @@ class TransactionState:
     ) -> bool:
         """Infers the state where the driver reports none. Returns whether the transaction ends."""
         kinds, code = set(statement.kinds), error and error_code(error)
-        # These kinds of statements end an open transaction, and these leave it as it is.
+        # The kinds in `ending` end an open transaction, and those in `continuing` leave it open.
         ending, continuing = _ENDS, _WITHIN_TRANSACTION
         if self._is_mysql:
             ending = _ENDS | {Kind.BEGIN, Kind.DEFINITION, Kind.LOCK_TABLES}
@@ -214,6 +215,7 @@ class TransactionState:
         if code in ROLLED_BACK_BY_MYSQL and kind in {*continuing, Kind.COMMIT}:
             return True
         if not kinds <= continuing or code in MYSQL_UNCLEAR_ERRORS:
+            # The call may have ended the transaction or not, so assume both.
             self.is_open = self.is_unsure = self.may_have_committed = True
         elif not (has_autocommit or self._has_no_table(statement)):
             # Rendezvous rolls back after its own queries if no transaction is open. That would undo
@@ -243,6 +245,7 @@ class TransactionState:
             if Kind.BEGIN not in statement.kinds:
                 self.snapshot.taken_s = float("-inf")
         if statement.sets_isolation:
+            # A *weak* level, READ COMMITTED or READ UNCOMMITTED, keeps no snapshot.
             is_weak = error is None and bool({"committed", "uncommitted"} & statement.words)
             if _is_for_transaction(statement):
                 strong = "repeatable read" if "repeatable" in statement.words else "serializable"

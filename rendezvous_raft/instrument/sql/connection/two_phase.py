@@ -179,6 +179,7 @@ class PreparedTransaction:
             raise RuntimeError("its transaction is still prepared")
 
     async def _ask(self) -> None:
+        """Asks on a new connection. If the transaction has ended, inserts the missing markers."""
         async with self._reopen() as link:
             internal = InternalStatements.apart(link)
             if not self._identity or (await internal.facts()).identity != self._identity:
@@ -189,6 +190,7 @@ class PreparedTransaction:
                     await internal.insert_now(write)
 
     async def _outcome(self, link: Link, internal: InternalStatements) -> WriteOutcome:
+        """Returns what has become of the transaction. Raises if the server cannot say."""
         if self._number:
             rows = await internal.query(f"SELECT coalesce(txid_status({int(self._number)}), '')")
             return _OUTCOMES[rows[0][0]]
