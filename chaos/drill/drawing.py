@@ -154,6 +154,8 @@ def _marks(panel: Panel, values: Sequence[float]) -> list[float]:
         return [10.0**power for power in range(first, max(math.ceil(max(powers)), first + 1) + 1)]
     low = min(values) if panel.look.lowest is None else min(panel.look.lowest, *values)
     span = max(panel.look.soft_max, *values) - low or 1
+    # Choose the smallest round step that covers the span in four steps. Bytes are round in KiB, MiB
+    # and so on.
     size = 1024 ** int(math.log(max(span, 1), 1024)) if panel.unit == "bytes" else 1
     power = size * 10 ** math.floor(math.log10(span / size / 4))
     step = next(power * one for one in (1, 2, 2.5, 5, 10) if 4.001 * power * one >= span)
@@ -164,6 +166,7 @@ def _marks(panel: Panel, values: Sequence[float]) -> list[float]:
 
 
 def _levels(record: Record, curve: Curve) -> list[Level]:
+    """Returns each value of a curve with its scrape interval. A missing value becomes NaN."""
     first_s = record.ended_s - len(curve.values) * SCRAPE_S
     return [
         Level(first_s + n * SCRAPE_S, first_s + (n + 1) * SCRAPE_S, math.nan if v is None else v)

@@ -80,6 +80,7 @@ class _Search:
             if (new := self._cluster.after(state, move)) is None:
                 raise Incomplete(f"`{move.event[0]}` is impossible at {names[move.at]}")
             state = new
+            # Continue with the first due move. Messages of `first.delayed` stay in flight.
             due = [
                 one
                 for one in self._cluster.due_moves(state)

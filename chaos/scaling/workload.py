@@ -2,6 +2,10 @@
 
 It records its posts as the social network does, so the same checks judge them. It adds one kind of
 violation, *flapping*: the number of active shards moves against the last step of the load.
+
+The load has a *level*, 1 or `HIGH`, which is also the number of shards that it needs. A *step* of
+the scaler adds or retires one shard. The scaler records its step in the home shard's note, where
+`step_in` finds it.
 """
 
 from __future__ import annotations
@@ -48,6 +52,7 @@ class ScalingWorkload:
     def __init__(self) -> None:
         self._stack = AsyncExitStack()
         self._tasks: list[asyncio.Task[None]] = []
+        """The task that posts, and then the task of `_watch`."""
         self._samples: list[Sample] = []
         self._kills: list[tuple[float, str]] = []
 
@@ -136,6 +141,7 @@ class ScalingWorkload:
         return f"{new.name} leads {further[0].name} in term {new.term}, after {old.name}"
 
     async def _step_to(self, turn: Turn, level: int, action: str) -> str:
+        """Changes the load, and waits until the scaler has begun a step."""
         await self._settle()
         if level == self._posts.level:
             raise Void(f"the load is at {level} already")
@@ -178,12 +184,13 @@ class ScalingWorkload:
             await asyncio.sleep(POLL_S)
 
     async def _watch(self) -> None:
-        """Follows the map, and takes the samples for the plot."""
+        """Follows the shard map, reports flapping, and takes the samples for the plot."""
         before = 1
         while True:
             with suppress(RendezvousError):  # the home shard may be under attack too
                 self._home = await self._admin.describe()
             level, active = self._posts.level, max(1, len(self._home.map.active))
+            # Flapping: the number of shards has moved away from the level while posts still arrive.
             if abs(active - level) > abs(before - level) and not self._tasks[0].done():
                 text = f"from {before} to {active} shards, while the load needs {level}"
                 self._stage.ledger.violation("flapping", text)

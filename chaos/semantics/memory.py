@@ -2,6 +2,9 @@
 
 Like `model.py`, it shares no code with the product and knows no limits. It keeps every id, so it
 never replaces lost requests by a range.
+
+The rules are in `docs/semantics-rules.txt`. A *look-up* asks the monitors to find a branch that is
+not registered. This model calls its record a `Search`.
 """
 
 from __future__ import annotations

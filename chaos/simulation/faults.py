@@ -3,6 +3,9 @@
 A fault counts as effective only if it changed something: a process was killed, a message was
 delayed or lost, or a call failed. To add a kind of fault, write a method `_do_KIND` and add the
 name to `profile.FAULTS`.
+
+Such a method returns True if its fault has taken effect at once. If the effect shows only later,
+the method returns False, and the fault is counted when the effect is seen.
 """
 
 from __future__ import annotations
@@ -154,6 +157,7 @@ class Faults:
         return self._kill(self._leader(), power=False)
 
     def _do_kill_all(self) -> bool:
+        """Kills all processes. It counts only if every host that has ever started was running."""
         lived = [host for host in self._hosts if host.starts]
         return sum(self._kill(host, power=False) for host in lived) == len(lived)
 
@@ -183,7 +187,11 @@ class Faults:
     # The network
 
     def _cut(self, kind: str, pairs: Sequence[tuple[Host, Host]], seconds: float) -> bool:
-        """Cuts links for a while. The fault is effective if a message was delayed."""
+        """Cuts links for a while. The fault is effective if a message was delayed.
+
+        That shows only when the links are restored, so the result is always False. Half of the cuts
+        also break the connections on these links at their end.
+        """
         held = self._network.counts.held
         for sender, receiver in pairs:
             self._network.cut(sender.name, receiver.name)
@@ -234,6 +242,7 @@ class Faults:
         return self._cut("bridge", pairs, self._duration_s())
 
     def _do_flap(self) -> bool:
+        """Cuts the link between two machines several times, each for half an election timeout."""
         a, b = self._some(2)
         for turn in range(self._rng.randint(2, 6)):
             begin_s = turn * self._election_s
@@ -247,6 +256,7 @@ class Faults:
         machines = [machine for each in self._hosts for machine in (each, each.namesake)]
         if host.namesake is None or not all(each and each.has_data for each in machines):
             return False  # a new directory cannot know yet to which cluster it belongs
+        # Either only the member's address moves, or the two machines swap their addresses.
         pairs = [(host, host.namesake), (host.namesake, host)]
         for old, new in pairs[: self._rng.choice((1, 2))]:
             self._network.move_address(old.machine, new.machine)
@@ -285,6 +295,7 @@ class Faults:
         return self._network.break_between(a.name, b.name) > 0
 
     def _do_break_all(self) -> bool:
+        """Breaks all connections of one machine."""
         host = self._any()
         others = [other for other in self._hosts if other is not host]
         return sum(self._network.break_between(host.name, o.name) for o in others) > 0

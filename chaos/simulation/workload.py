@@ -2,6 +2,8 @@
 
 Each client runs one operation after another. It reads, or it writes with ids of its own. After an
 error it may repeat the write at another node with the same ids.
+
+A client's `home` is the node that it usually calls, and `host` is the node of the current attempt.
 """
 
 from __future__ import annotations
@@ -183,7 +185,11 @@ class Clients:
         return host.running.engine.machine.state.version >= BATCHES_VERSION
 
     def _draw_many(self) -> RegisterMany:
-        """Returns registrations for new and known requests. `_try` gives up the first and last."""
+        """Returns one command with several registrations, for new and known requests.
+
+        `_try` gives up the first and the last registration, so later commands build only on the
+        others.
+        """
         facts, rng = self.facts, self._rng
         registrations = []
         count = rng.randint(3, 5)
@@ -210,6 +216,7 @@ class Clients:
         )
 
     def _try(self, tried: Write, home: Host, host: Host) -> None:
+        """Makes one attempt of a write. With `profile.batches`, it also withdraws proposals."""
         process = host.process
         tried.tries += 1
         if process is None or not process.is_open:
@@ -229,10 +236,13 @@ class Clients:
                 many = engine.submit(
                     command, deadline_s=deadline_s, may_delay=may_delay, parts=count
                 )
+                # Give up the first registration at once, and the last one at a random moment.
                 many.reduce(command := batches.without(command, 0))
                 rest = batches.without(command, count - 1)
                 loop.call_later(self._rng.random() ** 4 * timeout_s, many.reduce, rest)
                 return await many.answer
+            # Two commands go ahead of the real one, only to be cancelled: `unsent` at once, so that
+            # it must never commit, and `late` at a random moment.
             unsent, late = (Barrier(CommandId(b"w%06d" % self.new_id())) for _ in range(2))
             answers = [
                 engine.submit(one, deadline_s=deadline_s, may_delay=may_delay).answer
@@ -256,6 +266,7 @@ class Clients:
     ) -> None:
         """Calls a node. `ended` gets the task, or None if the client gave up first."""
         process = host.running
+        # `stops` counts the pauses of the process. -1 means that it is paused already.
         stops = -1 if process.loop.stopped else process.loop.stops
         over: list[bool] = []
 
@@ -324,6 +335,10 @@ class Clients:
     # Reads
 
     def _read(self, home: Host, host: Host, *, session: bool) -> None:
+        """Reads a node's revision, which must not be below the highest that any client has seen.
+
+        With `session`, the read names that revision. Otherwise it uses a read barrier.
+        """
         process = host.process
         if process is None or not process.is_open:
             self._pause(home)
