@@ -1,8 +1,21 @@
 """Random lives of requests whose reads check for markers, standalone and with a cluster.
 
-No read precedes its data unless it is counted, and visible data is read. The judge knows only the
-datastore and the steps. It allows two gaps: a write that is lost, or still open, an hour after it
-began, and a lost write for which a context had no space.
+Hypothesis drives three processes of `visibility_deployment.py` through random calls, messages,
+redirects, writes, failovers and reads. Each read is judged by two promises:
+
+- `STALE` is the failure of the first: a read has all writes that precede it, unless it fails or is
+  *counted* as a read without evidence.
+- `BLOCKED` is the failure of the second: a read goes ahead if its data is visible.
+
+The judge never consults a context. It keeps its own record, a `Past`, of the writes that precede
+each piece of work, and compares that with the data of the server.
+
+A write is *lost* if a failover has dropped it. The judge excuses a read that lacks a write in two
+cases: old markers were deleted while the write was lost or still open, an hour after it began
+(`is_in_gap`); or the write is lost, and a context had no space for it.
+
+A *released* SDK is one of an earlier release, which drops the fields of a context that it does not
+know. A *stranger* is a program that writes without a marker.
 """
 
 from __future__ import annotations
@@ -42,12 +55,16 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 STANDALONE, CLUSTER = ("standalone",) * 3, ("cluster",) * 3
 MIXED = ("cluster", "standalone", "cluster")
+"""Each of these three deployments says for each process whether it uses a cluster."""
 STALE, BLOCKED = "a stale read", "visible data is not read"
 SHORT_S, LONG_S = 0.03, 60
-"""The timeouts of reads. Monitors check for old branches only every 30 s."""
+"""The timeouts of reads. A read that must go ahead gets the long one, because monitors check for
+old branches only every 30 s."""
 JUDGED = Counter()
+"""How many reads of each kind were judged, to show that the search has reached every kind."""
 
 picks = st.integers(0, 3)
+"""Chooses a step, a message or a transaction, counted back from the latest."""
 hosts = st.integers(0, 2)
 shards = st.sampled_from([0, 0, 1])
 services = st.sampled_from(["shop", "shop", "shop", "media"])
@@ -58,7 +75,7 @@ skews = st.sampled_from([0, -50, 50, -2 * HOUR, 2 * HOUR])
 
 @dataclass
 class Past:
-    """What happened before a call or a message, according to the steps."""
+    """The writes that precede a call or a message, according to the judge's own record."""
 
     writes: list = field(default_factory=list)
     cookie: list = field(default_factory=list)
@@ -76,26 +93,36 @@ class Past:
 
 @dataclass(eq=False)
 class Step:
+    """The work on one page, call or message, with the judge's record of it."""
+
     work: Work
     past: Past
     caller: Step | None = None
+    """The step that still waits for the response of this one."""
     is_behind_released: bool = False
+    """Whether the call and its response pass through a released SDK."""
     own: list = field(default_factory=list)
+    """The transactions that this step has begun itself."""
 
 
 class Markers(RuleBasedStateMachine):
+    """Each rule is one event in the deployment. The rules that read also judge the result."""
+
     deployments = (STANDALONE, STANDALONE, MIXED, CLUSTER)
 
     def __init__(self):
         super().__init__()
         self.loop, self.patch = VirtualLoop(), pytest.MonkeyPatch()
         self.steps, self.messages = [], []
+        # One browser: its cookie, the writes that the cookie must name, and how often it was set.
         self.cookie, self.browsed, self.pages = "", Past(), 0
         self.is_cluster_sure = True
         """Whether the cluster has had no outage, and has dropped no request."""
         self.world = None
 
     def run(self, function, *arguments, **options):
+        """Calls a plain or async function on the loop with virtual time, and returns its result."""
+
         async def call():
             result = function(*arguments, **options)
             return await result if inspect.isawaitable(result) else result
@@ -125,6 +152,7 @@ class Markers(RuleBasedStateMachine):
     @precondition(lambda self: self.pages < 3)  # a cookie has space for only a few requests
     @rule(host=hosts)
     def redirect(self, host):
+        """The browser takes the current page's cookie, if there is one, and opens another page."""
         if cookie := self.run(self.world.cookie_of, self.page.work):
             past, self.cookie, self.pages = self.page.past, cookie, self.pages + 1
             is_full = len(self.world.transactions) > CONTEXT_BRANCHES_MAX
@@ -159,6 +187,7 @@ class Markers(RuleBasedStateMachine):
     @precondition(lambda self: any(step.caller for step in self.steps))
     @rule()
     def respond(self):
+        """The latest open call returns. Its caller learns its writes, and is the latest step."""
         callee = [step for step in self.steps if step.caller][-1]
         caller, callee.caller = callee.caller, None
         self.run(
@@ -185,6 +214,7 @@ class Markers(RuleBasedStateMachine):
 
     @rule(pick=picks, shard=shards, service=services, how=endings, is_overtaken=st.booleans())
     def write(self, pick, shard, service, how, is_overtaken):
+        """Runs a whole transaction. With `is_overtaken`, a message leaves before its end."""
         self.begin(pick, shard, service)
         if is_overtaken:
             self.send(pick, is_released=False)
@@ -193,6 +223,7 @@ class Markers(RuleBasedStateMachine):
     @precondition(lambda self: len(self.world.transactions) < CONTEXT_BRANCHES_MAX)
     @rule(pick=picks, shard=shards, count=st.sampled_from([CONTEXT_BRANCHES_MAX, 70]))
     def write_in_parallel(self, pick, shard, count):
+        """Fills a context, with transactions that all begin before the first one commits."""
         for _ in range(count):
             self.begin(pick, shard, "media")
         for _ in range(count):
@@ -236,8 +267,14 @@ class Markers(RuleBasedStateMachine):
         how=st.sampled_from(["replica", "primary", "fall back", "proceed", "catch up"]),
     )
     def read(self, pick, shard, service, how):
+        """Reads in one step, and judges the result by both promises.
+
+        `how` names the server, or else the read goes to the replica: with a rule that falls back,
+        with a rule that proceeds after its timeout, or while the replica catches up.
+        """
         step, shard = self.step(pick), self.world.shards[shard]
         server = shard.primary if how == "primary" else shard.replica
+        # The read needs all earlier writes of its service and shard, except its own open ones.
         needed = [
             one
             for one in step.past.writes + step.past.cookie
@@ -254,6 +291,7 @@ class Markers(RuleBasedStateMachine):
             arrival.cancel()
         lacking = [one for one in needed if one not in server.data and one.state != "rolled back"]
         JUDGED.update([result.partition("(")[0]] + ["guarded"] * bool(needed))
+        # The context may have been full, which excuses a lost write.
         if step.past.is_vague and len(self.world.transactions) > CONTEXT_BRANCHES_MAX:
             lacking = [one for one in lacking if not one.is_lost]
         if result == "read" and not all(one.is_in_gap for one in lacking):
@@ -272,7 +310,11 @@ class Markers(RuleBasedStateMachine):
         how=st.sampled_from(["stuck", "fall back", "catch up", "fail over"]),
     )
     def read_fresh(self, host, shard, after_s, how):
-        """A stranger writes between the starts of two fresh requests, which may overlap."""
+        """A stranger writes between the starts of two fresh requests, which may overlap.
+
+        Each request must see all that was committed before its start. So the second one must not
+        rely on the checkpoint of the first, which is still in progress if `after_s` is short.
+        """
         world, shard, process = self.world, self.world.shards[shard], self.processes[host]
         options = {"when_late": "primary"} if how == "fall back" else {}
         chosen = replace(RULES["shop"], timeout=SHORT_S, **options)
@@ -300,7 +342,12 @@ class Markers(RuleBasedStateMachine):
                 self.fault(BLOCKED, result)
 
     def expected(self, step, needed, *, on_primary):
-        """Returns the results that a read may have if it must go ahead, or else none."""
+        """Returns the allowed results of a read that must go ahead. Empty: it may wait or fail.
+
+        A standalone read must go ahead if its context names all `needed` writes, and these are
+        visible. With a cluster, all writes of the run must be visible. Besides, either the cluster
+        knows them all, or the cluster is down and the context names the needed ones.
+        """
         world = self.world
         in_transit = {entry[0] for shard in world.shards for entry in shard.in_transit}
 
@@ -335,7 +382,11 @@ class Markers(RuleBasedStateMachine):
             self.patch.undo()
 
     def read_everything(self):
-        """Lets other processes read what the last steps know, with the lag and without it."""
+        """Ends each run with reads, so that a run that drew none is judged too.
+
+        The last two steps send messages, whose receivers read both shards: first while the replicas
+        may lag, and again after all transactions have ended and the replicas have caught up.
+        """
         for pick in reversed(range(min(2, len(self.steps)))):
             self.send(pick, is_released=False)
         for how in ("fall back", "replica", "replica after the end"):
@@ -422,6 +473,8 @@ FAULTS = {
     "a checkpoint serves only the earliest of its causes": (
         STALE, read_wait, "strictest_of", "max(", "min("),
 }  # fmt: skip
+"""For each fault: the failure that the judge must report, the class or module, its function, a
+piece of that function's source, and the wrong text that replaces the piece."""
 RARE = {"a write replaces markers that its server lacks", "a reader ignores the horizon"}
 """These take the longest to show."""
 
@@ -461,10 +514,12 @@ def test_the_machine_finds_a_planted_fault(name, monkeypatch):
 # The size of a context
 
 MARKERS_MAX = writes.UNREPLACED_MAX + 2
-"""For each shard: those that do not pay for a check, the latest, and one without a stored id."""
+"""The most markers that a context may name for each shard: those that may accumulate before a
+writer verifies them, the latest one, and one without a stored id."""
 steps = st.tuples(
     st.sampled_from(["write", "call", "message", "redirect"]), shards, st.sampled_from([1, 2, 20])
 )
+"""One part of a pattern: how the work reaches its writer, the shard, and the number of writes."""
 
 
 async def largest_context(pattern, kinds, patch):

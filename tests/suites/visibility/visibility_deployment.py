@@ -2,6 +2,10 @@
 
 The datastore, its driver and the released SDK are stand-ins. The driver takes the steps of
 `instrument/sql`. The cluster is that of `visibility_world.py`.
+
+A *released* SDK is one of an earlier release. The shards here are those of the datastore, each with
+a primary and a replica. A commit stays *in transit* until the test replicates it, and is *lost* if
+a failover comes first.
 """
 
 from __future__ import annotations
@@ -62,6 +66,8 @@ class Transaction:
 
 @dataclass(eq=False)
 class Server:
+    """A primary or a replica, with the transactions and the markers that it has."""
+
     shard: Shard
     identity: str = ""
     """Empty: a replica."""
@@ -120,6 +126,8 @@ class Shard:
 
 @dataclass(eq=False)
 class Process:
+    """One process of the application, with the state that `tracking` keeps for each process."""
+
     client: object
     """None: standalone."""
     skew_s: float = 0
@@ -166,6 +174,8 @@ class CheckpointWriter:
 
 
 class Outage(Transport):
+    """A transport whose calls fail while the test keeps the cluster down."""
+
     async def send(self, call, attempt):
         if self.world.is_down:
             raise Unavailable("the cluster is down")
@@ -256,6 +266,7 @@ class Deployment(World):
         return int(self.time() * 1e9)
 
     def within(self, work):
+        """Switches to the clock and the recent writes of a work's process, and to its session."""
         self.process = work.process
         vars(writes.recent_writes).update(vars(work.process.ledger))
         return use_session(work.session)
@@ -342,6 +353,7 @@ class Deployment(World):
             self._add_origin(shard)
 
     def delete_markers(self, shard):
+        """Stores a new horizon if one is due, and deletes the markers that it covers."""
         rows, now_ms = shard.primary.rows, self.clock.wall_ms()
         if not horizon.is_due(horizon.latest(rows), now_ms):
             return

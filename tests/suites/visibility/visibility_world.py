@@ -29,6 +29,8 @@ from rendezvous_raft.tracking.waits import WaitBeforeRead
 
 
 class ServedCall:
+    """Stands in for what the gRPC server tells a method about its call."""
+
     may_delay = False
     permit = None
 
@@ -98,7 +100,9 @@ class World(VirtualCluster):
         super().__init__(JumpingClock())
         self.chance = random.Random(0).randbytes
         self.in_transit = []
+        """The branch ids of the writes that have not reached the replica, oldest first."""
         self.arrived = set()
+        """The branch ids of the writes whose data the replica has."""
         self.markers = set()
         """The markers on the replica. They can be deleted; the data stays."""
         self.monitors = []
@@ -106,6 +110,7 @@ class World(VirtualCluster):
         self.streams = []
         """One `Execute` stream for each node that has run. All clients share the last."""
         self.us = self.client()
+        """The application's client in the region `us`."""
 
     async def open(self, version=COMMAND_VERSION, services=("shop",)):
         await self.start_node(version=version)
@@ -205,6 +210,7 @@ async def within(session, call, *arguments, **options):
 
 
 async def outcome(call):
+    """Returns `granted` if a wait succeeds, or else the cause or the code of its error."""
     try:
         await call
     except RendezvousError as error:
