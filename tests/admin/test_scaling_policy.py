@@ -29,6 +29,8 @@ def step(loads, *, rested_s=math.inf, spare_s=math.inf, retired=(), idle=(), **c
     """Returns the scaler's next step for the load of each shard. A load of None is unknown.
 
     `idle` names the shards that take no new requests, and `changes` overrides fields of `POLICY`.
+    `retired` names former shards. `rested_s` is the time since the last step, and `spare_s` says
+    how long a shard has been spare.
     """
     shards = Shards(loads, [name for name in loads if name not in idle], [*loads, *retired])
     return decide(replace(POLICY, **changes), shards, rested_s=rested_s, spare_s=spare_s).step
@@ -69,6 +71,7 @@ def test_missing_metrics_never_retire_a_shard(others, place, maximum):
 
 @given(st.floats(0, 600), st.lists(st.floats(0.81, 1), min_size=20, max_size=20), st.integers(1, 6))
 def test_noise_within_the_hysteresis_never_reverses_a_step(load, noise, count):
+    """The total load varies by less than 20 %, so the scaler may add or retire, but never both."""
     names, actions = ["home", *(f"auto{number}" for number in range(1, count))], set()
     for factor in noise:
         if found := step(dict.fromkeys(names, load * factor / len(names))):

@@ -1,4 +1,8 @@
-"""The commands for a node's files also serve the replicas of `rendezvous replicate`."""
+"""The commands for a node's files also serve the replicas of `rendezvous replicate`.
+
+A replica's state machine has the kind `replicate`, and a node's has the kind `metadata`. The
+commands must find out which of the two they are dealing with.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +30,12 @@ grpc_address = "127.0.0.1:7600"
 http_address = "127.0.0.1:7601"
 """
 OF_A_REPLICA = "snapshot_directory = true"
+"""A setting that only a replica has, so that it reveals the kind."""
 
 
 @pytest.fixture(autouse=True)
 async def backups(tmp_path, monkeypatch):
+    """Writes an empty backup of each kind, at index 5, into a file that is named after the kind."""
     monkeypatch.chdir(tmp_path)
     for kind in (KIND, STORE):
         parts = back_up(kind, kind.empty(), Membership(()), SnapshotFrame("c", 1, 5, 1, kind.name))

@@ -1,4 +1,9 @@
-"""Closing: an outcome per close, waiting for branches to appear (semantics W4 to W6)."""
+"""Closing: an outcome per close, waiting for branches to appear (semantics W4 to W6).
+
+`bench` is one node in virtual time, whose clock starts at 1,000 s. `bench.opened` registers
+branches as another node would, and `bench.book` records what the node tells its observer. A close
+with `await_s` is *patient*: it waits that long for a branch that is not registered yet.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""How registrations become commands, and what each part and the observer learn (W7, W8, G7)."""
+"""How registrations become commands, and what each part and the observer learn (W7, W8, G7).
+
+A node merges neighbouring registrations of one caller into one command. Each registration is then a
+*part* of that command. `bench.book` records what the node tells its observer, and while
+`bench.engine.holding` is set, commands commit only when the test says so.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,10 @@ from rendezvous_raft.protocol.limits import NodeLimits
 
 
 def begin(bench, callers):
-    """Begins one registration for each caller, of `b0` in `r0` and so on."""
+    """Begins one registration for each letter of `callers`, of `b0` in `r0` and so on.
+
+    Returns a write for each command that was proposed, and an error for each refusal.
+    """
     batch = [
         BranchRegistration(f"r{place}", (branch(f"b{place}"),), caller=caller)
         for place, caller in enumerate(callers)
@@ -143,7 +151,7 @@ async def test_a_write_is_delayed_only_if_its_caller_allows_it(bench):
 async def test_a_registration_is_not_repeated_once_its_patience_is_over(
     bench, answered_s, attempts
 ):
-    """The parent follows the first attempt in the log."""
+    """A branch waits 5 s for its parent, which is registered just after the first attempt."""
     # semantics: W2.4
     bench.engine.holding = True
     call = await bench.blocked(failure_of(bench.register(branch("b", parent="p"), await_s=5)))

@@ -1,4 +1,7 @@
-"""Term, vote and owner on disk."""
+"""Term, vote and owner on disk.
+
+The *reserve* is a file that holds space back, so that a member can store its vote on a full disk.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,7 @@ OWNER = Owner("cluster-a", "n1")
 
 
 def stored(term: int, files: MemoryFiles | None = None) -> MemoryFiles:
+    """Writes a term and its vote, by default to a new disk in memory. Returns that disk."""
     files = files or MemoryFiles()
     MetadataFile(files, DIRECTORY).write(Metadata(OWNER, term, f"vote in {term}", 7))
     return files
@@ -33,6 +37,7 @@ def test_it_comes_back_after_a_power_loss() -> None:
 
 
 def test_a_crash_in_a_write_leaves_the_old_or_the_new(seed: int) -> None:
+    """Replaces term 1 by term 2, with a crash at each file operation, and once without a crash."""
     calls = len(stored(2, stored(1)).calls) - len(stored(1).calls)
     assert calls == 5
     seen = set()
@@ -48,6 +53,7 @@ def test_a_crash_in_a_write_leaves_the_old_or_the_new(seed: int) -> None:
             found = read(files.power_loss(seeded_rng(seed + variant)))
             assert found.voted_for == f"vote in {found.term}"
             seen.add((call, found.term))
+    # Each pair is the operation of the crash, and the term that has survived the power loss.
     assert (0, 1) in seen
     assert (calls, 2) in seen
     assert (calls, 1) not in seen

@@ -1,4 +1,11 @@
-"""What reads share and remember, and when that ends. The clock and the server are stand-ins."""
+"""What reads share and remember, and when that ends. The clock and the server are stand-ins.
+
+The clock of `world` starts at 0.5 s, and moves only in `world.sleep`. `server.checkpoints` lists
+the timeout of each checkpoint that the server has committed. A read needs a checkpoint that began
+after its `since_s`, and with `proceeds` it fails open. A *silent* failure is a missing answer.
+
+Several tests start a second read from within `commit`, so that it meets a checkpoint in flight.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +59,12 @@ def test_a_read_that_may_proceed_has_less_patience(server, timeout, proceeds, ex
     [(1, 2.5, True, False), (1, 3, True, True), (1, 1, False, True), (0, 20, False, False)],
 )
 def test_a_failure_is_followed_by_a_back_off(server, world, since_s, later_s, proceeds, tries):
+    """A checkpoint fails after 2 s, and a back-off of 3 s follows. Does the next read try again?
+
+    Only a read that fails open observes the back-off. A read from before the failed checkpoint
+    shares its failure, however late it comes.
+    """
+
     async def commit(*_):
         world.sleep(2)
         raise NoCheckpoint("down", is_silent=True)
@@ -65,6 +78,12 @@ def test_a_failure_is_followed_by_a_back_off(server, world, since_s, later_s, pr
     ("is_silent", "ids"), [(False, ["1", "1", "2", "2"]), (True, ["1", "", "", ""])]
 )
 async def test_one_checkpoint_is_in_flight_and_later_reads_share_the_next(world, is_silent, ids):
+    """After a failed checkpoint, two reads need the moment 1 s, and two the moment 2 s.
+
+    Each pair shares a checkpoint. But after a silent failure only the first read tries the primary,
+    and the others fail at once, without an id.
+    """
+
     async def commit(*_):
         if not (number := next(numbers)):
             raise NoCheckpoint("down", is_silent=is_silent)
@@ -154,6 +173,7 @@ def test_the_statements_of_a_checkpoint_are_not_instrumented(world):
 def test_a_server_counts_as_lagging_for_as_long_again_as_reads_have_fallen_back(
     world, uses, lagging_s
 ):
+    """`uses` has a read for each quarter of a second, and 1 means that it has fallen back."""
     queue, eighths = CheckpointQueue(), []
     for has_fallen_back in uses:
         world.sleep(0.25)
@@ -244,6 +264,8 @@ def test_a_login_that_ends_late_ends_the_back_off(server, world):
 async def test_a_read_waits_for_the_checkpoint_of_another_while_the_primary_answers(
     world, monkeypatch
 ):
+    """The primary answers during two waits, and is silent in the third. So no fourth follows."""
+
     async def commit(*_):
         await queue.take(None, STRICT, 0, proceeds=False, is_async=True)
 

@@ -1,4 +1,8 @@
-"""The decision about a read, as a table, and the invariants that hold for all its inputs."""
+"""The decision about a read, as a table, and the invariants that hold for all its inputs.
+
+Each row of `TABLE` describes a read: its `EvidenceGap`, the further facts of its `Evidence`, and a
+key of `TIMES`. A dash means none. After the bar comes the expected action under each of `POLICIES`.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,9 @@ POLICIES = (
     Policy(prefers_primary=True, rule_proceeds=True),
     Policy(prefers_primary=True, rule_proceeds=True, primary_after_s=2),
 )
+"""In the order of the table's columns: the default rule; a rule that proceeds; a rule that falls
+back but may raise; that rule in a request that fails open; the rule of `rendezvous init`; and that
+rule for a distant primary, which waits 2 s for the replica first."""
 TIMES = {
     "early": Timing(limit_s=5, left_s=4, waited_s=1, age_s=1, has_paused=True),
     "later": Timing(limit_s=5, left_s=3, waited_s=2, age_s=2, has_paused=True),
@@ -24,6 +31,8 @@ TIMES = {
     "over": Timing(limit_s=5, left_s=0, waited_s=5, age_s=5, has_paused=True),
     "spent": Timing(limit_s=5, left_s=0, waited_s=5, age_s=5),
 }
+"""In "aged" and "old", the read has just begun, but its write is 5 s or 60 s old. In "over", this
+read has waited until the limit. In "spent", earlier reads of its request have used up the time."""
 TABLE = """
 gap           facts              time  | default proceed raise     web       init      distant
 -             fall_back          over  | read    read    read      read      read      read

@@ -1,4 +1,11 @@
-"""SQL without a cluster, with real drivers and servers: each read checks its own connection."""
+"""SQL without a cluster, with real drivers and servers: each read checks its own connection.
+
+`rig.connect()` reaches the primary, and `rig.connect("us")` its replica, which lags until the test
+calls `rig.servers.replicate()`. A read `is_held` if it waits for a write until its timeout.
+
+A *note* is a row of the marker table that is not a marker. The *origin* note names the data of a
+primary, and a *horizon* note stands for all markers up to a time (`protocol/horizon.py`).
+"""
 # ruff: noqa: S608
 
 from __future__ import annotations
@@ -51,6 +58,7 @@ def elsewhere(text):
 
 
 def sent():
+    """Returns the current context as the text that a message would carry."""
     return current_context().encode()
 
 
@@ -129,6 +137,8 @@ def test_a_horizon_replaces_old_markers_for_readers_and_monitors(rig):
     def marker(age_s, number):
         return f"shop-{horizon.as_digits(int((time.time() - age_s) * 1_000))}{number:016}"
 
+    # All rows were stored two hours ago, but only the ids in `old` are more than an hour old. The
+    # id "chosen" contains no time.
     old, young = [marker(7_200, number) for number in range(300)], marker(1_800, 0)
     then = "NOW() - INTERVAL '2' HOUR"
     rows = ", ".join(f"('{one}', {then})" for one in (*old, young, "chosen"))
@@ -172,6 +182,7 @@ def test_the_age_of_a_transaction_does_not_depend_on_the_time_zone(rig):
 
 @using(BOTH)
 def test_a_released_table_gets_no_horizon(rig):
+    """The marker table of an earlier release lacks the comment that allows a horizon."""
     schema = MYSQL_SCHEMA if rig.servers.is_mysql else POSTGRES_SCHEMA
     (comment,) = (one for one in schema if "COMMENT" in one)
     rig.sql(comment.partition("'")[0] + "''")

@@ -1,4 +1,9 @@
-"""A certificate does not make a member: who may send Raft messages to a cluster with TLS."""
+"""A certificate does not make a member: who may send Raft messages to a cluster with TLS.
+
+A *stranger* has a valid certificate of the cluster's authority, but nobody has added it as a
+member. The members must refuse it, and still accept a real leader that they have never heard of.
+The last tests cover harmful input from real members: broken commands, and an impossible term.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +50,10 @@ async def cluster(tmp_path: Path) -> AsyncIterator[RaftCluster]:
 async def say_hello(
     cluster: RaftCluster, engine: RaftReplicator, context: ssl.SSLContext, **said: Any
 ) -> tuple[Stranger, dict[str, Any]]:
-    """Calls a member as `zz`, which nobody added. Returns the connection and the answer."""
+    """Calls a member as `zz`, which nobody added. Returns the connection and the answer.
+
+    `said` sets further fields of the stranger's `Handshake`.
+    """
     _, port = engine._links.address.rsplit(":", 1)
     stranger = await Stranger.connect({"a": int(port)}, context)
     handshake = Handshake("zz", "127.0.0.1:1", Birth(7), epoch=Epoch(1, 1), **said)
@@ -62,9 +70,12 @@ async def test_one_that_was_never_added_changes_no_term_and_is_not_admitted(
     leader = await cluster.leader()
     term = leader.status().term
     for engine in cluster.engines.values():
+        # The stranger guesses the cluster's identity, and learns the right one from the refusal.
         _, answer = await say_hello(cluster, engine, context, identity=1)
         assert answer["type"] == "refused"
         assert answer["identity"] == leader.identity  # no secret; clients know it too
+        # With that identity, it claims nothing more, then to be a leader that has admitted another
+        # data directory for this member, and then to know this member's real directory.
         for claim in (
             {},
             {"receiver_directory": 5, "leader_term": term + 1},
@@ -75,6 +86,7 @@ async def test_one_that_was_never_added_changes_no_term_and_is_not_admitted(
             )
             assert answer["type"] == "refused"
             assert "zz is not a member" in answer["reason"]
+            # From a member, this message would raise the receiver's term.
             await stranger.say({"type": "stale", "term": term + 5})
             assert await stranger.is_cut_off()
     await leader.propose(branch("b1"), deadline_s=soon_s())
@@ -95,7 +107,7 @@ async def change(cluster: RaftCluster, ordered: MembershipChange) -> None:
 async def test_a_follower_that_was_away_follows_a_leader_that_it_does_not_know(
     cluster: RaftCluster,
 ) -> None:
-    """Meanwhile, new members have replaced all that it knows."""
+    """While a follower is stopped, two new members replace the two others that it knows."""
     away = (await cluster.followers())[0].status().name
     await cluster.stop(away)
     for number, port in enumerate(cluster.spare_ports, start=4):
@@ -117,6 +129,7 @@ async def test_a_follower_that_was_away_follows_a_leader_that_it_does_not_know(
 
 
 def entry(command: bytes) -> bytes:
+    """Returns a log entry with one encoded command."""
     return encode_entry(b"origin", 1, [command])
 
 
@@ -132,6 +145,7 @@ def entry(command: bytes) -> bytes:
 async def test_forwarded_commands_that_halt_every_node_reach_no_log(
     cluster: RaftCluster, payload: bytes
 ) -> None:
+    """A follower forwards an entry that no node could apply, and the leader refuses it."""
     leader, follower = await cluster.leader(), (await cluster.followers())[0]
     follower._relay.forward(1, payload)
     await until(lambda: leader._links.refusals > 0, "a refusal")
@@ -142,7 +156,10 @@ async def test_forwarded_commands_that_halt_every_node_reach_no_log(
 async def test_a_term_that_no_election_leads_to_is_named_at_the_start(
     cluster: RaftCluster,
 ) -> None:
-    """Versions without a limit stored whatever a peer claimed."""
+    """A version without a limit on terms may have stored any term that a peer claimed.
+
+    A member with such a term refuses to start and names the term. A rejoin repairs the member.
+    """
     name = (await cluster.followers())[0].status().name
     await cluster.stop(name)
     file = MetadataFile(RealFiles(), cluster.directory_of(name))

@@ -1,4 +1,7 @@
-"""A weaker node enters no cluster, and a revoked member leaves it."""
+"""A weaker node enters no cluster, and a revoked member leaves it.
+
+A node is *weaker* than a member if its settings for TLS, authorization or revocation protect less.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +83,7 @@ class Nodes:
         )
 
     def seen(self, name, *, by):
+        """Returns what the node `by` reports about a member, or None if it does not list it."""
         members = self.servers[by].node.status().members
         return next((member for member in members if member.name == name), None)
 
@@ -126,6 +130,7 @@ async def test_a_weaker_member_is_refused_whenever_it_starts(secured, monkeypatc
     nodes = Nodes(secured, "n1", "n2")
     await nodes.start("n1", ["n1"])
     await nodes.ready("n1")
+    # `cluster add` refuses a running node without TLS, and one that only audits its callers.
     no_tls = dict.fromkeys(("grpc_tls_cert", "grpc_tls_key", "grpc_tls_client_ca", "authorization"))
     plain = await nodes.start("n2", ["n1", "n2"], join=True, **no_tls)
     assert "grpc_tls_cert is not set" in " ".join((await nodes.add("n2")).output.split())
@@ -135,6 +140,7 @@ async def test_a_weaker_member_is_refused_whenever_it_starts(secured, monkeypatc
     assert (refused.exit_code, "authorization is audit" in refused.output) == (1, True)
     assert nodes.seen("n2", by="n1") is None
 
+    # The API adds the weak node all the same, but the leader sends it no log.
     address, credentials = nodes.servers["n1"].grpc_address, secured.credentials("operator")
     async with AsyncClient(address, credentials=credentials) as operator:
         await operator.add_member(MemberSpec(**nodes.members["n2"]))  # as if it started later
