@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import threading
 from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -187,6 +188,24 @@ def test_each_form_of_a_timeout_is_sent(server, call, seconds):
         call(f"{server.own}/200")
     (sent,) = server.got("rendezvous-timeout")
     assert (sent and round(int(sent[0]) / 1_000)) == seconds
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda url: build_opener().open(url).close(),
+        lambda url: urllib3.PoolManager().urlopen("GET", url),
+    ],
+)
+def test_the_default_timeout_of_sockets_is_sent(server, call):
+    instrument()
+    socket.setdefaulttimeout(40)
+    try:
+        with use_context(CONTEXT):
+            call(f"{server.own}/200")
+    finally:
+        socket.setdefaulttimeout(None)
+    assert server.got("rendezvous-timeout") == [["40000"]]
 
 
 async def test_a_signed_header_stays_as_it_is(client, server):

@@ -25,6 +25,7 @@ from copy import copy
 from dataclasses import dataclass
 from enum import Enum
 from math import inf
+from socket import getdefaulttimeout
 from typing import Any
 from urllib.parse import urlsplit
 from weakref import WeakSet
@@ -191,7 +192,9 @@ def _send_urllib(
     if (call := hosts.call_to(host, dict(request.header_items()))) is None:
         return original(handler, kind, request, **options)
     request = copy(request)  # threads may share it
-    with call.changes(context_to_send(), getattr(request, "timeout", None)) as changes:
+    timeout = getattr(request, "timeout", None)
+    is_default = type(timeout) is object  # urllib then leaves the timeout to `socket`.
+    with call.changes(context_to_send(), getdefaulttimeout() if is_default else timeout) as changes:
         request.headers = _changed(request.headers, changes)
         request.unredirected_hdrs = _changed(request.unredirected_hdrs, changes)
         response = original(handler, kind, request, **options)
