@@ -116,7 +116,7 @@ class Attempt:
     number: int
     """1 for the first attempt of a call."""
     error: RendezvousError | None = None
-    """What the earlier attempts amount to: the error for the caller if this one is not made."""
+    """The outcome of the earlier attempts. The caller gets it if this attempt is not made."""
     tried: tuple[str, ...] = ()
     """The endpoints that have failed since the last pause."""
     pauses: int = 0
@@ -307,6 +307,7 @@ class Retries:
                 self.rerouting.around(failed.endpoint, now) if self.rerouting else failed.endpoint
             )
             return Attempt(endpoint, deadline, 0.0, failed.number + 1, error, (), failed.pauses)
+        # A write is in doubt if an earlier attempt may have taken effect.
         is_in_doubt = kind is not _READ and failed.error is not None and not failed.error.definite
         final = _final(error, failed.error if is_in_doubt else None)
         if failed.error is not None and _says_more(failed.error, final):
@@ -315,6 +316,7 @@ class Retries:
             raise final
         tried, pauses, pause_s = (*failed.tried, failed.endpoint), failed.pauses, 0.0
         endpoint = _next_endpoint(endpoints, kind, error, tried, now)
+        # Pause if all endpoints have failed, or if the cluster itself needs time (rule 3).
         if endpoint in tried or not _is_fault_of_endpoint(error):
             tried, pauses, pause_s = (), pauses + 1, self._pause_s(pauses, error, deadline - now)
             if pauses >= OUTAGE_ROUNDS and _is_fault_of_endpoint(error):
@@ -347,7 +349,7 @@ class Retries:
         return error.retryable and (is_free or self.budget.withdraw(now))
 
     def _pause_s(self, rounds: int, error: RendezvousError, left_s: float) -> float:
-        del error, left_s  # only a relay looks at them
+        del error, left_s  # only the subclass for relays uses them
         full = min(
             self.policy.pause_s_max, self.policy.pause_s_base * 2.0 ** min(rounds, _EXPONENT_MAX)
         )
@@ -380,7 +382,8 @@ def _says_more(earlier: RendezvousError, error: RendezvousError) -> bool:
 def _final(error: RendezvousError, indefinite: RendezvousError | None) -> RendezvousError:
     """Returns the error for the caller.
 
-    If an earlier attempt may have happened, it must not claim that nothing was changed.
+    `indefinite` is the error of an earlier attempt that may have taken effect. If there is one,
+    the returned error must not claim that nothing was changed.
     """
     if indefinite is None or not error.definite:
         return error

@@ -40,8 +40,9 @@ PROMPT_S = 0.1
 SILENT_S = 0.4
 """A node counts as silent when a ping is unanswered for this long."""
 PING_INTERVAL_S = 1.0
+"""The shortest time between two pings of an endpoint."""
 CONNECT_INTERVAL_S = 60.0
-"""Least time between two pings of an endpoint, and between two that only keep a connection open."""
+"""A ping that only opens a connection, or keeps it open, follows the last ping no sooner."""
 STANDBYS_MAX = 2
 """A cluster of five works without two members, so one of the next two endpoints is up."""
 STEP_S = 0.05
@@ -108,6 +109,7 @@ class Standby:
         self._set_timer(max(next_at, now + max(STEP_S, 5 * TIMER_S_PER_CALL * len(waits))))
 
     def _prepare(self, wait: Call[Any, Any], item: AnyItem | None, now: float) -> None:
+        """Takes those of the module's three steps that are due for one wait."""
         self._connect(wait, now)
         own = self._endpoints[wait.attempt.endpoint]
         if own.answered_at < _begin_at(wait):

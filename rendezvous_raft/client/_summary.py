@@ -36,8 +36,9 @@ _GENERATED = re.compile(r"(.+)-[0-9A-Z]{26}(?::.*)?")
 def new_id(branch_ids: Iterable[str]) -> str:
     """Returns the id of a new summary of these branches.
 
-    Its service stands for theirs. A node takes an old branch for closed if a younger one of its
-    service was, and the writes to one datastore prove nothing about those to another.
+    The summary's service name contains a hash of the branches' services. A node assumes that an
+    old branch is closed if a younger branch of the same service was closed. Summaries of different
+    datastores must not share a service, because one datastore proves nothing about another.
     """
     prefixes = sorted({found[1] for one in branch_ids if (found := _GENERATED.fullmatch(one))})
     digest = hashlib.blake2b(",".join(prefixes).encode(), digest_size=4).hexdigest()
@@ -76,7 +77,7 @@ def register(
 
 def _are_registered(call: ClientCall, session: Session, branch_ids: Sequence[str]) -> bool:
     # A branch leaves the session when it is confirmed, or when its write was rejected. Only the
-    # cluster knows about those of other processes, and about an earlier summary.
+    # cluster knows about the branches of other processes, and about an earlier summary.
     pending, prefix = set(session.unacknowledged), branch_prefix(SUMMARY_SERVICE)
     left = [one for one in branch_ids if one in pending or one.startswith(prefix)]
     size = REQUIRED_BRANCHES_MAX

@@ -30,7 +30,7 @@ from rendezvous_raft.errors import Overloaded
 from rendezvous_raft.system import Logger, clock, process
 
 RUNNING_MAX = 1_000
-"""Threads of `run_in_thread`."""
+"""The most threads that `run_in_thread` runs at once."""
 FINISH_S_MAX = 10.0
 """How long a client or the process waits for the last calls. The exit may then wait on for queued
 branches, up to `process.EXIT_S_MAX`."""
@@ -39,8 +39,8 @@ END_S_MAX = 1.0
 SILENCE_S = 1.5
 """`is_down` takes a cluster for down when it has answered nothing for this long."""
 EXIT_SILENCE_S = 4.0
-"""The same for the exit, which loses what it gives up. It leaves time for an election, or for the
-failover from an endpoint that does not answer."""
+"""The exit takes a cluster for down after this longer silence, because work that the exit gives up
+is lost. The time suffices for an election, or for the failover from a silent endpoint."""
 LAST_PROBE_S = 1.0
 """How long the exit waits at most during an outage: time for one attempt on a new connection."""
 POLL_S = 0.001
@@ -107,6 +107,7 @@ def _backlogs_of(client: object) -> list[Backlog]:
 
 
 def _is_stuck(backlog: Backlog, silence_s: float) -> bool:
+    """Returns whether a shard has failed since its last answer, or is silent for `silence_s`."""
     since = backlog.silent_since
     return backlog.failed_at > since or clock.monotonic() - since > silence_s
 
@@ -191,6 +192,11 @@ def finish(client: object = None, timeout_s: float = FINISH_S_MAX) -> None:
 
 
 def _has_long_failed(client: object, now: float) -> bool:
+    """Returns whether each shard for which a client has work is in a long outage.
+
+    Such a shard has failed a call within the last `FINISH_S_MAX`, and had by then been silent for
+    longer than `FINISH_S_MAX`.
+    """
     waiting = _backlogs_of(client)
     return bool(waiting) and all(
         max(one.silent_since + FINISH_S_MAX, now - FINISH_S_MAX) < one.failed_at for one in waiting
@@ -236,7 +242,11 @@ def _finish_unless_down(clients: Collection[Any], deadline_s: float) -> None:
 
 
 def _is_hopeless(client: object, began_s: float) -> bool:
-    """Returns whether each shard for which a client has work has missed its last chance."""
+    """Returns whether the exit should stop the wait for a client that it began at `began_s`.
+
+    It should if each shard with work is stuck, and has failed again or had `LAST_PROBE_S` to
+    answer. If the client has no lane with work, a call that has failed since `began_s` decides.
+    """
     if not (waiting := _backlogs_of(client)):
         return _failed_at(client) >= began_s
     is_late = clock.monotonic() > began_s + LAST_PROBE_S

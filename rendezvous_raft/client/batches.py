@@ -13,6 +13,9 @@ answers promptly, and only the branches that exceed the queue budget (`queue_bud
 Callers that wait come first. A branch whose writer waits skips the lane. Within the lane, the
 requests that wait in this process precede new requests, whose readers may wait elsewhere. The
 backlog of an outage comes last.
+
+A branch is *urgent* if its writer waits for the answer. A branch has *ended* when its call has
+succeeded, or when the branch was given up. A *worker* is a thread that makes blocking calls.
 """
 # ruff: noqa: SLF001 - this module is a part of the clients
 
@@ -56,13 +59,13 @@ if TYPE_CHECKING:
 CALL_S = 20.0
 """Timeout of one call. It suffices to pass several endpoints that do not answer."""
 CALLS_MAX = 900
-"""The fully open window of a lane on the stream."""
+"""The most calls in flight for a lane of `StreamBatches`, when its window is fully open."""
 THREADS_MAX = 32
-"""That of a lane whose calls each need a worker."""
+"""The same limit for a lane of `ThreadBatches`, where each call needs a worker."""
 AWAITED_MAX = 1_000
-"""Requests that a lane remembers as waiting for their branches."""
+"""The most requests that a lane remembers as waiting for their branches."""
 BRANCHES_MAX = 128
-"""Branches in one call. It stays within the limits of a call if each has the most regions."""
+"""The most branches in one call. So many fit even if each has the maximum number of regions."""
 
 
 class Branch(Protocol):
@@ -72,7 +75,7 @@ class Branch(Protocol):
     request: WeakSession
     spec: BranchSpec
     size_bytes: int
-    """The memory that it takes in a queue."""
+    """The memory that the record takes in a queue."""
 
 
 BranchT = TypeVar("BranchT", bound=Branch)
@@ -92,11 +95,13 @@ class _Lane(Generic[BranchT]):
         self._backlog: OrderedDict[WeakSession, list[BranchT]] = OrderedDict()
         """The requests that have not written since a call last failed. The others are recent."""
         self._awaited: deque[WeakSession] = deque(maxlen=AWAITED_MAX)
+        """The requests that `prefer` has named. `_next_request` moves them to the front."""
         self._alone: set[BranchT] = set()
+        """The branches of a refused batch. Each of them is sent again in a call of its own."""
         self._in_window: set[BranchT] = set()
         """The first branch of each call that takes a place in the window."""
         self.count = 0
-        """The branches that wait."""
+        """How many branches wait in the lane."""
         self.calls = self.workers = 0
         self.busy: set[WeakSession] = set()
         """The requests that occupy a worker."""
@@ -157,10 +162,10 @@ class _Lane(Generic[BranchT]):
         return None
 
     def may_retry(self, branches: list[BranchT]) -> bool:
-        """Notes a failed attempt. Without room for another one, its branches wait again."""
+        """Returns whether a call may retry its failed attempt. If not, requeues its branches."""
         self.window.lost()
         if self.window.size == 1 and branches[0] in self._in_window:
-            # The others may hang at the same endpoint, and must not hold up the failover.
+            # The other calls may hang at the same endpoint, and must not hold up the failover.
             self._in_window.clear()
         self._in_window.discard(branches[0])
         if self.room():
@@ -171,14 +176,15 @@ class _Lane(Generic[BranchT]):
         return False
 
     def end_call(self, branches: list[BranchT], error: BaseException | None, sent_s: float) -> bool:
-        """Ends a call. Returns whether its branches are over; otherwise they wait again."""
+        """Ends a call. Returns True if its branches have ended, and False if they wait again."""
         self.calls -= 1
         self._in_window.discard(branches[0])
         now_s = clock.monotonic()
         if error is None or not evidence.is_temporary(error):
             self.silent_since = now_s
             self.window.answered(now_s, sent_s=sent_s)
-            if len(branches) == 1 or not isinstance(error, RendezvousError):
+            is_refused_batch = len(branches) != 1 and isinstance(error, RendezvousError)
+            if not is_refused_batch:
                 return True
             self._alone.update(branches)  # the node may have refused only one of them
             self._put_back(branches)
@@ -207,7 +213,7 @@ class _Lane(Generic[BranchT]):
 class Batches(ABC, Generic[BranchT]):
     """The branches of one client that wait for a call. Thread-safe.
 
-    It refers to the client only through the branches, and does not keep an idle one alive.
+    The queue refers to the client only through the branches, so it keeps no idle client alive.
 
     Args:
         end: Gets the branches whose last call is over, and the error if they were given up.
@@ -219,7 +225,7 @@ class Batches(ABC, Generic[BranchT]):
     ) -> None:
         self._tell_end, self._calls_max = end, calls_max
         self._lanes: dict[Retries, _Lane[BranchT]] = {}
-        """One thread at a time may use them. Those with work are in `background.backlogs`."""
+        """One thread at a time may use the lanes. Lanes with work are in `background.backlogs`."""
 
     def add(self, branch: BranchT, *, is_urgent: bool = False) -> None:
         """Sends a branch with the next batch, or at once if its writer waits for the answer."""
@@ -276,7 +282,7 @@ class Batches(ABC, Generic[BranchT]):
                 budget.give_back(self, branch.size_bytes)
         if not (lane.calls or lane.count):
             if lane.window.size < self._calls_max:
-                self._lanes.pop(lane.retries, None)  # the next one starts fully open
+                self._lanes.pop(lane.retries, None)  # the shard's next lane starts fully open
             background.backlogs.pop(lane, None)
         return is_over
 
@@ -285,8 +291,9 @@ class ThreadBatches(Batches[BranchT]):
     """Makes the calls in a few threads. A request occupies one of them however much it writes.
 
     Args:
-        call: Sends branches of one request within a timeout. None: that of the client. After a
-            retryable error it gets the branches again, and must then use the same ids.
+        call: Sends branches of one request within a timeout. A timeout of None means the client's
+            default. After a retryable error, `call` gets the branches again, and must then use the
+            same ids.
         end: See `Batches`.
     """
 
@@ -316,17 +323,21 @@ class ThreadBatches(Batches[BranchT]):
     def _resume(self, lane: _Lane[BranchT]) -> None:
         with self._lock:
             client = background.backlogs.get(lane)
-            if not (client and lane.count and lane.room()) or lane.workers >= lane.window.size:
+            if not (client and lane.count and lane.room()):
+                return
+            if lane.workers >= lane.window.size:
                 return
             lane.workers += 1
         if error := _start_worker(client, partial(self._serve, lane)):
             with self._lock:
                 lane.workers -= 1
+                # If no other worker serves the lane, its branches fail with this error.
                 while not lane.workers and (stranded := lane.take()):
                     self._end_call(lane, stranded, None, clock.monotonic())
                     self._end(stranded, error)
 
     def _serve(self, lane: _Lane[BranchT]) -> None:
+        """Makes a lane's calls in a worker, until the lane has no room or no branches to send."""
         while True:
             with self._lock:
                 if not (lane.room() and (branches := lane.take())):
@@ -362,7 +373,7 @@ def _call_timeout_s() -> float:
 
 
 def _start_worker(client: object, work: Callable[[], None]) -> BaseException | None:
-    """Returns why the worker cannot start, or None."""
+    """Runs `work` in a worker. Returns None, or the error if the worker cannot start."""
     worker = background.run_in_thread(client, work)
     error = worker.exception() if worker.done() else None
     if isinstance(error, Overloaded) and (background.is_current() or process.is_exiting()):
@@ -523,9 +534,14 @@ class _Sending(Generic[BranchT]):
         return self._attempts
 
     def _advance(self) -> bool:
-        """Returns whether the branches are registered. If not, `resume` or the lane continues."""
+        """Starts an attempt, or handles its outcome. Returns whether the branches are registered.
+
+        After False, either `resume` is called again, or the branches are back in their lane.
+        """
         client, call, transport = self._client, self._call, self._client._transport
         sent, self._sent = self._sent, None
+        # With nothing in flight, a new attempt begins. Only a retry, or a client with hooks, needs
+        # the retry loop for that. Other first attempts skip the loop, which saves time.
         if sent is None and (self._attempts or client._hooks is not None):
             self._begin_attempt()
         try:
@@ -544,7 +560,8 @@ class _Sending(Generic[BranchT]):
             return False
         if self._attempts is not None:
             self._attempts.close()
-        # Not earlier, because a call that fails withdraws its branches from its session.
+        # The call gets its session only now, because a call that fails would withdraw its branches
+        # from the session.
         call.session = self._branches[0].request.alive()
         try:  # `suppress` would cost three calls
             client._mistakes.check(call.succeed(answer))

@@ -214,7 +214,8 @@ def names_wrong_types(method: FunctionT) -> FunctionT:
     """Applies `blame` to the errors of a method, which may be asynchronous."""
 
     def explain(error: Exception, values: tuple[object, ...], named: dict[str, object]) -> None:
-        if error.__traceback__ and error.__traceback__.tb_next:  # else the signature does not fit
+        # A traceback that ends in the wrapper means that the arguments do not fit the signature.
+        if error.__traceback__ and error.__traceback__.tb_next:
             blame(method, inspect.signature(method).bind(*values, **named).arguments, error)
 
     def call(*values: object, **named: object) -> object:

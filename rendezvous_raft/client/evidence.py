@@ -106,7 +106,7 @@ def decide(error: RendezvousError, on_timeout: OnTimeout, reason: Reason | None 
     Args:
         error: Why the wait has failed.
         on_timeout: The policy of the application.
-        reason: What to count. None: the error says it.
+        reason: The reason to count. By default, it is derived from the error.
 
     Raises:
         RendezvousError: The error, if the policy says so, or if it is a mistake of the caller.
@@ -208,7 +208,7 @@ def prometheus_counter() -> Counter | None:
 
 
 def optional_counter(name: str, description: str, label: str) -> Counter | None:
-    """Creates such a counter."""
+    """Creates a Prometheus counter. Returns None if the library is not loaded, or refuses it."""
     try:
         counter: Counter = sys.modules["prometheus_client"].Counter(name, description, [label])
     except (KeyError, AttributeError, ValueError):

@@ -20,7 +20,7 @@ from rendezvous_raft.protocol.limits import CLOCK_SKEW_MS_MAX
 from rendezvous_raft.system import Logger, clock, once, process
 
 NAMES_MAX = 1_000
-"""Names with a warning and a count. All further ones are counted as `OTHERS`."""
+"""How many names get their own warning and count. All further names are counted as `OTHERS`."""
 OTHERS = "(others)"
 
 _ADVICE = "Correct the name, or start its monitor; see `rendezvous service list`"
@@ -49,7 +49,7 @@ class Mistakes:
         """Logs and counts what an answer reports.
 
         Raises:
-            UnknownName: It reports a name, and the client has `strict_names`.
+            UnknownName: The answer reports an unwatched name, and the client has `strict_names`.
         """
         if isinstance(result, _REGISTERED):
             if result.node_time:

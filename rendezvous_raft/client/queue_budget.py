@@ -23,7 +23,8 @@ SHARE_MAX = 8
 """A queue holds at most this multiple of the bytes that are still free. So the queue of a server
 that is down leaves room for the others."""
 ZONES_MAX = 64
-"""Zones of a request that keep their `WeakSession`. The writes of others share fewer calls."""
+"""How many zones of a request keep their `WeakSession`. Beyond that, `WeakSession.of` forgets them
+all, so the writes of one zone may be split among more calls."""
 FULL = "not sent: the background queues of this process are full"
 
 
@@ -62,7 +63,8 @@ class QueueBudget:
 class WeakSession:
     """Names a request and a zone, and reaches their session while anybody else can still read it.
 
-    It refers to what the zones of the request share, because a zone may end before its request.
+    The weak reference points to the progress that all zones of the request share, because a zone
+    may end before its request.
     """
 
     __slots__ = ("_progress", "request_id", "zone")

@@ -1,7 +1,11 @@
-"""The queue for the ends of jobs and for summaries, which must follow other registrations.
+"""Queues and runs reports: messages to the cluster that must follow other registrations.
 
-Such a report asks the cluster repeatedly, so it runs in a thread. During an outage it gives that
-thread up, and waits as a record. A window (`protocol/window.py`) lets the reports return.
+A *report* announces the end of a job, or registers a summary (`_summary.py`). It asks the cluster
+repeatedly whether the other branches are registered, so it runs in a thread. During an outage, the
+report gives up its thread and waits in a queue.
+
+A *window* (`protocol/window.py`) limits how many reports may wait for their first answer at once.
+So the queued reports restart gradually after an outage.
 """
 
 from __future__ import annotations
@@ -29,9 +33,11 @@ from rendezvous_raft.system import clock, process
 THREAD_BYTES = 100_000
 """The memory of a thread that makes calls."""
 REPORTING_MAX = 128
-"""Threads for the reports of one client. More would leave no room for the reports that wait."""
+"""The most threads for the reports of one client. More threads would use up the queue budget, which
+the waiting reports need too."""
 YIELDING_S = 90.0
-"""How long a report yields its thread to others. It then keeps it until its own patience ends."""
+"""For this long, a report gives its thread to waiting reports after each pause. Afterwards the
+report keeps its thread until it succeeds or gives up."""
 REPORT_BYTES = 6_000
 """The memory of a report that waits for a thread, with its session."""
 BRANCH_ID_BYTES = 400
@@ -45,7 +51,7 @@ process.after_fork(_reports.clear)  # the parent does this work
 
 
 def report(client: object, branches: int, work: Report) -> Future[None]:
-    """Runs a report that waits for so many branches, in a thread. Never blocks.
+    """Runs a report in a thread. `branches` is how many branches it waits for. Never blocks.
 
     If the report or its pause raises a temporary error, it starts over when the cluster is back.
     A report that exceeds the queue budget, or gets no thread, is counted as a dropped branch.
@@ -90,7 +96,7 @@ def _summarise(client: object, session: Session, branch_ids: Sequence[str]) -> s
 
 
 class _Yielded(Exception):
-    """Ends the turn of a report, because it may wait for another one that has no thread."""
+    """Ends the turn of a report, because it may depend on a queued report that needs a thread."""
 
 
 class _Reports:
@@ -100,16 +106,18 @@ class _Reports:
         self._window, self._lock = Window(REPORTING_MAX), threading.RLock()
         self._waiting: deque[tuple[Report, Future[None]]] = deque()  # `budget` limits it
         self._unanswered: dict[Future[None], float] = {}
-        """When each report began that takes a place in the window. Its first answer frees that."""
+        """The start time of each running report that has had no answer yet. Only these reports
+        count against the window."""
         self._first_pause_s: WeakKeyDictionary[Future[None], float] = WeakKeyDictionary()
         self._workers = 0
 
     def add(self, client: object, work: Report, done: Future[None]) -> None:
-        """Queues a report before the backlog, because its caller may wait."""
+        """Puts a report at the front of the queue, because its caller may be waiting for it."""
         self._waiting.appendleft((work, done))
         self._resume(client)
 
     def _resume(self, client: object) -> None:
+        """Starts queued reports while the window, the thread limit and the budget allow it."""
         while True:
             with self._lock:
                 now_s = clock.monotonic()
@@ -117,7 +125,8 @@ class _Reports:
                     return
                 if self._workers >= REPORTING_MAX:
                     return
-                if self._workers and not budget.take(self, THREAD_BYTES):  # one always runs
+                # The first thread takes nothing from the budget, so one report can always run.
+                if self._workers and not budget.take(self, THREAD_BYTES):
                     return
                 work, done = self._waiting.popleft()
                 self._unanswered[done] = now_s
@@ -146,14 +155,17 @@ class _Reports:
         self._resume(client)
 
     def _pause(self, client: object, done: Future[None], pause_s: float) -> None:
+        """Sleeps between two attempts of a report. Raises if the report must free its thread."""
         if background.is_down(client):
             raise Unavailable("the registrations of this client wait for the cluster")
         self._note_answer(done)
         self._resume(client)
         time.sleep(pause_s)
         now_s = clock.monotonic()
-        if self._waiting and now_s < self._first_pause_s.setdefault(done, now_s) + YIELDING_S:
-            raise _Yielded
+        if self._waiting:
+            yields_until_s = self._first_pause_s.setdefault(done, now_s) + YIELDING_S
+            if now_s < yields_until_s:
+                raise _Yielded
 
     def _note_answer(self, done: Future[None]) -> None:
         with self._lock:
@@ -161,6 +173,7 @@ class _Reports:
                 self._window.answered(clock.monotonic(), sent_s=sent_s)
 
     def _leave(self, done: Future[None]) -> None:
+        """Frees a report's thread and its place in the window."""
         with self._lock:
             self._unanswered.pop(done, None)
             self._workers -= 1
@@ -168,6 +181,7 @@ class _Reports:
                 budget.give_back(self, THREAD_BYTES)
 
     def _put_back(self, client: object, work: Report, done: Future[None]) -> None:
+        """Queues a report again after a temporary error, and closes the window for a pause."""
         with self._lock, suppress(RuntimeError):  # no thread can start, so the next report resumes
             self._first_pause_s.pop(done, None)
             self._leave(done)

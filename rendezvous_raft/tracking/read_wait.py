@@ -159,7 +159,8 @@ class ReadWait:
                 if uncertainty := required.uncertainty():
                     gap = required.gap_of(uncertainty)
                     # A node's failure alone causes no fallback if the context names all writes.
-                    if not (uncertainty is required.error and required.is_complete):
+                    only_node_failed = uncertainty is required.error and required.is_complete
+                    if not only_node_failed:
                         await self._decide(required, gap)
                     self.problems.append(_Problem(required, gap, uncertainty))
         except _FellBack:
@@ -197,7 +198,8 @@ class ReadWait:
                 given_up.add(key)
         key = session, self._rule.service, ""
         # A fresh block and an incomplete cookie need a checkpoint, which this read cannot check.
-        if session.fresh_block or (earlier and earlier.is_cut and key not in earlier.awaited):
+        has_uncounted_cut_cookie = earlier and earlier.is_cut and key not in earlier.awaited
+        if session.fresh_block or has_uncounted_cut_cookie:
             if earlier:
                 earlier.awaited.add(key)  # A request counts an incomplete cookie only once.
             cause = CheckpointCause.FRESH if session.fresh_block else CheckpointCause.COOKIE
@@ -410,7 +412,9 @@ class ReadWait:
     async def _fall_back(self, blockers: Collection[RequiredWrites]) -> bool:
         """Tries to send the read to the primary, and returns whether that has worked."""
         choose_primary = self._source.move
-        if not (choose_primary and self._can_fall_back()) or all(map(is_optional, blockers)):
+        if not (choose_primary and self._can_fall_back()):
+            return False
+        if all(map(is_optional, blockers)):
             return False
         self._has_tried_fallback, began_s = True, clock.monotonic()
         if await choose_primary(self._rule, max(map(self._limits.left_s, blockers))):
@@ -444,9 +448,8 @@ class ReadWait:
         if gap in {EvidenceGap.LAGGING, EvidenceGap.OVERDUE}:
             self._missing.note_missed(required, lacking)
             # Every page of the user meets this write, and only `OVERDUE` is logged just once.
-            if self._limits.is_cookie(required) and age_s(lacking) >= self._limits.limit_s(
-                required
-            ):
+            limits = self._limits
+            if limits.is_cookie(required) and age_s(lacking) >= limits.limit_s(required):
                 gap = EvidenceGap.OVERDUE
         self.problems.append(_Problem(required, gap, error))
 

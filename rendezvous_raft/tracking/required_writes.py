@@ -100,8 +100,9 @@ class NodeAnswers:
     answers: dict[tuple[object, str], NodeAnswer] = field(default_factory=dict)
     """By request and service."""
     outage: RendezvousError | None = None
-    """The error of a call that has used up its time. Later reads do not pay for it again. It is a
-    copy that nobody raises, as a traceback would tie the application's objects to the session."""
+    """The error of a call that has used up its time. Later reads get this error without waiting.
+    It is a copy that nobody raises: a traceback would tie the application's objects to the session.
+    """
     backoff: Backoff = field(default_factory=Backoff)
     """While this back-off is active, reads get the error in `outage` without calling a node."""
 
@@ -123,7 +124,7 @@ class RequiredWrites:
     Args:
         session: The current request, or an earlier one whose writes the current request needs too.
         rule: The rule of the read.
-        cluster: None: standalone.
+        cluster: The access to the cluster, or None in a standalone process.
         node_answers: What nodes have told the current request.
     """
 
@@ -165,7 +166,8 @@ class RequiredWrites:
     def repair_since_s(self) -> float | None:
         """Returns after which moment a checkpoint covers the writes that the context has lost.
 
-        None: the context has lost none, a node can name them, or they may be uncommitted.
+        Returns None if the context has lost no writes, if a node can name the lost writes, or if
+        they may be uncommitted.
         """
         has_node = self._cluster is not None and self._required.isdisjoint((LOST, UNCONFIRMED))
         return None if has_node else self.session.repair_since_s(self._prefix)
@@ -295,7 +297,8 @@ class RequiredWrites:
             return
         known = self._answer = self._node_answers.answers.get(key)
         is_current = known and session.min_revision and session.others_revision <= known.revision
-        if known and is_current and self._required <= known.required and not is_blocked:
+        covers_context = known and is_current and self._required <= known.required
+        if covers_context and not is_blocked:
             return
         self._again_s = clock.monotonic() + ASK_AGAIN_S
         assert self._cluster is not None  # noqa: S101 - for the type checker
