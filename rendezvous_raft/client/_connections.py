@@ -40,8 +40,8 @@ STREAM_S_MAX = 3_600.0
 """Longest life of a subscription or watch, so that no stream is without a deadline."""
 
 LONG_CALLS_PER_CONNECTION = 100
-"""Waits and streams on one connection. Nodes and proxies limit the calls on a connection, and gRPC
-silently queues a call over the limit, here behind calls that last for minutes."""
+"""The most waits and streams on one connection. Nodes and proxies limit the calls on a connection.
+gRPC silently queues a call over that limit, where it would wait behind calls that last minutes."""
 
 SILENCE_S_MAX = 1.0
 """A connection that answers no call for this long, while calls time out, counts as dead."""
@@ -147,7 +147,7 @@ class Connection:
         return parser.call
 
     def release(self) -> None:
-        """Ends one use of the connection. The last one closes it."""
+        """Ends one use of the connection, and closes the connection after its last use."""
         with self._owner.lock:
             self.uses -= 1
             if self.uses:
@@ -187,7 +187,7 @@ class Connection:
             self._owner.router.reported(self.key[0], response.shard_map.SerializeToString())
 
     def timed_out(self, started_at: float) -> None:
-        """Notes that a call since this time got no answer. Replaces a dead connection."""
+        """Notes that a call begun at this time got no answer. Replaces a dead connection."""
         if self._answered_at == -math.inf:
             return  # gRPC may still be connecting, and another channel would start over
         self._silent_since = max(self._answered_at, min(self._silent_since, started_at))
@@ -210,7 +210,7 @@ class Connections:
         self.standby: Standby | None = None
         """None until a wait has several endpoints."""
         self.is_green = False
-        """Whether greenlets use them. A shared stream would block all of these."""
+        """Whether greenlets use the connections. A shared stream would block all greenlets."""
         self._open_channel = open_channel
         self._files = files
         self.reloaded_at = -math.inf

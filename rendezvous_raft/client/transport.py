@@ -183,11 +183,11 @@ class Transport:
 
     def _here(self) -> Connections:
         """Returns the connections of this process."""
-        # Those of a parent process stay in the dictionary: to close or delete them would use
-        # threads and locks that do not exist in this process. For the same reason this method takes
-        # no lock: one that another thread holds during a fork stays locked in the child.
+        # A parent's connections stay in the dictionary: to close or delete them would use threads
+        # and locks that do not exist in this process. For the same reason this method takes no
+        # lock: a lock that another thread holds during a fork stays locked in the child.
         pid = os.getpid()
-        # Those from before a monkey patch have locks that would block all greenlets.
+        # Connections from before a monkey patch have locks that would block all greenlets.
         key = pid, has_green_threads()
         connections = self._by_process.get(key)
         if connections is None:
@@ -283,7 +283,7 @@ class Transport:
     def _send_blocking(
         self, call: Call[AnswerT, ResultT], attempt: Attempt, ended: Callable[[], None]
     ) -> Sent[AnswerT]:
-        """Makes an attempt in the caller's thread. Every other kind of gRPC call starts one."""
+        """Makes an attempt in the caller's thread. All other kinds of gRPC call start a thread."""
         with self._alone(call, attempt) as (stub, timeout_s):
             response = stub(call.request, timeout=timeout_s, metadata=self.metadata or None)
         item = Item(call, attempt, ended, None)
@@ -319,7 +319,7 @@ class Transport:
             timer.call_soon(advance)
 
     def _watch(self, call: Call[AnswerT, ResultT], sent: Sent[AnswerT] | None) -> Standby | None:
-        """Prepares the failover of a wait. The caller must call `forget` on the result."""
+        """Prepares the failover of a wait. The caller must call `forget` on the `Standby`."""
         if call.wait_s is None or not call.needs_standby:
             return None
         connections = self._here()
@@ -348,7 +348,10 @@ class Transport:
     def _streaming(
         self, endpoint: str, method: Method[AnswerT, ResultT], request: Message
     ) -> Generator[StreamCall[AnswerT]]:
-        """Opens a stream, and translates its errors. Ends an endless one for new TLS files."""
+        """Opens a stream, and translates its errors.
+
+        A subscription or watch never ends by itself, so it is ended when the TLS files change.
+        """
         started_at, is_endless = clock.monotonic(), method.name != "SaveSnapshot"
         connections = self._here()
         with connections.connection(endpoint, is_long=True) as connection:
@@ -366,7 +369,7 @@ class Transport:
                     connections.forget(connection)
                 self.excuse_refusal(error, started_at)
                 if is_endless and connection.is_outdated and not self.closed:
-                    # As at the maximum age: callers know this error, and it blames no endpoint.
+                    # Callers know this error from `STREAM_S_MAX`, and it blames no endpoint.
                     error = DeadlineExceeded(
                         f"the stream from {endpoint} was ended because the client's TLS files have"
                         " changed; open a new one"
@@ -513,7 +516,8 @@ class SyncTransport(Transport):
                 pipeline.submit(item)
                 pipeline.flush()
                 standby = self._watch(call, item)
-                # Not only the timer: a signal handler may call while this thread has a lock.
+                # This thread checks the deadline too. The timer may be blocked, because a signal
+                # handler may make this call while its thread holds a lock.
                 while not ended.acquire(timeout=max(0.0, item.deadline - clock.monotonic())):
                     pipeline.expire([item])
                     if item.is_over:

@@ -1,11 +1,14 @@
 """The markers that a context names, and their text form.
 
-They are further fields of format 1, which released SDKs ignore:
+A *marker* is written together with a write's data, so a reader can check for the write. Its
+*origin* identifies the database that took the write. A *lineage* lists the markers of a context.
+
+In a context's text, the lineage adds these fields to format 1. Released SDKs ignore them:
 
 | field | contents |
 |---|---|
 | `m` | the markers of the request: `origin!id!id,origin!id`. It may be empty |
-| `u` | how the ids of the request's other writes begin, which only a cluster knows |
+| `u` | the id prefixes of the request's other writes. Only a cluster knows their full ids |
 | `e` | markers of a browser's earlier requests, in the form of `m` |
 | `b` | those earlier requests with their branches, for holds: `request!id!id,request` |
 | `x` | markers that those in `m` have replaced, so that a caller can drop them |
@@ -31,7 +34,7 @@ UNREPORTED = "?"
 """In `Lineage.unnamed`: a task or a service has ended without saying whether it has written."""
 
 UNCOMMITTED_MAX = 4
-"""Open transactions that a full context lists."""
+"""The most open transactions that a context lists when it is short of space."""
 
 Marker = tuple[str, str]
 """The id of a branch, and the origin of the data. Each datastore has its own form of origins."""
@@ -50,21 +53,26 @@ class Lineage:
     unnamed: tuple[str, ...] = ()
     """`<service>-` of each service with writes that the markers do not cover."""
     earlier: tuple[Marker, ...] = ()
-    """A read waits for these only briefly, and never fails because of them."""
+    """The markers of a browser's earlier requests. A read waits for them only briefly, and never
+    fails because of them."""
     replaced: tuple[str, ...] = ()
+    """The ids of markers that newer markers have replaced, so that a caller can drop them."""
     uncommitted: tuple[str, ...] | None = None
     """The markers of transactions that the sender, or a caller that waits for it, has open. Empty:
     somebody else may have one open. None: the sender knows of no open transaction."""
     earlier_requests: tuple[str, ...] = ()
     """`request!id!id` for each request of a cookie, because a node finds branches only by their
-    request. `CUT_OFF`: `earlier` lacks markers. `UNREPORTED`: only this list is incomplete."""
+    request. The entry `CUT_OFF` means that `earlier` lacks markers. The entry `UNREPORTED` means
+    that only this list is incomplete."""
     is_damaged: bool = field(default=False, compare=False, kw_only=True)
-    """Whether its text could not be read."""
+    """Whether the lineage's text could not be read."""
 
     def encode(self, space: int) -> str:
         """Returns the fields, each after a `;`, in at most `space` characters.
 
-        The oldest markers give way, and the text then says that it is not complete.
+        If not everything fits, the text says that it is incomplete. The replaced markers and the
+        ids of earlier requests are left out first, then the markers of earlier requests, and
+        finally the request's own markers. Within a list, the oldest markers go first.
         """
         if len(text := _text(self)) <= space:
             return text
@@ -108,7 +116,7 @@ class Lineage:
 
     @classmethod
     def union(cls, lineages: Iterable[Lineage]) -> Lineage:
-        """Returns a lineage with the writes of all."""
+        """Returns one lineage with the writes of all given lineages."""
         lineages = tuple(lineages)
         lists = [one.uncommitted for one in lineages if one.uncommitted is not None]
         return cls(

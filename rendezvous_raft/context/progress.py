@@ -37,7 +37,7 @@ _NO_BRANCHES: frozenset[str] = frozenset()
 class Progress:
     """What this process knows about a request. The lock protects the fields.
 
-    A field without a description has one at the property of the same name in `Session`.
+    If a field has no description here, see the property of the same name in `Session`.
     """
 
     __slots__ = (
@@ -146,7 +146,7 @@ class Progress:
         self.cluster_identity = ""
 
     def fold(self, revision: int, cluster_identity: str) -> bool:
-        """Raises the revisions. Returns False, and does not, for a revision of another cluster."""
+        """Raises the revisions. Ignores a revision of another cluster, and then returns False."""
         if not self.cluster_identity:
             self.cluster_identity = cluster_identity
         elif cluster_identity not in ("", self.cluster_identity):
@@ -169,7 +169,8 @@ class Progress:
                     self.deferred.pop(branch_id, None)
                 if self.markers.pop(branch_id, None) is not None and not keeps_branches:
                     self.registrations.pop(branch_id, None)
-                    if self.own.pop(branch_id, False) is None:
+                    was_own = self.own.pop(branch_id, False) is None  # All its values are None.
+                    if was_own:
                         self.unneeded[branch_id] = None
 
     def learn_markers(self, context: RendezvousContext) -> None:

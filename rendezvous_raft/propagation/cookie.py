@@ -256,16 +256,16 @@ class BrowserCookie:
         as_token = [(TOKEN_HEADER, sent)] if sent and may_send_token else []
         jar_space = (request or RequestSize()).space_for_cookies(own, _names(self.secret))
         # A caller without cookies may need either, so it gets the token if a cookie fits beside it.
-        keeps_token = has_token or (
-            not received and 2 * size_of(as_token) + len(attributes) <= space
-        )
+        both_fit = 2 * size_of(as_token) + len(attributes) <= space
+        keeps_token = has_token or (not received and both_fit)
         cookie_space = space - size_of(as_token) if keeps_token else space
         cookies = self._cookies(
             token, attributes, received, space=cookie_space, jar_space=jar_space
         )
         if has_cookie := any(not text.endswith(_DELETED) for _, text in cookies):
             self._delivery.note(own, received, token)
-        if self.on_unsent and not (as_token if has_token else has_cookie):
+        reaches_caller = bool(as_token) if has_token else has_cookie
+        if self.on_unsent and not reaches_caller:
             self.on_unsent()
         if not keeps_token and size_of(cookies) + len(token) > token_space:
             as_token = []

@@ -60,6 +60,7 @@ def lost_until_s(header: str, secret: str, *, has_neighbour: bool) -> int:
     text, expires_s, until_s, seen, signature = found.groups()
     if not all(map(seen.__contains__, _find_stamps(header))):
         until_s = expires_s
+    # A list that reports no loss has no effect, so its signature needs no check.
     if until_s == "0" or has_neighbour or hmac.compare_digest(signature, _signature(secret, text)):
         return int(until_s)
     return 0

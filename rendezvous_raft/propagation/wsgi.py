@@ -216,7 +216,8 @@ class _Body:
         return self
 
     def __next__(self) -> bytes:
-        if self._steps is None:  # not earlier: if this fails, the server must still call `close`
+        # The iterator is created only here, so that the server still calls `close` if that fails.
+        if self._steps is None:
             self._steps = self._request.run(lambda: iter(self._parts))
         try:
             return self._request.run(self._steps.__next__)

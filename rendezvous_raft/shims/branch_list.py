@@ -42,7 +42,7 @@ INSTRUMENTED_BRANCHES_MAX = 256
 PRUNING_S = 0.5
 """After this time, an instrumented write asks the cluster about no more branches."""
 PRUNING_PAUSE_S = 10.0
-"""How long instrumented writes do not ask after the cluster has failed to answer."""
+"""After the cluster has failed to answer, instrumented writes do not ask it for this long."""
 DROPPED = (
     "An item has no room for the branches %s, which monitors may not have seen. The write proceeds,"
     " and their readers may time out. Check the monitors, or overwrite the item less often"
@@ -160,8 +160,9 @@ class Pruner:
     ) -> list[ListedBranch]:
         """Drops closed branches from a full list. If all are open, the list grows while it can.
 
-        Then the oldest branches are dropped and logged. They stay open, so their readers time out
-        and never get old data. The result is empty if `bytes_max` is too small for one entry.
+        Beyond `INSTRUMENTED_BRANCHES_MAX` or `bytes_max`, the oldest branches are dropped and
+        logged. They stay open, so their readers time out and never get old data. The result is
+        empty if `bytes_max` is too small for one entry.
         """
         if not _fits(branches, BRANCHES_PER_ITEM_MAX, bytes_max):
             is_open = self._ask_briefly(branches[:-1])
@@ -207,7 +208,10 @@ def _prune(
     length_max: int,
     bytes_max: int | None,
 ) -> list[ListedBranch]:
-    """Drops closed branches, and old unknown ones. Those without an answer count as open."""
+    """Drops closed branches, and old branches that the cluster does not know.
+
+    `is_open` has the results of `_ask`. A branch that is missing from it counts as open.
+    """
     kept = [one for one in branches if is_open.get(one) is not False]
     oldest_s = branches[-1].written_at_s - REGISTRATION_MAX_S
     unknown = [one for one in kept if is_open.get(one, True) is None]
@@ -218,7 +222,7 @@ def _prune(
 
 
 def _is_open(entry: ListedBranch, request: RequestDescription) -> bool | None:
-    """Returns what `_ask` does. A branch that may be on a further page counts as open."""
+    """Returns the result of `_ask`. A branch that may be on a further page counts as open."""
     if entry.branch_id in request.missing_branches:
         return None
     is_listed = any(branch.branch_id == entry.branch_id for branch in request.branches)

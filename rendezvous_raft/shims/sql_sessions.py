@@ -44,7 +44,7 @@ class Writers:
             self._listen(target, "after_begin", lambda *details: self._watch(details[-1]))
 
     def find(self) -> list[Connection]:
-        """Flushes the session, and returns one or more connections."""
+        """Flushes the session, and returns the connections that need a marker, at least one."""
         if isinstance(self._target, Connection):
             return [self._target]
         self._target.flush()  # errors of the data come before the COMMIT
