@@ -1,7 +1,7 @@
 """Turns failed gRPC calls, and failures inside a batch, into the exceptions of `errors`.
 
-A node sends trailing metadata with every failure, and they say exactly what happened. A status
-without them comes from gRPC itself or from a proxy. Then a write may or may not have happened.
+A node sends trailing metadata with every failure, which says exactly what happened. A status
+without that metadata comes from gRPC itself or from a proxy. A write may then have happened or not.
 """
 
 from __future__ import annotations
@@ -174,7 +174,7 @@ def error_from_broken_stream(
 def error_from_failure(failure: Failure, *, revision: int | None = None) -> RendezvousError:
     """Returns the exception for a failure inside a batch.
 
-    `revision` is that of the whole batch; without it, the one in the details of the failure counts.
+    `revision` is the revision of the whole batch. By default, the failure's details supply it.
     """
     details = dict(failure.details)
     leader, own_revision = details.pop("leader", ""), _revision(details.pop("revision", ""))

@@ -86,7 +86,10 @@ fields_of = attrgetter(*_SPEC_FIELDS)
 
 @value
 class Draft:
-    """A registration of branches before it is a message. In a series, it never becomes one."""
+    """A registration of branches that has not been built into a message yet.
+
+    Drafts that differ only in their ids can form a *series*, which shares one message.
+    """
 
     request_id: str
     branch_ids: tuple[str, ...]
@@ -101,7 +104,7 @@ class Draft:
         return self.fill(kind())
 
     def fill(self, request: Any) -> Message:
-        """Writes the registration into an empty request, and returns that."""
+        """Writes the registration into an empty request, and returns the request."""
         request.request_id = self.request_id
         for branch_id, shape in zip(self.branch_ids, self.shapes, strict=True):
             branch = request.branch if self.is_single else request.branches.add()
@@ -110,7 +113,7 @@ class Draft:
         return cast("Message", request)
 
     def result(self, first: Registered, place: int) -> Registered:
-        """Returns the result of this call from that of the first one in its series."""
+        """Derives this call's result from the result of the first call in its series."""
         ids: Any = self.branch_ids[0] if self.is_single else self.branch_ids
         revision, cluster = first.revision + place, first.cluster_identity
         return type(first)(
@@ -141,7 +144,7 @@ def draft_of(
         # The cache would take 1.0 for True, which protobuf refuses.
         shape_of = _shape if type(monitored) is bool else _shape.__wrapped__
         shape = shape_of(service or "", names, None, tag or "", in_zone, parent or "", monitored)
-        if locator:  # each write has its own, so it stays out of the cache
+        if locator:  # each write has its own locator, so the locator stays out of the cache
             shape += pb.BranchSpec(locator=locator).SerializeToString()
         shapes.append(shape)
     branch_ids = ids.branch_ids(prefixes) if prefixes else []
@@ -205,7 +208,9 @@ def set_duration(request: Message, name: str, value_s: float) -> None:
 
 
 def check_size(request: Message | Draft) -> int:
-    """Returns the size of a message that gRPC can send. Its own error looks like a lost connection.
+    """Returns the size of a message, after checking that gRPC can send it.
+
+    gRPC's own error for a message that is too large looks like a lost connection.
 
     Raises:
         LimitExceeded: The message is too large. The error names its largest field.
@@ -289,7 +294,11 @@ def result_of(kind: type[ResultT], message: Message) -> ResultT:
 
 @cache
 def _plan(kind: type) -> tuple[_Convert, list[tuple[int, _Convert, str]]]:
-    """Returns a reader of all fields, and the conversions, with a name if a field is optional."""
+    """Returns a function that reads all fields of a result from its message, and the conversions.
+
+    A conversion has the field's index, the converting function, and the name to pass to `HasField`.
+    That name is empty if the field needs no such check.
+    """
     # `SecurityStatus` is imported only when needed, and freezegun replaces the class `datetime`.
     names = {"SecurityStatus": object, "dt": SimpleNamespace(datetime=Timestamp)}
     # In a destructor at the exit, `get_type_hints` no longer finds the module of a class itself.

@@ -1,5 +1,8 @@
 """Routes calls to shards, and chooses the shard of a new request. Does no I/O.
 
+The *map* lists the shards and their endpoints. The *home shard* is the one that the client's
+configured endpoints serve.
+
 Nodes send their map with their answers, so a client never asks for it. A client without a map, or
 with a stale one, is only slower: its configured endpoints forward each call to the right shard.
 """
@@ -61,7 +64,7 @@ class Router:
             self._reported = message
 
     def learn(self, found: ShardMap) -> None:
-        """Keeps a map unless it is older. An empty one always counts: the cluster may be new."""
+        """Keeps a map if it is newer. An empty map always counts, as the cluster may be new."""
         is_older = 0 < found.version < self.map.version
         if is_older or found.version == self.map.version:
             return

@@ -61,10 +61,11 @@ def _faults_among(
 def _faults(
     field: str, value: object, annotation: str, *, is_strict: bool
 ) -> Iterator[InvalidArgument]:
-    """Yields what is wrong with a value. Unless strict, it accepts what may work all the same."""
+    """Yields what is wrong with a value. Only `is_strict` also reports values that may work."""
     kind = annotation.removesuffix(" | None").removeprefix("results.")
-    if value is None and kind != annotation.removeprefix("results."):
+    if value is None and annotation.endswith(" | None"):
         return
+    is_element = field.endswith("]")  # of a sequence, where None never works
     if kind in _RECORDS:
         annotations = _RECORDS[kind].__annotations__
         if not all(hasattr(value, name) for name in annotations):
@@ -72,7 +73,7 @@ def _faults(
             return
         for name, inner in annotations.items():
             yield from _faults(f"{field}.{name}", getattr(value, name), inner, is_strict=is_strict)
-    elif value is None and not (is_strict or field.endswith("]")):
+    elif value is None and not (is_strict or is_element):
         return
     elif kind.startswith(("Sequence[", "tuple[")):
         inner = kind.partition("[")[2].rstrip("]., ")

@@ -1,4 +1,4 @@
-"""Sends the messages of other clients on, for gateways and for nodes that forward calls.
+"""Forwards the messages of other clients, for gateways and for nodes that forward calls.
 
 A relay uses the connections, the shared stream and the failover of the SDK. It returns the answers
 as they are. Its callers have their own retry policies, so it does not wait for a cluster in
@@ -106,7 +106,7 @@ class Relay(AsyncClient):
         """Returns the response to a unary call. A write must have all its ids.
 
         Raises:
-            RendezvousError: What the node has answered, or why none has.
+            RendezvousError: The error that the node has returned, or why no node has answered.
         """
         if name == "CloseBranches" and request.release_only:
             usual = self._routes.sharded().retries_of(shard)

@@ -16,7 +16,8 @@ metadata, message attributes, database rows. A context variable holds the curren
 - Plain threads and executors do not. `bind_context` carries it into them.
 
 Tasks and threads of one request share what they learn. If a child task registers a branch, the
-parent's `current_context()` contains it.
+parent's `current_context()` contains it. A *session* (`session.py`) is that shared state: what this
+process knows about one request. A *block* is a stretch of code in which one session is current.
 
 A context grants no rights, so it needs no signature. A forged revision only makes its sender wait.
 """
@@ -162,13 +163,16 @@ def borrow(find: Callable[[], Session | None]) -> None:
 
 
 def watch_block() -> Callable[[], bool]:
-    """Returns a function that says whether the caller has left its current request since."""
+    """Returns a function that says if the caller has left the request that is current now."""
     session, block = current_session(), _current.get()
     return lambda: block is None or block.is_over or block.session is not session
 
 
 def claim_missing_context() -> bool:
-    """Returns True once in each block that was entered without a context, for the report."""
+    """Returns whether the caller should report that the current block has no context.
+
+    The result is True only once for each such block.
+    """
     block = _current.get()
     if block is None or block.session is not None or block.is_reported:
         return False
@@ -313,13 +317,15 @@ def prepare_switch() -> Callable[[Session | None], None]:
     """
     current, block = current_session(), _current.get()
     outer = block.outer if isinstance(block, _Switch) else block
-    is_within = outer is block and not isinstance(block, _Borrowed)
-    if current is not None and is_within and not current.is_lasting:
+    is_in_plain_block = outer is block and not isinstance(block, _Borrowed)
+    if current is not None and is_in_plain_block and not current.is_lasting:
 
         def follow(session: Session | None) -> None:
             if session is not None and session is not current:
                 current.learn(session.context)
-                earlier = session.earlier  # with a patience, it is a cookie and not a batch
+                # Earlier requests without a `patience_s` come from a batch of messages, and are
+                # followed one by one. With a `patience_s`, they come from a cookie.
+                earlier = session.earlier
                 current.follow(
                     earlier.sessions if earlier and earlier.patience_s is None else [session]
                 )
@@ -440,7 +446,8 @@ class RequestScope:
         outer, inner = self._outer, self._session
         if not outer or not inner or outer.cluster_identity != inner.cluster_identity:
             return
-        if inner.min_revision > FIRST_REVISION:  # which says nothing about the outer request
+        # Every cluster has reached `FIRST_REVISION`, so it says nothing about the outer request.
+        if inner.min_revision > FIRST_REVISION:
             outer.fold(inner.min_revision)
 
     async def __aenter__(self) -> Self:

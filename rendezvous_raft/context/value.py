@@ -30,10 +30,11 @@ UNCONFIRMED = "more-registrations-in-flight-than-a-context-can-carry"
 LOST = "a-context-of-this-request-was-lost"
 """A branch that does not exist. It stands for the writes that a lost context may have named."""
 SUMMARY_SERVICE = "rendezvous-summary"
-"""What the services of summaries begin with. They have no data and no monitor."""
+"""The prefix of the service name of a *summary*, a branch that stands for other branches
+(`client/_summary.py`). Such a service has no data and no monitor."""
 
 FIRST_REVISION = 1
-"""Every cluster has reached it."""
+"""The revision that every cluster has reached."""
 REVISION_MAX = 2**63 - 1
 """Highest possible revision."""
 
@@ -41,7 +42,7 @@ CLUSTER_IDENTITY_PATTERN = "[0-9a-f]{16}"
 """The text form of the identity of a cluster."""
 
 HEADERS_MAX = 8
-"""Headers with a context in one message. With more, the context counts as unreadable."""
+"""The most context headers in one message. With more, the context counts as unreadable."""
 
 _FORMAT_VERSION = "1"
 _SAFE_CHARACTERS = "/:@"  # allowed in ids, and never quoted, like letters, digits and `_.-~`
@@ -256,7 +257,7 @@ def header_pairs(headers: Any) -> Any:
 
 
 def _context_texts(headers: Headers) -> list[object]:
-    """Returns the values of all context headers. Without any, returns the one in the baggage."""
+    """Returns the values of all context headers. Without any, returns the baggage's context."""
     member = ""
     texts: list[object] = []
     for name, value in header_pairs(headers):
@@ -272,7 +273,11 @@ def _context_texts(headers: Headers) -> list[object]:
 
 
 def _merged(found: list[RendezvousContext | None]) -> RendezvousContext | None:
-    """Returns a context with the writes of all. None: one is unreadable or of another request."""
+    """Returns one context with the writes of all given contexts.
+
+    Returns None if one of them is unreadable, if they belong to different requests or clusters, or
+    if the result would not fit into a header.
+    """
     contexts = [one for one in found if one is not None]
     requests = {one.request_id for one in contexts}
     clusters = {one.cluster_identity for one in contexts} - {""}
@@ -398,7 +403,7 @@ def is_placeholder(branch_id: str) -> bool:
 def foreign_branch(cluster_identity: str) -> str:
     """Returns the id of a branch that does not exist, so that waits for it never end.
 
-    It stands for writes that only another cluster knows. Its name says so.
+    The branch stands for writes that only another cluster knows, and its id names that cluster.
     """
     return f"written-in-cluster-{cluster_identity}"
 

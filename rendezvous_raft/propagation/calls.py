@@ -213,9 +213,8 @@ def learn(session: Session, headers: Headers, on_dropped: DropHook | None) -> No
     if answer is not None:
         session.learn(answer)
         # An answer without a revision or a branch makes later waits ask the leader.
-        if answer.request_id == session.request_id and not (
-            answer.min_revision or answer.unacknowledged
-        ):
+        has_revision_or_branch = answer.min_revision or answer.unacknowledged
+        if answer.request_id == session.request_id and not has_revision_or_branch:
             session.forget_revision()  # The callee knows of writes that no context names.
     elif is_damaged:
         # `note_loss` records that the request may have writes that its context does not name.
@@ -319,7 +318,10 @@ class IncomingCall:
         token that this call lacks. The inner call then needs a separate request.
         """
         session, known = self.session, set(_find_signatures(f"{self._cookies};{self._tokens}"))
-        if session is None or _read(inner.headers or (), None)[0] not in (None, self._sent):
+        if session is None:
+            return False
+        inner_context, _ = _read(inner.headers or (), None)
+        if inner_context not in (None, self._sent):
             return False
         if not known.issuperset(_find_signatures(f"{inner.cookies};{inner.tokens}")):
             return False

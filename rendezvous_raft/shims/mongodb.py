@@ -72,7 +72,8 @@ Change = Document | list[Document]
 Step = Callable[[Any], Any]
 """A request to a collection. Returns the answer, or an awaitable in asyncio."""
 Steps = Generator[Step, Any, Any]
-"""The requests of an update. Returns the last answer, None if the update was executed before."""
+"""A generator that yields the requests of an update. It returns the last answer, or None if an
+earlier attempt has executed the update."""
 MakeRoomAsync = Callable[[list[ListedBranch]], Awaitable[list[ListedBranch]]]
 _SELECTING = ("collation", "hint", "let", "session", "sort")
 """The options of an update that decide which document it changes."""
@@ -311,7 +312,8 @@ class Update:
         update = partial(_update, change=_mark(self.change, entry), method=self.method)
         answer: Any
         if self._names_one_document:
-            # Only here can a further condition not select another document or array element.
+            # The update can check for room in the list itself. With any other filter, that further
+            # condition could make it select another document or array element.
             with ignore(DuplicateKeyError):  # an upsert has met a full list
                 answer = yield partial(update, {**self.filter, **_HAS_ROOM}, self.options)
                 if self._has_written(answer):
@@ -352,7 +354,7 @@ class Inserts:
     method: str = "insert_many"
     """The method of the collection. `insert_one` for a single document."""
     is_written: bool = False
-    """Whether MongoDB has inserted at least one of them."""
+    """Whether MongoDB has inserted at least one of the documents."""
 
     def is_rejected(self, error: Exception) -> bool:
         """Tells whether MongoDB has definitely inserted nothing, if an error ended the steps."""

@@ -52,8 +52,9 @@ local marked = redis.pcall('SET', KEYS[2], ARGV[1], 'EX', ARGV[2])
 local id = redis.pcall('XADD', KEYS[3], 'MAXLEN', '~', {STREAM_ENTRIES_MAX}, '*', 'branch', ARGV[3])
 return (marked.err or id.err) and {{1, marked, id}} or {_DONE}
 """.encode()
-"""Does what a SET and `marker_commands` do. It fails only before its first write, and before Redis
-7 it always does. After that write, it returns `_DONE`, or the three results if one is an error."""
+"""Does what a SET and `marker_commands` do. The script can fail only before its first write, and it
+always fails there on servers older than Redis 7. After that write, the script returns `_DONE`, or
+the three results if one of them is an error."""
 _SCRIPT_VALUE_MAX = 16_384
 """The server copies the arguments of a script, so a longer value goes into a transaction."""
 _SCRIPT_PAUSE_S = 60.0
@@ -76,7 +77,7 @@ def is_rejected(error: Exception) -> bool:
     if isinstance(error, redis.DataError):  # redis-py cannot send one of the arguments
         return True
     functions = {frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)}
-    if "get_connection" in functions:  # redis-py takes one from the pool before it sends anything
+    if "get_connection" in functions:  # redis-py gets its connection before it sends anything
         return True
     is_refused = isinstance(error, ExecAbortError) or isinstance(cause, ExecAbortError)
     return is_refused and _is_first_attempt(error)
@@ -110,6 +111,7 @@ class _Writer:
             store.connection or getattr(store, "single_connection_client", False)
         )
         self._script_from_s = -math.inf if is_plain else math.inf
+        """The monotonic time from which `write` may send the script. Infinity means never."""
 
     async def write(
         self, key: str, value: object, branch_id: str | None, options: dict[str, Any]
@@ -193,7 +195,7 @@ class RedisShim:
         layout: With `compat-main` or `compat-words23`, monitors of the original Rendezvous also
             find the writes.
         prefix: What the keys of markers begin with. The monitors need the same value.
-        marker_ttl: Seconds for which a marker lasts. A replica that is later never shows it.
+        marker_ttl: Seconds for which a marker lasts. A replica that lags more never shows it.
 
     Example:
         ```python

@@ -60,8 +60,8 @@ from rendezvous_raft.shims.tracking import WriteTracker, suppress
 NOT_FOUND = "404"
 """Error code of a HEAD without an object."""
 CONFLICTS = {"ConditionalRequestConflict", "PreconditionFailed", "NoSuchKey", "NoSuchUpload"}
-"""Error codes of a conditional write if the object has changed. Perhaps by an earlier attempt of
-boto3, whose answer was lost."""
+"""The error codes of a conditional write whose object has changed. The change may come from boto3's
+own earlier attempt, whose answer was lost."""
 NEW = {"IfNoneMatch": "*"}
 """The condition that there is no object yet."""
 Source = bytes | BinaryIO | str
@@ -76,7 +76,7 @@ MARKER_OPTIONS = {
     *("ServerSideEncryption", "SSEKMSKeyId", "SSEKMSEncryptionContext", "BucketKeyEnabled"),
     *("ACL", "GrantFullControl", "GrantRead", "GrantReadACP", "GrantWriteACP", "ChecksumAlgorithm"),
 }
-"""The options of a write that a bucket may demand of the other two requests as well."""
+"""The options of a write that a bucket may also demand for the write of the marker object."""
 INSTEAD_OF_SSE_C = "Monitors cannot read the metadata without your key. Use SSE-KMS or SSE-S3."
 
 _log = logging.getLogger(__name__)
@@ -327,6 +327,7 @@ class MarkedPut:
         self._body = body
         self._send = send
         self._start = _position(body)
+        """Where the data begins. None: the file cannot be rewound for a second attempt."""
         self._options = dict(options)
         conditions = [name for name in ("IfMatch", "IfNoneMatch") if name in options]
         self._own_condition = {name: self._options.pop(name) for name in conditions}
@@ -336,7 +337,7 @@ class MarkedPut:
         self._attempt: _Attempt | None = None
         """The last attempt, unless S3 has shown that it was not executed."""
         self.answer: dict[str, Any] = {}
-        """What S3 has answered to the write of the object. If that was lost, what a HEAD has."""
+        """S3's answer to the write of the object. If that answer was lost, the fields of a HEAD."""
 
     @property
     def list_bytes_max(self) -> int:
@@ -360,12 +361,13 @@ class MarkedPut:
         # If the object lists the branch, an attempt was executed, but its answer was lost.
         while not any(one.branch_id == entry.branch_id for one in branches):
             self._attempt = None
-            if conflict is not None and (self._own_condition or self._start is None):
+            can_retry = not self._own_condition and self._start is not None
+            if conflict is not None and not can_retry:
                 raise conflict
             if self._is_instrumented:
                 pause_before(attempts)
                 if self._start is None or attempts == INSTRUMENTED_ATTEMPTS_MAX:
-                    condition = {}  # there is no other attempt
+                    condition = {}  # This is the last attempt, so it must not meet a conflict.
             elif attempts == ATTEMPTS_MAX:
                 raise WriteConflict(self._key)
             if self._layout.is_compat and condition is not NEW:
@@ -450,7 +452,7 @@ class MarkedPut:
             if self._start is not None and not isinstance(self._body, bytes | str):
                 self._body.seek(self._start)  # for the next attempt, also if the caller makes it
             code = error.response["Error"]["Code"] if isinstance(error, ClientError) else ""
-            if code == "NotImplemented" and is_optional:  # another server than that of AWS
+            if code == "NotImplemented" and is_optional:  # This server supports no conditions.
                 return self._put({}, branches)
             if isinstance(error, ClientError) and code in CONFLICTS:
                 return error

@@ -202,18 +202,22 @@ class _AnyTransaction:
         self._marked: list[Any] = []
         """The connections of SQLAlchemy that have a marker."""
         self.unmarked: list[Any] = []
-        """The others that have written. Each database has its own delay, so it needs a branch."""
+        """The connections of SQLAlchemy that have written, but have no marker yet. Each database
+        has its own replication delay, so each needs its own branch."""
         self.is_committing = False
         """Whether the COMMIT was sent. Any earlier error means that nothing was written."""
         self.is_committed = False
-        """Whether it took effect. Functions that the application runs after it may still fail."""
+        """Whether the COMMIT took effect. The application's hooks after a commit may still fail."""
         connection = unwrapped(connection)  # a proxy has the methods of both kinds of drivers
         modules = packages_of(connection)
         self._driver = next((driver for driver in self.drivers if driver in modules), "")
         self.is_django = self._driver == "django"
         # Engines and pools have neither method.
         is_connection = hasattr(connection, "rollback") or hasattr(connection, "is_in_transaction")
-        if not self._driver or not is_connection or hasattr(connection, self.foreign_method):
+        is_supported = (
+            self._driver and is_connection and not hasattr(connection, self.foreign_method)
+        )
+        if not is_supported:
             kind = f"{type(connection).__module__}.{type(connection).__qualname__}"
             raise TypeError(
                 f"{kind} is not supported here: SqlShim needs a connection of psycopg, psycopg2,"
@@ -236,7 +240,7 @@ class _AnyTransaction:
 
     @contextmanager
     def rolling_back(self) -> Generator[None]:
-        """Logs an error of the rollback, so that the application gets the one that caused it."""
+        """Only logs an error of the rollback, so that the application gets the original error."""
         if self.is_committing:
             self.is_committed = any(one.get_transaction() is None for one in self._marked)
         try:
@@ -257,7 +261,7 @@ class _AnyTransaction:
 
     @contextmanager
     def explain(self, branch_id: str) -> Generator[None]:
-        """Adds to an error what its reader can do."""
+        """Adds notes to an error that say what to do next."""
         try:
             yield
         except Exception as error:
@@ -288,13 +292,13 @@ class _AnyTransaction:
         """Returns whether the connection is not in a transaction yet.
 
         Raises:
-            ValueError: It is in one that the application has begun, and has to end.
+            ValueError: The connection is in a transaction that only the application may end.
         """
         connection = self._connection
         is_idle: bool
         match self._driver:
             case "psycopg" | "psycopg2":
-                is_idle = connection.info.transaction_status == 0
+                is_idle = connection.info.transaction_status == 0  # libpq's PQTRANS_IDLE
                 # commit() refuses to end a `with connection.transaction()`.
                 may_end = not (connection.autocommit or getattr(connection, "_num_transactions", 0))
             case "asyncpg":

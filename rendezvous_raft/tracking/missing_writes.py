@@ -107,7 +107,8 @@ class MissingWrites:
         first = next(iter(lacking), "of a request that the cluster no longer holds")
         server, has_time = self._checks.source.server, self._limits.left_s(required) > 0
         is_unchecked = set(lacking.values()) == {AbsenceReason.UNCHECKED}
-        if is_unchecked and (not required.has_node or (self._checks.failure and has_time)):
+        check_failed_in_time = self._checks.failure and has_time
+        if is_unchecked and (not required.has_node or check_failed_in_time):
             reason = Reason.UNAVAILABLE if required.error else Reason.CANNOT_KNOW
             cause = required.error or self._checks.failure
             return missing_evidence.unseen(server, first, cause, reason)

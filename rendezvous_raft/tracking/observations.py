@@ -110,7 +110,8 @@ def note(finding: Finding, service: str, place: str = "", cause: str = "") -> No
         _send()
     if counter is not None:
         counter.labels(finding.value).inc()
-    if finding not in {Finding.FRESH, Finding.UNCOVERED} and str(count).rstrip("0") == "1":
+    is_logged = finding not in {Finding.FRESH, Finding.UNCOVERED}
+    if is_logged and str(count).rstrip("0") == "1":  # The count is a power of ten.
         what = f"{'read' if is_read else 'write'} is {finding}"
         what = f"write would be {finding}" if finding is Finding.REFUSED else what
         detail = cause and f": {cause}"
