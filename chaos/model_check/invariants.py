@@ -2,6 +2,10 @@
 
 The invariants see terms, logs and disks. They know nothing of how a member decides to commit, so
 they judge a follower's own commit by the same standard as a leader's.
+
+A log is a sequence of pairs of a payload and a term, so `log[-1][1]` is the term of its last entry.
+`written` is a member's disk with all its writes, and `durable` is what a power loss would leave of
+it. `committed` is the longest log that any member has ever committed.
 """
 
 from __future__ import annotations
@@ -96,6 +100,7 @@ def check_step(before: View, after: View) -> None:
 
 def check_vote(name: str, durable: Disk, receiver: str, message: Mapping[str, Any]) -> None:
     """Checks that a power loss cannot undo a vote that leaves a member."""
+    # A request for votes implies a vote for its sender, and a reply is a vote for its receiver.
     candidate = {"vote": name, "vote_reply": receiver}.get(message["type"])
     is_stored = (durable.term, durable.voted_for) == (message["term"], candidate)
     if candidate is not None and durable.term <= message["term"] and not is_stored:
@@ -113,6 +118,7 @@ def check_read(name: str, *, read_index: int, committed_index: int) -> None:
 
 
 def _extend_committed(committed: Log, view: View, log: Log, index: int) -> Log:
+    """Checks a member's log up to `index` against `committed`, and returns the longer one."""
     if index > len(log):
         raise Violation(STATE_MACHINE_SAFETY, f"{view.name} lacks its committed entry {index}")
     for at, (own, agreed) in enumerate(zip(log[:index], committed, strict=False), 1):
@@ -146,6 +152,7 @@ def _could_win(candidate: View, views: Mapping[str, View]) -> bool:
 
 
 def _is_admitted(view: View, membership: Membership) -> bool:
+    """Returns whether a membership lists the member with its present data directory."""
     member = membership.find(view.name)
     return member is not None and member.incarnation == view.durable.birth.incarnation
 
@@ -157,6 +164,7 @@ def _log_end(view: View) -> tuple[int, int]:
 def _check_election(leader: View, views: Mapping[str, View]) -> None:
     """Checks a leader's votes. A voter in a later term or a new directory may have given one."""
     disk = leader.written
+    # The election took place under the membership in the entries of earlier terms.
     membership = disk.membership(sum(term < leader.term for _, term in disk.log))
 
     def may_have_voted(voter: View) -> bool:

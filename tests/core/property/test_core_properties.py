@@ -1,4 +1,10 @@
-"""Laws of the state machine that hold for every history."""
+"""Laws of the state machine that hold for every history.
+
+A *history* is a list of commands that Hypothesis draws (`history_strategies.py`). Each command is
+also a *line* of text, so `History(*history.lines, line)[-1]` is the command that `line` means after
+that history. A *crowd* is a history of one request with many branches. A *place* is a branch in one
+region. Equal digests mean equal states.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Whose a branch is, for any history of a group: one member's, and moved only when it must (U5)."""
+"""Each branch has one owner in a group of monitors, and changes its owner only if it must (U5).
+
+Hypothesis draws a `History` of commands, and further joins and leaves of members as lines of text.
+A branch may move only to a member that has just joined, or away from one that has just left.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,15 @@
-"""Judges a world after every step, when nothing is left to be done that takes no time."""
+"""Judges a world after every step, when nothing is left to be done that takes no time.
+
+A step is one line of an example (see DESIGN.md). After it, `Judge.look` compares the three nodes
+with the model. `answers.py` judges the calls that have ended and `streams.py` the subscriptions.
+This module judges the state of each node, and the calls that are still in progress.
+
+`check(promise, holds, details)` fails with the details unless the promise holds. A `Life` is one
+run of a node, and `chronicle.history[revision]` is the model at that revision. A node is
+*confirmable* while it can confirm a read with the leader. A *lease* is a replicated record that
+makes a blocked wait known to other waits. Codes such as (R5.1) name the rules in
+docs/semantics-rules.txt.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +36,7 @@ LEASE_ENDS = "a lease ends with its wait"
 
 
 class Judge:
-    """Remembers what it has judged already."""
+    """Checks a world step by step, and remembers what it has judged already."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -148,6 +159,7 @@ class Judge:
             is_patient = world.now_s < call.begun_s + wait.patience_s
             is_known = request in model.requests
             blocking = self._blocking(call, model) if is_known else []
+            # A close that this node has received releases a wait before its commit (R6).
             still_open = [
                 name
                 for name in blocking
@@ -160,6 +172,7 @@ class Judge:
             )
             was_scope_used = is_known and model.knows(request, scope)
             awaits_first_use = is_patient and request not in model.expired and not was_scope_used
+            # A wait may sleep for a required branch, for an open one, or for a registration.
             has_reason = lacks_required_branch or still_open or awaits_first_use
             check(
                 "no wake-up is lost",
@@ -202,6 +215,8 @@ class Judge:
         freshness = call.operation.freshness
         if call.fresh_s is not None:
             return True
+        # The wait needs a read index. If its node could not get one when the wait began, the node
+        # has time to repeat its request.
         if not freshness.consistency and call.fresh_index is None:
             since_s = world.confirmable_s[call.name]
             if since_s is None:
@@ -214,6 +229,7 @@ class Judge:
         return is_applied and call.life.revision >= freshness.revision
 
     def _judge_writes(self, life: Life) -> None:
+        """No proposal of a write may be unanswered on a healthy node whose log commits."""
         world, log = self._world, self._world.log
         engine = life.engine
         is_held_up = log.holding or engine.lagging or engine.has_installed
@@ -252,8 +268,10 @@ class Judge:
         ]
         early = node._waits._early
         assert early is not None
+        # A patient write may wait for a registration. Until it proposes, it counts as a wait.
         patient = [call for call in writes if getattr(call.operation, "patience_s", 0.0)]
         awaiting = [call for call in patient if not call.in_flight]
+        # Each entry compares a count inside the node with the calls that the test has begun.
         found = {
             "waits": node._admission.waits == len(waits) + len(awaiting),
             "parked waits": sum(call.fresh_s is not None for call in waits)
@@ -289,6 +307,7 @@ class Judge:
                 for call in world.in_progress(Wait, life)
             ):
                 continue
+            # No wait needs this lease any more. Its node has two pulses to end it, once it can.
             can_end_it = (
                 life.alive
                 and world.confirmable_s[lease.node] is not None
@@ -309,6 +328,7 @@ class Judge:
             )
         for lease_id, wait in waits.items():
             if wait.ended_step == world.step and not wait.in_progress and lease_id not in leases:
+                # This only counts that the wait has ended without leaving a lease.
                 check(LEASE_ENDS, holds=True)
 
     def _judge_expiry(self) -> None:
@@ -316,6 +336,7 @@ class Judge:
         world, leader = self._world, self._world.log.leader
         if leader is None or world.log.holding or world.confirmable_s[leader] is None:
             return
+        # Only a leader that has worked undisturbed for two pulses must have dropped them.
         undisturbed_since_s = max(world.leading_s, world.confirmable_s[leader] or 0.0, world.held_s)
         life = world.lives[leader]
         if not life.alive or life.engine.lagging or undisturbed_since_s > world.now_s - 2 * PULSE_S:

@@ -1,4 +1,10 @@
-"""Three nodes in one process and in virtual time, the calls to them, and the model beside them."""
+"""Three nodes in one process and in virtual time, the calls to them, and the model beside them.
+
+`script.py` changes a `World` line by line, and `judge.py` checks it after each line. A `Life` is
+one run of a node, and a `Call` is one call of a client (`nodes.py`). The `chronicle` keeps the
+model at every revision. It needs to know which call has caused each command, so `_proposed` traces
+every proposal back to its call.
+"""
 
 from __future__ import annotations
 
@@ -171,6 +177,7 @@ class World:
             if self._has_just_ended(call):
                 continue
             is_here = call.name == leader
+            # The leader knows its own waits at once. Another node has two pulses to report one.
             since_s = max(self.leading_s, call.fresh_s or 0.0, self.confirmable_s[call.name] or 0.0)
             was_reported = (
                 self.confirmable_s[call.name] is not None and since_s <= self.now_s - 2 * PULSE_S

@@ -1,4 +1,8 @@
-"""Real nodes and the real `ShardAdmin` in virtual time. Each cluster has one member."""
+"""Real nodes and the real `ShardAdmin` in virtual time. Each cluster has one member.
+
+A `World` has the home shard and the shards that a test adds. Each is a `Cluster`, whose methods
+call the node's servicer directly, without a network.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +38,7 @@ class Cluster(VirtualCluster):
         self.admin_rpcs = shard_service.rpcs(lambda: self.node, 30)
 
     def served(self, **fields):
+        """Returns a stand-in for the details of a call that a servicer gets beside the request."""
         deadline_s = self.clock.monotonic_s() + 30
         return SimpleNamespace(
             deadline_s=deadline_s,
@@ -125,6 +130,8 @@ class Link:
 
 
 class World:
+    """The clusters of one test, by the names of their shards, on one clock that can jump."""
+
     def __init__(self):
         self.clock = JumpingClock()
         self.clusters = {}

@@ -1,4 +1,14 @@
-"""A shard's life under random calls, with stale maps and a crash at every step."""
+"""A shard's life under random calls, with stale maps and a crash at every step.
+
+A run adds the shard `s2` beside the home shard, registers and closes random branches, and retires
+`s2`, which hands its requests over to the home shard. A *step* is one call of the `ShardAdmin` that
+adds or retires the shard. At one chosen step all clusters restart and the admin crashes, and the
+test repeats the admin's command.
+
+The test keeps its own record of each request (`Written`). After every write, exactly one cluster
+must answer a wait for that request, and the answer must agree with the record. While `s2` retires,
+both clusters may refuse.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +29,7 @@ from rendezvous_raft.protocol.shard_map import HOME, ShardMap, shard_of
 pytestmark = pytest.mark.slow
 
 REGIONS = ("eu", "us")
+# The number of test cases that share the steps: each crashes at every fourth one.
 LANES = 4
 
 
@@ -30,12 +41,17 @@ class Crash(BaseException):
 class Written:
     """What the writers of a request were told."""
 
+    # The latest answer. A wait passes on its revision and its cluster's identity.
     seen: object
+    # The pairs of a branch id and a region that are not closed.
     open: set = field(default_factory=set)
+    # Whether the request was open on a shard that ran out of memory.
     may_be_lost: bool = False
 
 
 class Life:
+    """One run, which crashes at step number `crash_at`. `live` tells its story."""
+
     def __init__(self, world, chance, crash_at):
         self.world, self.chance, self.crash_at = world, chance, crash_at
         self.steps = 0
@@ -54,6 +70,7 @@ class Life:
             await self.call()
 
     async def finish(self, step):
+        """Runs a command of the admin. After a crash, makes some calls and runs it again."""
         with suppress(Crash):
             await step(self.world.admin)
             return
@@ -80,6 +97,7 @@ class Life:
         if self.requests and chance.random() < 0.7:
             request_id = chance.choice(list(self.requests))
         else:
+            # A client may have an old map, and so choose a shard that is no longer active.
             active = chance.choice([one for one in self.maps if len(one.active) > 1] or [None])
             request_id = world.new_request(active.active[-1].name if active else HOME)
             request_id = request_id if chance.random() < 0.8 else world.new_request(HOME)
@@ -103,6 +121,7 @@ class Life:
             await self.check([request_id])
 
     async def check(self, request_ids):
+        """Waits for each request on every shard, and compares the answers with the record."""
         for request_id, region in itertools.product(list(request_ids), REGIONS):
             written = self.requests[request_id]
             verdicts = [
@@ -122,6 +141,7 @@ class Life:
         world, chance = self.world, self.chance
         shard = await world.start("s2")
         await self.finish(lambda admin: admin.add("s2", shard.address))
+        # In half of the runs, the shard runs out of memory in one of the three periods.
         evicts_in = chance.randrange(6)
         for period in range(3):
             for _ in range(8):
@@ -151,6 +171,7 @@ async def test_every_answer_is_right_whichever_step_crashes(lane, seed, monkeypa
         async with World() as world:
             life = Life(world, random.Random(seed + crash_at), crash_at)
             await life.live()
+        # A run that ends before its crash shows that this lane has tried all its steps.
         if life.steps < crash_at:
             break
     assert crash_at > 25

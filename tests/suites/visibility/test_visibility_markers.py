@@ -106,7 +106,11 @@ class Step:
 
 
 class Markers(RuleBasedStateMachine):
-    """Each rule is one event in the deployment. The rules that read also judge the result."""
+    """Each rule is one event in the deployment. The rules that read also judge the result.
+
+    In the arguments of the rules, `host` is the index of a process, and `shard` is that of a shard
+    of the datastore. `pick` counts back from the latest step, message or transaction.
+    """
 
     deployments = (STANDALONE, STANDALONE, MIXED, CLUSTER)
 
@@ -290,6 +294,7 @@ class Markers(RuleBasedStateMachine):
         if arrival:
             arrival.cancel()
         lacking = [one for one in needed if one not in server.data and one.state != "rolled back"]
+        # A read counts under its result, and also as "guarded" if it needed a write.
         JUDGED.update([result.partition("(")[0]] + ["guarded"] * bool(needed))
         # The context may have been full, which excuses a lost write.
         if step.past.is_vague and len(self.world.transactions) > CONTEXT_BRANCHES_MAX:
@@ -361,9 +366,12 @@ class Markers(RuleBasedStateMachine):
                 needed, () if on_primary else in_transit
             )
             return {"read"} if is_due else set()
-        # A node also knows the writes of services that ran in parallel.
+        # With a cluster, the read also waits for the writes of services that ran in parallel.
+        # `is_helped`: the cluster has every registration, so it can name the needed writes.
         is_helped = self.is_cluster_sure and not world.queued
+        # `is_named`: the context names the needed writes, so the read can do without the cluster.
         is_named = not step.past.is_vague
+        # `is_small`: the run has no more writes than one context can name.
         is_small = len(world.transactions) <= CONTEXT_BRANCHES_MAX
         is_due = are_visible(world.transactions, in_transit) and (
             (is_helped and is_small) or (is_named and world.is_down)
