@@ -1,4 +1,9 @@
-"""The commands of a shard's life, and the parts in which it hands its state over."""
+"""The commands of a shard's life, and the parts in which it hands its state over.
+
+A shard that retires is sealed, and then exports its state as numbered *parts* of JSON rows. The
+home shard adopts each part with a command. Here `home` has the identity 1, and `shard` is "s2" with
+the identity 18.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +30,8 @@ BRANCH = [["b", "post", "", "", ""], "regional", ["eu", "us"], True, "", 1000, [
 
 
 class Cluster(Log):
+    """The state machine of one shard."""
+
     def __init__(self, identity):
         super().__init__()
         self.state = self.machine.state
@@ -32,11 +39,13 @@ class Cluster(Log):
         self.refusal(commands.BeginPast, f"{identity:x}", 9, 7, 0)
 
     def refusal(self, kind, *fields):
+        """Applies a command. Returns why it was rejected, or "" if it was not."""
         self.commands.append(command := kind(self.command_id(), *fields))
         self.applied = self.machine.apply(command)
         return getattr(self.applied.result, "detail", "")
 
     def put(self, name, state, identity):
+        """Puts a shard into the map, and returns the refusal."""
         version = self.state.sharding.map.version if self.state.sharding else 0
         return self.refusal(PutShard, version, Shard(name, ShardState[state], identity, ()), 0)
 
@@ -62,11 +71,13 @@ def shard(home):
 
 
 def sealed(shard, part_bytes=1):
+    """Seals the shard, and returns its parts."""
     assert not shard.refusal(SealShard, "s2")
     return list(hand_over.parts(shard.state, part_bytes))
 
 
 def part(*rows, name="s2", identity=18, number=0):
+    """Returns a part with these rows, as a shard would send it."""
     return json.dumps([name, identity, number, rows]).encode()
 
 

@@ -1,4 +1,8 @@
-"""Lists of requests: every filter and order gives the right pages, at the cost of their length."""
+"""Lists of requests: every filter and order gives the right pages, at the cost of their length.
+
+The first test changes a state at random, and compares the pages of `list_requests` with a plain
+scan of all requests. The second counts function calls, to show that a page does not scan.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,7 @@ STATUSES = (None, Status.OPEN, Status.CLOSED)
 
 
 def listed(state, wanted, page_size):
+    """Returns the ids on all pages of a list."""
     found, position = [], 0
     while position is not None:
         page, position = queries.list_requests(
@@ -34,6 +39,7 @@ def test_pages_have_what_a_scan_finds_while_requests_settle_reopen_and_expire(
     monkeypatch, seed, blocks_max
 ):
     # semantics: Q1.1
+    # Tiny limits make a small state span many blocks.
     for module in (sequences, queries):
         monkeypatch.setattr(module, "BLOCK_LEN", 4)
     monkeypatch.setattr(queries, "LISTED_BLOCKS_MAX", blocks_max)
@@ -66,6 +72,7 @@ def test_pages_have_what_a_scan_finds_while_requests_settle_reopen_and_expire(
 def crowd():
     """Open mails and settled posts, and one request of each other kind in the middle."""
     machine = StateMachine()
+    # By the number of the request: its service, and whether its branch is closed.
     rare = {5_000: ("mails", True), 5_001: ("posts", False), 5_002: ("rare", True)}
     for number in range(10_000):
         service, settles = rare.get(number) or (("posts", True) if number % 2 else ("mails", False))

@@ -1,4 +1,8 @@
-"""Several nodes over scripted engines that commit the same commands, and members of a group."""
+"""Several nodes over scripted engines that commit the same commands, and members of a group.
+
+The monitors of a *group* share the open branches of a service, so that each branch has one owner. A
+`Cluster` connects several `NodeBench`es, and a `Monitor` subscribes to the group on one of them.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +29,10 @@ class Monitor:
         self.told: list[str] = []
         self.synced = False
         self.subscriber_id = SubscriberId("")
-        """Of its stream."""
+        """The id that the node has given its subscription."""
 
     def remembered(self) -> set[str]:
-        """What its node remembers to have given it."""
+        """Returns the ids of the branches that its node remembers having sent to it."""
         watching = self.bench.node._subscriptions._by_service[GROUP.service][GROUP.region]
         (subscriber,) = [
             one
@@ -41,7 +45,7 @@ class Monitor:
         return {*found}
 
     async def read(self) -> None:
-        """Takes what there is."""
+        """Reads all events that have arrived, and updates `watched`."""
         events = await self.reader.read_nowait()
         if not self.subscriber_id and self.bench.node._groups._memberships:
             self.subscriber_id = [*self.bench.node._groups._memberships][-1]
@@ -58,7 +62,7 @@ class Monitor:
 async def joined(
     bench: NodeBench, count: int = 1, subscribed: SubscriptionKey = GROUP
 ) -> list[Monitor]:
-    """Monitors that subscribe one after the other and read their list."""
+    """Returns new monitors, which have subscribed in turn and read their first events."""
     monitors = [Monitor(bench, subscribed) for _ in range(count)]
     for monitor in monitors:
         await monitor.read()
@@ -66,7 +70,7 @@ async def joined(
 
 
 async def read_all(monitors: list[Monitor]) -> set[str]:
-    """Everybody reads; what they watch together."""
+    """Lets every monitor read, and returns the branches that any of them watches."""
     for monitor in monitors:
         await monitor.read()
     return set().union(*(monitor.watched for monitor in monitors))
@@ -94,7 +98,7 @@ class Cluster:
         return self
 
     def everywhere(self, *commands: Command) -> None:
-        """Commands of nobody in particular."""
+        """Commits commands on every node, as if a node outside the test had proposed them."""
         for bench in self.benches:
             bench.elsewhere(*commands)
 
@@ -121,12 +125,12 @@ class Cluster:
         return list((bench or self.benches[0]).engine.machine.state.group_members)
 
     def check(self) -> None:
-        """All replicas are one, but for those that lag."""
+        """Asserts that all living nodes have the same state."""
         states = [bench.engine.machine.state for bench in self.benches]
         assert len({snapshot.digest(state) for state in states}) == 1
 
     def shares(self, group: GroupKey = ("post", "eu", "g")) -> dict[SubscriberId, set[str]]:
-        """What is open, by the member that it belongs to."""
+        """Returns the ids of the open branches that each member of a group owns."""
         state = self.benches[0].engine.machine.state
         shares: dict[SubscriberId, set[str]] = {name: set() for name in state.groups.get(group, ())}
         for branch in queries.branches_for_subscriber(state, group[0], group[1])[0]:

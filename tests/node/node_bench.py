@@ -1,4 +1,13 @@
-"""A node over a scripted replicator, with calls in few words and a book of what was observed."""
+"""A node over a scripted replicator, with calls in few words and a book of what was observed.
+
+Most tests in this directory get a `NodeBench` as the fixture `bench`. It has a real node in virtual
+time, with a `FakeReplicator` in place of Raft.
+
+The test arranges the state with `opened` and `elsewhere`, which commit commands as if another node
+had proposed them. It calls the node with `register`, `close_all` and `wait`, whose request is "r1"
+by default. `bench.engine` lets it hold up commits, and `bench.book` lists what the node has
+reported to its observer.
+"""
 
 from __future__ import annotations
 
@@ -146,7 +155,7 @@ class Book(SilentObserver):
 
 
 class NodeBench:
-    """One node, not opened: the pulse runs only where a test opens it."""
+    """One node and its engine. Periodic work runs only if the test calls `node.open()`."""
 
     def __init__(
         self,
@@ -212,7 +221,7 @@ class NodeBench:
         return CloseBranches(self.ids.command_id(), closes, self.clock.wall_ms())
 
     def opened(self, *branches: NewBranch, request_id: str = "r1") -> None:
-        """Branches that are there from the begin."""
+        """Registers branches as if through another node. Without any, registers the request."""
         self.elsewhere(self.registering(*branches, request_id=request_id))
 
     def remembering(self, *names: tuple[str, str]) -> None:
@@ -233,7 +242,7 @@ class NodeBench:
         return revision
 
     async def close_all(self, *closes: Close, await_s: float = 0.0) -> list[str]:
-        """The outcomes, in words."""
+        """Closes branches, and returns the outcome of each as a word, such as "closed"."""
         result, _ = await self.node.close_branches(
             BranchClosing(closes, await_s), deadline_s=self.deadline_s
         )
@@ -279,7 +288,7 @@ class NodeBench:
         return task
 
     def nothing_is_left(self) -> None:
-        """G7: no waiter, no place taken."""
+        """Asserts that the node keeps nothing of the calls that have ended (G7)."""
         assert self.node.statistics().waits_in_progress == 0
         assert len(self.node._waits) == 0
         waits = self.node._waits

@@ -1,4 +1,11 @@
-"""What a node concludes about requests and branches that it does not hold."""
+"""What a node concludes about requests and branches that it does not hold.
+
+A request may be absent because it has *settled* and expired, with all branches closed. Or the node
+has a *doubt*: the request may have had an open branch that this cluster has dropped or never had.
+`state.past` records when the cluster began, and the ages of the ids that it has forgotten.
+
+An id from the SDK contains a time, and a *chosen* id does not. `bench` is a `NodeBench`.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +31,13 @@ from rendezvous_raft.protocol.limits import as_digits
 from rendezvous_raft.types import Consistency
 
 BEGUN_MS = 1_800_000_000_000
+# Two ids: one from the millisecond in which the cluster began, and one from the next.
 OLD, NEW = (as_digits(BEGUN_MS + later) + "0" * 16 for later in (0, 1))
 
 
 @pytest.fixture
 async def state(bench):
+    """Returns a state at revision 2 with the request "r1". It has forgotten ids as old as `OLD`."""
     bench.elsewhere(ActivateVersion(b"1", EVIDENCE_VERSION), bench.registering())
     state = bench.engine.machine.state
     state.past = Past("1", BEGUN_MS, forgotten=IdRange(BEGUN_MS, BEGUN_MS, has_chosen=True))
@@ -49,6 +58,10 @@ async def state(bench):
 async def test_the_revision_of_a_caller_says_what_it_has_written(
     state, request_id, revision, doubt, has_settled
 ):
+    """Revision 0 means no write, 1 an unacknowledged write, and 2 an acknowledged one.
+
+    The state has not reached revision 3, so that revision says nothing.
+    """
     caller = absence.Caller.of(session(revision), state)
     assert absence.doubt_of_caller(state, request_id, caller, ()) == doubt
     assert absence.has_settled(state, request_id, caller) == has_settled
@@ -67,6 +80,7 @@ async def test_only_an_old_branch_may_be_in_another_cluster(state, ulid, age_ms,
 
 async def test_look_ups_are_bounded_and_repeated_after_two_seconds(bench, state, monkeypatch):
     async def asked(wanted):
+        """Asks for one branch per letter. Returns the letters in each resulting command."""
         before = len(bench.engine.proposed_of(LookUpBranches))
         for branch_id in wanted:
             asker.want("r1", branch_id, scope("post"))
@@ -97,6 +111,10 @@ async def test_look_ups_are_bounded_and_repeated_after_two_seconds(bench, state,
     ],
 )
 async def test_the_fuller_the_state_the_sooner_open_requests_leave(bench, state, idle, share, left):
+    """Of 20 open requests, `left` remain if the state fills `share` of its limit.
+
+    The requests have been idle for as long as the limit named `idle` says.
+    """
     for n in range(20):
         bench.opened(branch(f"b{n}", "eu"), request_id=f"r{n}")
     state.time_ms += getattr(bench.limits, idle)

@@ -1,4 +1,10 @@
-"""Everything that can happen to a group on three nodes, in any order (semantics U5)."""
+"""Everything that can happen to a group on three nodes, in any order (semantics U5).
+
+The monitors of a *group* share the open branches of a service, and each branch has one of them as
+its owner. A `Story` takes random steps: monitors join and leave, branches open and close, and
+followers fall behind. After every 25 steps all nodes catch up. Then the monitors together must
+watch exactly the open branches, and each must watch at least its own share.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +36,7 @@ class Story:
         bench: NodeBench = chance.choice(cluster.benches)
         if kind == "join" and len(self.monitors) < 6:
             self.monitors += await joined(bench)
+        # Nine times out of ten, the last monitor stays.
         elif kind == "leave" and len(self.monitors) > (chance.random() < 0.9):
             await self.monitors.pop(chance.randrange(len(self.monitors))).reader.close()
         elif kind == "open":
@@ -57,6 +64,7 @@ class Story:
             await read_all(self.monitors)
 
     async def heal(self) -> None:
+        """Lets all nodes commit and catch up, and lets every monitor read its events."""
         for bench in self.cluster.benches:
             bench.engine.lagging = bench.engine.holding = False
             bench.engine.commit()
@@ -69,7 +77,7 @@ class Story:
 async def test_nothing_open_is_without_a_watcher(
     cluster: Cluster, seed: int, walk: int, checks_coverage: bool
 ) -> None:
-    """Whatever happens: once it is over, all that is open is watched, by its owner at least."""
+    """Once the nodes have caught up, at least its owner watches each open branch."""
     # semantics: U2, U4, U5, U5.1
     story = Story(cluster, random.Random(f"{seed} {walk}"))
     checked = 0

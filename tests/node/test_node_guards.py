@@ -1,4 +1,13 @@
-"""A caller closes, and releases early, only what its guard allows. The guard is a stand-in."""
+"""A caller closes, and releases early, only what its guard allows. The guard is a stand-in.
+
+A *guard* comes with a close, and says which branches the caller may close. Here the caller is the
+monitor of the service `post` in the region `eu`. Most branches have the name of their service as
+their id, so the caller may close "post" and may not close "mail".
+
+`bench` is a `NodeBench`. While its engine is `lagging`, the node does not apply what others commit.
+While it is `holding`, the node's own proposals are not committed. A close *releases early* if it
+ends a wait before its commit.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +32,8 @@ REFUSED = "region_not_of_branch"
 
 
 class MonitorOfPosts:
+    """A guard that allows only the closes of the service `post` in `eu`."""
+
     def allows(self, close, branch):
         return close.region == "eu" and branch and branch.service == "post"
 
@@ -34,6 +45,10 @@ class MonitorOfPosts:
 
 
 async def guarded(bench, *branch_ids, region="eu", await_s=0, note=id):
+    """Closes branches under the guard. Returns the outcome of each, and the revision.
+
+    The close waits up to `await_s` for a registration. `note` is called with the guard.
+    """
     closing = BranchClosing(
         tuple(close(one, region) for one in branch_ids), await_s, guard=MonitorOfPosts()
     )
@@ -61,6 +76,7 @@ async def test_the_outcomes_do_not_depend_on_the_lag_of_the_node(bench, lags, ou
     bench.engine.catch_up()
     assert (await call)[0] == list(outcomes.values())
     assert bench.node.branch("mail").open_mask
+    # The node proposes one barrier if it lags, or if the call names only an unknown branch.
     assert len(bench.engine.proposed_of(Barrier)) == (lags or list(outcomes) == ["none"])
 
 
@@ -93,6 +109,7 @@ async def test_only_an_allowed_close_releases_a_wait_early(bench, is_registered,
 @pytest.mark.parametrize(("missing", "name"), [(0, "shop"), (1, "")])
 @pytest.mark.parametrize("is_activated", [False, True])
 async def test_callers_are_named_once_all_members_can_read_that(bench, missing, name, is_activated):
+    """The members are `missing` versions short of the commands that store a caller's name."""
     version, status = WRITERS_VERSION - missing, bench.engine.status()
     bench.engine.status = lambda: replace(status, command_version=1 if is_activated else version)
     bench.engine.machine.state.version = version if is_activated else 1
@@ -141,6 +158,11 @@ async def test_a_failure_is_definite_only_while_nothing_was_closed(bench, branch
 async def test_the_id_of_a_branch_speaks_for_it_only_until_it_is_registered(
     bench, is_kept, is_registered, branch_id, service, before, after
 ):
+    """`before` and `after` say whether a wait is released before and after the registration.
+
+    In the second row, the id suggests the service `post`, but the branch belongs to `mail`.
+    """
+
     # semantics: R6.4, R6.5
     async def is_released():
         return not (await bench.wait(asked, required=(branch_id,), timeout_s=0)).open_branches

@@ -1,4 +1,9 @@
-"""Visibility lag and blocked waits, as the console gets them."""
+"""Visibility lag and blocked waits, as the console gets them.
+
+A *place* is a service in one region. Its *lag* is the age of its oldest open branch that a monitor
+watches, or None if the bounded search has not reached that branch yet. A *holder* is an open branch
+that blocks a wait. `bench` is a `NodeBench`.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +21,7 @@ from rendezvous_raft.types import Status
 
 
 def lags(bench: NodeBench) -> dict:
+    """Returns for each place its lag, and the request of its oldest open branch."""
     places = bench.node.overview.services().places
     return {(p.service, p.region): (p.lag_s, p.request_id) for p in places}
 

@@ -1,4 +1,11 @@
-"""How long calls wait, in virtual time, and what a wait finds out when it cannot be evaluated."""
+"""How long calls wait, in virtual time, and what a wait finds out when it cannot be evaluated.
+
+`bench` is a `NodeBench`, and `timed` returns the result of a call with the virtual seconds that it
+took. To *evaluate* a wait is to find out which branches block it. A node gives evaluations a
+quarter of its time, so a costly one makes it pause for three times as long. The tests make an
+evaluation costly with `spend`. A *glance* is a cheap check that can only show that a wait is
+blocked. A *small* wait concerns at most eight branches.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +47,7 @@ async def test_a_call_waits_for_a_branch_until_its_deadline(bench, arrival, meth
 
 @pytest.mark.parametrize(("crowd", "extra_s"), [(-1, 0), (5, 0.005), (20_000, 10)])
 async def test_a_crowd_of_waits_gets_longer_to_catch_up(bench, monkeypatch, crowd, extra_s):
+    """Lowers the threshold, so that the one wait of the test exceeds it by `crowd`."""
     monkeypatch.setattr(parked_waits, "CROWD_WAITS_MIN", 1 - crowd)
     _, took_s = await timed(failure_of(bench.wait(timeout_s=1, freshness=session(9))))
     assert took_s == 1 + extra_s

@@ -1,4 +1,11 @@
-"""Which requests a node answers for, as its cluster becomes a shard, is sealed and is adopted."""
+"""Which requests a node answers for, as its cluster becomes a shard, is sealed and is adopted.
+
+The id of a request names its shard. A shard that retires is *sealed*, so that it refuses all calls.
+It hands its state over in *parts* to the home shard, which *adopts* its requests. A shard that is
+*given up* has no adopter (0).
+
+`bench` is a `NodeBench`, whose cluster has the identity `IDENTITY`.
+"""
 
 from __future__ import annotations
 
@@ -109,6 +116,10 @@ async def test_a_hand_over_continues_at_any_part_and_seals_once(bench, monkeypat
 async def test_the_first_command_for_shards_activates_their_version(
     bench, active, known, activations
 ):
+    """`active` is the version in force, and `known` the one that the members know.
+
+    Both are relative to the first version with shards. `activations` is None if the call must fail.
+    """
     bench.engine.machine.state.version = SHARDS_VERSION + active
     bench.engine.command_version = SHARDS_VERSION + known
     error = await failure_of(bench.node.shards.set_note("new", "", deadline_s=bench.deadline_s))
@@ -157,6 +168,7 @@ async def test_only_the_adopter_answers_under_the_identity_of_a_shard(bench, ado
 async def test_no_read_waits_for_a_revision_of_a_shard_that_was_given_up(
     bench, adopter, identity, ahead, error
 ):
+    """The caller names the cluster `identity`, and a revision that is `ahead` of the state."""
     bench.opened(request_id=IN_S2)
     state = bench.engine.machine.state
     state.sharding = Sharding(retired={"s2": Retired(OTHER, adopter)})

@@ -16,11 +16,14 @@ from rendezvous_raft.server.api.rpcs import Call
 
 
 class Callers(Stream):
+    """Makes unary calls to a node that admits four proposals at a time."""
+
     def __init__(self):
         super().__init__(BATCHES_VERSION, proposals_in_flight_max=4)
         self.service, self.calls = MetadataService(self.node), []
 
     def register(self, number, *, request_id="", timeout_s=10, caller=""):
+        """Begins to register the branch `b<number>`, by default in the request `r<number>`."""
         branch = {"branch_id": f"b{number}", "service": "post"}
         request = pb.RegisterBranchRequest(request_id=request_id or f"r{number}", branch=branch)
         deadline_s = self.node.clock.monotonic_s() + timeout_s
@@ -28,6 +31,7 @@ class Callers(Stream):
         self.calls.append(asyncio.create_task(self.service.register_branch(request, call)))
 
     async def outcomes(self):
+        """Commits all proposals. Returns for each call its branch id, or the name of its error."""
         await self.commit()
         ends = await asyncio.gather(*self.calls, return_exceptions=True)
         assert self.node.statistics().proposals_in_flight == 0
@@ -46,6 +50,7 @@ async def callers():
 
 async def test_a_rejection_or_a_refusal_fails_only_its_own_call(callers):
     callers.register(0)
+    # The second call reuses a branch id in another request, and the fifth exceeds the limit.
     callers.register(0, request_id="another")
     for number in range(1, 4):
         callers.register(number)

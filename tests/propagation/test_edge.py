@@ -1,4 +1,9 @@
-"""Which contexts the edge accepts, and how much it adds to a response. Nothing uses a socket."""
+"""Which contexts the edge accepts, and how much it adds to a response. Nothing uses a socket.
+
+The *edge* is the service that gets requests from outside. It may refuse a caller's context, and it
+returns a request's writes in a signed cookie, or in a token for callers without cookies. Those
+headers must fit beside the application's own, which take `own_bytes` in these tests.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +41,7 @@ SENT = f"1;r=sent;m=!shop-{'0' * 26}"
     ],
 )
 async def test_a_refused_context_gives_way_to_a_new_request(callers, peer, headers, is_accepted):
+    """`callers` is the setting `contexts_from`, and `peer` is the address of the connection."""
     seen, headers = [], {"rendezvous-context": SENT} | headers
     policy = IncomingPolicy(start_requests=True, contexts_from=callers)
 
@@ -88,6 +94,7 @@ def test_the_added_headers_fit_beside_those_of_the_application(carrier):
             JAR.receive(header, next_page := Session.private("next"))
             assert next_page.earlier.sessions[0].request_id == request_id
         assert next_page.earlier.is_cut
+    # If the application's own headers leave no space, the edge adds none.
     assert write(3_800)[1] == []
 
 

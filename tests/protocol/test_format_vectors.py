@@ -1,4 +1,8 @@
-"""Checks the SDK against the test vectors of `proto/FORMAT.md`, which Node.js and Go use too."""
+"""Checks the SDK against the test vectors of `proto/FORMAT.md`, which Node.js and Go use too.
+
+The vectors are in `docs/format-vectors.json`, grouped by kind. Each test takes one kind, gives the
+input of each vector to the Python SDK, and compares the result with the one in the vector.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +23,22 @@ VECTORS = json.loads((Path(__file__).parents[2] / "docs" / "format-vectors.json"
 
 
 def each(kind):
+    """Returns a decorator that runs a test once for each vector of a kind."""
     names = [one.get("name", str(at)) for at, one in enumerate(VECTORS[kind])]
     return pytest.mark.parametrize("vector", VECTORS[kind], ids=names)
 
 
 def received(text):
+    """Returns the session of a service that gets this context, or None if it is unreadable."""
     context = RendezvousContext.decode(text)
     return context and Session(context)
 
 
 def described(session):
-    """Returns what a request knows, as the vectors describe it."""
+    """Returns what a request knows, as the vectors describe it.
+
+    The keys are the letters of a context's fields in `proto/FORMAT.md`. Empty fields are left out.
+    """
     context = session.context
     fields = {
         "r": context.request_id,
@@ -102,6 +111,8 @@ def test_a_token_names_earlier_requests(vector, monkeypatch):
     browser = cookie.BrowserCookie(secret=vector["secret"], timeout_s=1, max_age_s=60)
     browser.receive(f"rendezvous={vector['value']}", session)
     found = session.earlier.sessions if session.earlier else ()
+    # Each line is one earlier request. Its second word is the context, and `;s=1` ends the line of
+    # a private request.
     assert [(one.is_private, described(one)) for one in found] == [
         (line.endswith(";s=1"), described(received(line.split()[1]))) for line in vector["lines"]
     ]

@@ -11,6 +11,8 @@ _CELERY = "celery -A store_celery worker --without-mingle --without-gossip -c 2 
 
 @dataclass(frozen=True)
 class Server:
+    """A web server or a task worker, with the command that starts the test's application."""
+
     name: str
     framework: str
     command: str
@@ -41,6 +43,8 @@ SERVERS = (
 
 @dataclass(frozen=True)
 class Cell:
+    """One combination that the test runs."""
+
     server: Server
     agent: str
     has_cluster: bool

@@ -1,4 +1,9 @@
-"""What becomes of a read without a cluster, and how long that takes. The server is a stand-in."""
+"""What becomes of a read without a cluster, and how long that takes. The server is a stand-in.
+
+`server.read` returns the outcome and the seconds that the read took. `tracking_bench.py` explains
+it, and the rules `STRICT`, `LENIENT` and `FALLBACK`. `YES` and `NO` are callbacks with a fixed
+answer: `move=YES` lets a fallback to the primary succeed.
+"""
 
 from __future__ import annotations
 
@@ -68,6 +73,7 @@ MAIL = replace(STRICT, service="mail")
 )
 @sync_and_async
 def test_a_read_after_one_write(server, rule, lag_s, source, outcome):
+    """The write reaches the replica after `lag_s`. `source` replaces fields of the `Source`."""
     assert server.read(request(server.write(lag_s)), rule, **source) == outcome
 
 

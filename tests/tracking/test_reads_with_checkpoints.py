@@ -1,4 +1,12 @@
-"""Which reads take a checkpoint, and what they do with it. Server and node are stand-ins."""
+"""Which reads take a checkpoint, and what they do with it. Server and node are stand-ins.
+
+A checkpoint is an empty write on the primary: a replica that has it has every earlier commit. A
+read takes one if it is fresh, or if its context or cookie may lack writes.
+
+`server.read` returns the outcome and the seconds that the read took (see `tracking_bench.py`).
+`server.checkpoints` has the timeout of each checkpoint that was committed. `move=YES` lets a
+fallback to the primary succeed, and `move=NO` makes it fail.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +67,8 @@ def page_with_cut_cookie():
 def test_the_cause_of_a_checkpoint_decides_how_patient_a_read_is(
     server, world, make, on_timeout, commit_s, outcome
 ):
+    """`make` returns the session. Its checkpoint gets the timeout `commit_s`, and never arrives."""
+
     def find_markers(*_):
         world.sleep(0.02)
         return []

@@ -1,4 +1,11 @@
-"""What a read and a hold ask a node, and what they make of its answers. The node is a stand-in."""
+"""What a read and a hold ask a node, and what they make of its answers. The node is a stand-in.
+
+A read asks a node for the writes that its context does not name. `node.add` registers a branch
+there, which closes after `closes_in_s`. The *locator* of a branch says on which data its marker is:
+on this server's (`MARKED`), or on another's (`ELSEWHERE`).
+
+`server.read` returns the outcome and the seconds that the read took (see `tracking_bench.py`).
+"""
 
 from __future__ import annotations
 
@@ -35,6 +42,7 @@ from rendezvous_raft.types import Status
 
 AT_ONCE, TOO_LATE = ("read", 0), ("DeadlineExceeded", 1)
 MARKED, ELSEWHERE = BESIDE + HERE.encode(), BESIDE + b"other/shop"
+# The fields of a context which says that `shop` has written, but names no marker.
 UNNAMED = {"revision": 5, "unnamed": ("shop-",)}
 SETTLED = errors.RequestExpired("gone", details={"settled": "true"})
 

@@ -1,4 +1,9 @@
-"""The choice of a checkpoint, as a table."""
+"""The choice of a checkpoint, as a table.
+
+A checkpoint is an empty write on the primary. A read that needs all commits before `SINCE_S` may
+rely only on a checkpoint, or a snapshot of the primary, that began after that moment. `choose` says
+where the read gets one.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +23,11 @@ from rendezvous_raft.tracking.required_checkpoints import (
 )
 
 SINCE_S = 10
+# The numbers say when each checkpoint began and ended: only the first began after `SINCE_S`.
 AFTER, OVERLAPPING = Checkpoint(11, 12, "shop-1"), Checkpoint(9, 12, "shop-1")
 EXPIRED = {"known": AFTER, "now_s": AFTER.ended_s + USABLE_S}
 LAGGING = {"is_lagging": True, "falls_back_at_once": True}
+# For each case: how its `ServerState` differs from a replica's at second 20, and the right choice.
 CHOICES = {
     "an unknown server": ({"is_primary": None}, CheckpointChoice.ASK_ROLE),
     "a server that the request has left": (
@@ -66,6 +73,7 @@ def test_the_choice(name):
     fields, choice = CHOICES[name]
     state = ServerState(**{"now_s": 20, "is_primary": False, **fields})
     for cause in CheckpointCause:
+        # Only a fresh read falls back. With any other cause, the read takes a new checkpoint.
         stays = choice is CheckpointChoice.FALL_BACK and cause is not CheckpointCause.FRESH
         assert choose(RequiredCheckpoint(cause, SINCE_S), state) is (
             CheckpointChoice.NEW if stays else choice
@@ -85,5 +93,6 @@ def test_the_choice(name):
     ],
 )
 def test_the_strictest_cause_and_the_latest_moment_count(requirements, expected):
+    """Each pair is a cause, and the moment up to which the read needs all commits."""
     for order in permutations(requirements):
         assert strictest_of([RequiredCheckpoint(*one) for one in order]) == expected

@@ -1,4 +1,9 @@
-"""The session outside of requests keeps nothing that grows, and unprotected reads are counted."""
+"""The session outside of requests keeps nothing that grows, and unprotected reads are counted.
+
+A `ScriptSession` serves code that runs outside of any request, such as a script or a server that
+starts. It lives as long as the process, so its markers must expire: `swept()` drops the old ones.
+`server.read` returns the outcome and the seconds that the read took (see `tracking_bench.py`).
+"""
 
 from __future__ import annotations
 
@@ -19,6 +24,7 @@ from rendezvous_raft.tracking.script_session import ScriptSession, committed_mar
 
 
 def script_with(*markers):
+    """Returns a script's session with these markers. Its request ids are "a", "b" and so on."""
     return ScriptSession(iter("abcdef").__next__, dict.fromkeys(markers, HERE), bool)
 
 

@@ -70,6 +70,10 @@ def steps(monkeypatch):
 def test_the_end_of_a_write_decides_what_the_context_names(
     retried, end, named, is_committed, is_marked
 ):
+    """A request commits the marker "old", and then ends the write of "new" with `end`.
+
+    `named` lists the markers that its context names afterwards.
+    """
     first, old = begin_write(session := Session.private("r"))
     first.committed()
     write, new = begin_write(session)

@@ -1,4 +1,14 @@
-"""Stand-ins for all that `tracking/` talks to: the clock, a datastore's server and a node."""
+"""Stand-ins for all that `tracking/` talks to: the clock, a datastore's server and a node.
+
+A typical test is `server.read(request(server.write(lag_s)), STRICT)`. `server.write` returns a
+marker that reaches the replica after `lag_s`, and `request` makes a session whose context names
+that marker. `server.read` runs the real wait in virtual time. It returns the outcome and the
+seconds that it took, such as `("read", 0.5)`.
+
+All three rules wait for a second. Then `STRICT` raises an error, and `LENIENT` lets the read go
+ahead and counts it. `FALLBACK` is like `LENIENT`, but tries the primary first. Further arguments of
+`server.read` are fields of the `Source`: `look` checks for markers, and `move` falls back.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Applications of Django and SQLAlchemy whose reads can fall back, and copies of their servers."""
+"""Applications of Django and SQLAlchemy whose reads can fall back, and copies of their servers.
+
+A test calls `Application.add(url)` to get a function that runs statements on that server. The
+function returns the rows and all else that the framework shows of a statement, so that a test can
+compare two reads in every detail.
+"""
 # ruff: noqa: S608
 
 from __future__ import annotations
@@ -127,7 +132,11 @@ def _observe(run, text, **options):
 
 @contextmanager
 def request():
-    """Yields a counter of the fallbacks in the block, and of the reads without evidence."""
+    """Yields a counter of the fallbacks in the block, and of the reads without evidence.
+
+    The block runs as a new request. The counter is filled when the block ends: `moved` counts the
+    fallbacks, and `guessed` the reads without evidence.
+    """
 
     def counts():
         guessed = sum(reads_without_evidence().values())
@@ -140,7 +149,10 @@ def request():
 
 
 def copy_of(rig, url, *, follows):
-    """Starts PostgreSQL on a copy of a server's files. It inherits every id, and the timeline."""
+    """Starts PostgreSQL on a copy of a server's files. It inherits every id, and the timeline.
+
+    With `follows`, the copy is a replica of the original. Returns the URL of the copy.
+    """
     directory = Path(rig.enter_context(tempfile.TemporaryDirectory()))
     if os.geteuid() == 0:
         shutil.chown(directory, UNPRIVILEGED)

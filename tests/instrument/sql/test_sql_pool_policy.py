@@ -1,4 +1,10 @@
-"""The rules for connections to a primary hold for any usage and any set of connections."""
+"""The rules for connections to a primary hold for any usage and any set of connections.
+
+Rendezvous opens its own connections to a primary, for fallback reads and for checkpoints. The
+fuller the server is, the fewer it may have. The functions of `pool/policy.py` decide that from a
+`ConnectionBudget`, which is what a process knows of the server's usage, and from a `Slot` for each
+of its connections. No test here connects to a server.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +66,11 @@ def choose(new, slots, *, is_paused=False):
     ],
 )
 def test_a_process_gets_the_connections_that_the_manual_lists(used, fallbacks, checkpoints, pooled):
+    """With `used` of 100 connections open, a process may open so many for each purpose.
+
+    `pooled` is the number for fallbacks if the server is behind a pooler.
+    """
+
     def count(budget, is_for_checkpoints):
         new, slots = slot(budget, 0, is_for_checkpoints), []
         while choose(new, slots)[0] is PoolChoice.OPEN and policy.fits(new, slots):

@@ -34,6 +34,7 @@ SMALL = NodeLimits(state_bytes_max=1_000, **dict.fromkeys(EXPIRY_LIMITS, 1))
     ],
 )
 def test_the_limit_of_a_majority_counts(voters, non_voters, expected) -> None:
+    """The lists have the limit of each member, this node's first. None: it has sent none."""
     shared, members = SharedLimits("n0", NodeLimits(state_bytes_max=voters[0])), []
     for number, limit in enumerate(voters + non_voters):
         standing = Standing.VOTER if number < len(voters) else Standing.NON_VOTER
@@ -48,6 +49,7 @@ def test_the_limit_of_a_majority_counts(voters, non_voters, expected) -> None:
     ("limit", "used", "fits"), [(50, 40, True), (50, 60, False), (99, 101, True)]
 )
 def test_a_node_fits_if_it_holds_the_state_or_is_as_large_as_the_others(limit, used, fits) -> None:
+    """A node with `limit` wants to join a cluster that has `used` of its 100 bytes."""
     shared = SharedLimits("n0", NodeLimits(state_bytes_max=100))
     refusal = shared.why_too_small(Handshake("n1", "n:1", state_bytes_max=limit), used)
     assert (refusal is None) is fits

@@ -64,6 +64,10 @@ def noting_loops(found, label):
 
 
 async def lists_that_cause_work(address, service, path=None):
+    """Sends each method a request with a long list, once for every list in its message.
+
+    Returns the names of the lists for which some function ran once for each value.
+    """
     found, count = set(), 0
     async with grpc.aio.insecure_channel(address) as channel:
         for method in service.methods:

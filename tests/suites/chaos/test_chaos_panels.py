@@ -1,4 +1,9 @@
-"""The drill's report draws every dashboard, and notices a panel that differs from the callers."""
+"""The drill's report draws every dashboard, and notices a panel that differs from the callers.
+
+The drill (`chaos/drill`) puts a cluster through incidents. Its `Record` of an incident has the
+curves of the dashboards' panels, and the calls that clients made at the same time. These tests
+build such records from invented curves and calls, so they need no cluster and no Prometheus.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +20,12 @@ from chaos.drill.incidents import INCIDENTS
 from chaos.drill.prometheus import dashboards, panel_of
 
 POINTS = 24
+# For two minutes, one wait a second times out after 5.01 s.
 STALL = [Call(at_s, "wait", "us", TIMED_OUT, took_s=5.01) for at_s in range(120)]
 
 
 def record_with(curves_of, **fields):
+    """Returns a record of two minutes, in which each panel has the curves `curves_of(panel)`."""
     panels = [
         panel_of(panel, name, curves_of(panel))
         for name, dashboard in dashboards().items()
@@ -35,6 +42,7 @@ def drawn(title, *lines):
 
 
 def axis_of(html):
+    """Returns the labels of a graph's vertical axis, the lowest first."""
     return re.findall(r'text-anchor="end">([^<]*)', html)
 
 
@@ -79,6 +87,10 @@ def test_a_graph_has_the_scale_and_the_unit_of_its_json():
     ],
 )
 def test_a_panel_that_differs_from_the_callers_fails_the_drill(title, legend, calls, shown, agrees):
+    """The line `legend` of the panel `title` shows a constant value (None: no data).
+
+    `agrees` says whether that value fits the `calls` that the clients have made.
+    """
     record = record_with(
         lambda panel: [Curve(legend, [shown] * POINTS)] if panel["type"] == "timeseries" else [],
         calls=calls,

@@ -1,4 +1,9 @@
-"""How `scripts/ec2` plans a change: the order of the steps, the layout, and the addresses."""
+"""How `scripts/ec2` plans a change: the order of the steps, the layout, and the addresses.
+
+`plan_members` gets the `wanted` members (True for a voter), the present `members`, and the
+`outdated` ones, whose machines must be replaced. A `Layout` records the regions that are deployed,
+and `layout.towards(file)` is the layout on the way to a new cluster file. Nothing calls AWS.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +58,7 @@ def test_every_plan_keeps_a_quorum_and_continues_after_an_interruption(seed: int
         except (Unsafe, Unhealthy):
             continue
         while tasks := plan.before + plan.after:
+            # An interruption: only some of the tasks run, and then the test plans again.
             for action, name in tasks[: rng.randint(1, len(tasks))]:
                 perform((action, name), wanted, members)
                 seen[action] += 1
@@ -87,12 +93,14 @@ def test_a_broken_member_leaves_first_and_a_healthy_one_last() -> None:
 def test_an_unsafe_change_is_refused(
     wanted: str, members: list[Member], outdated: str, reason: str
 ) -> None:
+    """Each letter of `wanted` and `outdated` names a member. The present ones are a, b and c."""
     listed = dict(zip("abc", members, strict=False))
     with pytest.raises((Unsafe, Unhealthy), match=reason):
         plan_members(dict.fromkeys(wanted, True), listed, outdated=list(outdated))
 
 
 def file(*regions: dict[str, Any], **more: Any) -> Cluster:
+    """Returns the contents of a cluster file with these regions."""
     return Cluster(cluster_id="shop", wheel="a", certificates="b", regions=regions, **more)
 
 

@@ -1,4 +1,9 @@
-"""What a release has stored opens, whole. These tests need no git history."""
+"""What a release has stored opens, whole. These tests need no git history.
+
+The directory of each release, beside this file, has the data that the release has written, and JSON
+files that say what this data contains. Each test opens the data with today's code (`CURRENT`) and
+compares. Today's answers may have more fields, but must have all the recorded ones.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +48,7 @@ async def test_notes_lineages_and_stamps_keep_their_bytes_and_meaning(release, t
 
 
 def check_contents(release, node):
+    """Checks that a node has the release's requests, and that their open branches can close."""
     expected = json.loads((HERE / release / "contents.json").read_bytes())
     assert len(expected) == 6
     # The first run converts the state to today's format, and the second one reads that.

@@ -34,6 +34,7 @@ def raft_state(tree: Tree) -> Iterator[Finding]:
 
 
 def _changing_lines(source: Source) -> Iterator[int]:
+    """Yields the number of each line of a file that changes the state of the rules."""
     classes = {
         alias.asname or alias.name: RAFT if alias.name == "Raft" else PART
         for node in source.nodes
@@ -58,6 +59,7 @@ class _Names:
         self.classes, self.known = classes, dict(fields)
 
     def changes_state(self, node: ast.AST) -> bool:
+        """Returns whether a node assigns to the state, deletes from it, or calls a mutator."""
         match node:
             case ast.Attribute(owner, ctx=context) | ast.Subscript(owner, ctx=context):
                 return not isinstance(context, ast.Load) and bool(self.kind(owner))
@@ -70,6 +72,7 @@ class _Names:
         return False
 
     def kind(self, node: ast.AST) -> str | None:
+        """Returns `RAFT` or `PART` if an expression refers to the rules or their state."""
         found = None
         match node:
             case ast.Name(name):
@@ -94,6 +97,7 @@ class _Names:
         return found
 
     def learn(self, node: ast.AST) -> None:
+        """Notes the variables that an argument, an assignment or a loop binds to the state."""
         match node:
             case ast.arg(name, annotation) if annotation:
                 self._bind(ast.Name(name), self._annotated(annotation))
