@@ -1,4 +1,9 @@
-"""Draws the report of a chaos run: one HTML page that has no scripts and loads nothing."""
+"""Draws the report of a chaos run: one HTML page that has no scripts and loads nothing.
+
+The page shows a `Judgement`: the verdict, the checks, a timeline, and the costs. A fault is *void*
+if the run has no proof that it took effect. Each row that `table` gets is a pair: its cells, and
+whether to highlight them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Breaks the disk, the data directory and the clock of a node."""
+"""Breaks the disk, the data directory and the clock of a node.
+
+Each function plays one `Turn` of a fault: it chooses a victim, breaks it, holds the fault for a
+while, and repairs it. It returns a sentence that proves the fault's effect. `evidence` waits for
+such an effect, and raises `Void` if there is none. The `hooks` of a node change how its disk and
+its clock behave.
+"""
 
 from __future__ import annotations
 
@@ -119,6 +125,7 @@ async def _jump_clock(turn: Turn, *, sign: int) -> str:
     client, request_id = nodes.clients[victim], f"clock{turn.number}"
 
     async def shown() -> float | None:
+        """Returns how far the node's clock is off, or None unless an answer shows the jump."""
         before_s = time.time()
         with suppress(RendezvousError), client.request(request_id):
             await client.register_request(timeout=1)

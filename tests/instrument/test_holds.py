@@ -1,4 +1,9 @@
-"""Holds, with real frameworks and clients. The tests stand in for the monitors, except the last."""
+"""Holds, with real frameworks and clients. The tests stand in for the monitors, except the last.
+
+A *hold* delays a response until the writes of its request are visible in all regions. The fixture
+`world` makes writes of the service `keys` on a node of the test kit. If `world.open()` is 0 when a
+response has arrived, the hold has waited for them.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +61,8 @@ PATIENT = {"hold": True, "hold_timeout": 30}
 
 
 class World:
+    """Makes writes in the current request, and shows what the node and the counters know."""
+
     def __init__(self, server):
         self.server, self.client = server, server.client("eu")
         self._counted = Counter(reads_without_evidence())
@@ -74,9 +81,11 @@ class World:
             self.server.when_blocked(lambda one=region: self.server.become_visible("keys", one))
 
     def open(self):
+        """Returns how many branches of `keys` are open."""
         return len(self.server.open_branches("keys"))
 
     def counted(self):
+        """Returns the reads without evidence since the start of the test, by reason."""
         return Counter(reads_without_evidence()) - self._counted
 
 
@@ -86,6 +95,7 @@ def world(rendezvous_server):
 
 
 def receive(**fields):
+    """Instruments the web frameworks, with these settings for incoming requests."""
     ReceiverInstrumentor([Reception(start_requests=True, **fields)]).instrument()
 
 

@@ -1,4 +1,9 @@
-"""The instrumentation of clients that send the context."""
+"""The instrumentation of clients that send the context.
+
+The fixture `service` is an HTTP server that records the context of each call, and answers with a
+context of its own. The rule trusts only `127.0.0.*`, so the same server under the name `localhost`
+is an untrusted host. In the text of a context, `r` is the request's id and `v` its revision.
+"""
 
 from __future__ import annotations
 

@@ -64,6 +64,8 @@ async def running() -> AsyncIterator[Bench]:
 
 
 def scenario(story: Callable[[Bench], Awaitable[None]]) -> None:
+    """Runs a test's coroutine in virtual time, with a closer that is running."""
+
     async def run() -> None:
         async with running() as bench:
             await story(bench)
@@ -71,6 +73,7 @@ def scenario(story: Callable[[Bench], Awaitable[None]]) -> None:
     run_virtual(run())
 
 
+# Errors after which the closer does not send a close again, each with its result.
 DONE = [
     (errors.BranchNotFound("x"), "not_found"),
     (errors.RequestNotFound("x"), "not_found"),

@@ -1,4 +1,8 @@
-"""The wait at a node that precedes a read, with both kinds of clients. The node is a stand-in."""
+"""The wait at a node that precedes a read, with both kinds of clients. The node is a stand-in.
+
+A *gate* is a `WaitBeforeRead`: the services to wait for, and what to do without evidence. `STRICT`
+raises an error then, and `LENIENT` lets the read go ahead and counts it in `world.counted`.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +77,7 @@ def test_the_policy_decides_after_a_timeout(node, world):
 def test_an_unknown_request_is_evidence_only_if_it_cannot_have_open_writes(
     node, world, error, fields, is_evidence
 ):
+    """The node answers with `error`. `fields` are those of the context; None: there is none."""
     node.error = error
     assert wait(LENIENT, node, fields and request(**fields)) is None
     assert world.counted == ({} if is_evidence else {"cannot_know": 1})

@@ -1,4 +1,9 @@
-"""Which closes a client and a monitor may send, whatever the node knows of the branch."""
+"""Which closes a client and a monitor may send, whatever the node knows of the branch.
+
+The fixture `secured` is a node that checks roles, and `secured.sdk(caller)` is a client with that
+caller's rights. "monitor" watches the service `posts` in `eu`. "other-service" and "other-region"
+are monitors that differ from it as their names say.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ def new_id(service):
 
 
 def is_untouched(secured, branch_id):
+    """Returns whether a branch is still open in all its regions."""
     branch = secured.node.branch(branch_id)
     return branch.open_mask == (1 << branch.slots) - 1
 
@@ -58,6 +64,7 @@ class Lag:
 async def test_each_close_of_a_batch_is_judged_on_its_own(secured, pipeline):
     await secured.start()
     app = await secured.sdk("client")
+    # For each case: the fields of the branch, those of the close, and who may send it.
     cases = {
         "regional": ({"regions": BOTH}, {"region": "eu"}, {"monitor"}),
         "in-us": ({"regions": BOTH}, {"region": "us"}, {"other-region"}),
