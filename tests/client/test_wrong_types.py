@@ -55,6 +55,11 @@ def wrong_values(name):
 @pytest.mark.parametrize("kind", [AsyncClient, Client])
 @pytest.mark.parametrize("method", METHODS)
 async def test_each_argument_of_each_method(kind, method):
+    """Gives each argument each wrong value in turn, while the other arguments are valid.
+
+    The transport raises `Sent` in place of sending, so no node is needed.
+    """
+
     def stop(*_):
         raise Sent
 

@@ -1,4 +1,8 @@
-"""Bounds of one node: beyond them it says so at once (semantics L3)."""
+"""A node refuses a call at once if the call exceeds one of its limits (semantics L3).
+
+`bench` is one real node in virtual time (`node_bench.py`). `bench.opened` registers branches as if
+through another node, and `bench.engine` stands in for the rest of the cluster.
+"""
 
 from __future__ import annotations
 

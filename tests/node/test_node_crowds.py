@@ -1,4 +1,8 @@
-"""No event serves a whole crowd in one turn of the event loop."""
+"""No event serves a whole crowd in one turn of the event loop.
+
+`bench` is one real node in virtual time (`node_bench.py`). `bench.opened` registers branches as if
+through another node, and `bench.engine` stands in for the rest of the cluster.
+"""
 
 from __future__ import annotations
 

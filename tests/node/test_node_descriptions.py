@@ -1,4 +1,8 @@
-"""Why a wait is blocked and who waits, once and whenever it changes (semantics Q1)."""
+"""A description says why a wait is blocked and who waits. A watch repeats it (semantics Q1).
+
+`bench` is one real node in virtual time (`node_bench.py`). `bench.opened` registers branches as if
+through another node, and `bench.engine` stands in for the rest of the cluster.
+"""
 
 from __future__ import annotations
 

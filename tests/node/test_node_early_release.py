@@ -1,4 +1,8 @@
-"""Early release: what a close does to this node's waits before it commits (semantics R6)."""
+"""A close releases the waits on its own node before it is committed (semantics R6).
+
+`bench` is one real node in virtual time (`node_bench.py`). `bench.opened` registers branches as if
+through another node, and `bench.engine` stands in for the rest of the cluster.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""What keeps the pulse going, and what the leader drops to make room (semantics L1, L2, T2)."""
+"""What keeps the pulse going, and what the leader drops to make room (semantics L1, L2, T2).
+
+`bench` is one real node in virtual time (`node_bench.py`). `bench.opened` registers branches as if
+through another node, and `bench.engine` stands in for the rest of the cluster.
+"""
 
 from __future__ import annotations
 

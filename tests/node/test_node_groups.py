@@ -1,4 +1,4 @@
-"""Groups: members share what is open; together they always have all of it (semantics U5)."""
+"""The monitors of a group share the open branches, and together watch them all (semantics U5)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The pulse: who sends it, how much time it brings, what it drops (semantics L1, L2, 5.2)."""
+"""The pulse, a command that advances the state's time, and the expiry (semantics L1, L2, 5.2).
+
+`bench` is one real node in virtual time (`node_bench.py`). `bench.opened` registers branches as if
+through another node, and `bench.engine` stands in for the rest of the cluster.
+"""
 
 from __future__ import annotations
 

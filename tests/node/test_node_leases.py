@@ -1,4 +1,8 @@
-"""Wait leases: only when needed, kept alive, ended however the wait ends (semantics R7, S5)."""
+"""A wait takes a lease only if it needs one, renews it, and always ends it (semantics R7, S5).
+
+`bench` is one real node in virtual time (`node_bench.py`). `bench.opened` registers branches as if
+through another node, and `bench.engine` stands in for the rest of the cluster.
+"""
 
 from __future__ import annotations
 

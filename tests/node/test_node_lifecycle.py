@@ -1,4 +1,8 @@
-"""Opening, draining, closing a node; what it tells of itself (semantics U4, G6)."""
+"""How a node opens, drains and closes, and what it reports about itself (semantics U4, G6).
+
+`bench` is one real node in virtual time (`node_bench.py`). `bench.opened` registers branches as if
+through another node, and `bench.engine` stands in for the rest of the cluster.
+"""
 
 from __future__ import annotations
 

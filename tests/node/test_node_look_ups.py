@@ -1,4 +1,8 @@
-"""Waits whose request or required branch is not in the state (semantics T1 to T7)."""
+"""Waits whose request or required branch is not in the state (semantics T1 to T7).
+
+`bench` is one real node in virtual time (`node_bench.py`). `bench.opened` registers branches as if
+through another node, and `bench.engine` stands in for the rest of the cluster.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""When a node joins, renews and ends the group memberships of its subscribers (semantics U5)."""
+"""When a node joins, renews and ends the group memberships of its subscribers (semantics U5).
+
+`bench` is one real node in virtual time (`node_bench.py`). `bench.opened` registers branches as if
+through another node, and `bench.engine` stands in for the rest of the cluster.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Waits that give way to each other: who is released, and what that has prevented (S5, R2)."""
+"""Waits that give way to each other: who is released, and what that has prevented (S5, R2).
+
+`bench` is one real node in virtual time (`node_bench.py`). `bench.opened` registers branches as if
+through another node, and `bench.engine` stands in for the rest of the cluster.
+"""
 
 from __future__ import annotations
 

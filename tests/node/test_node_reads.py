@@ -1,4 +1,8 @@
-"""Checks, dependencies, descriptions, listings: fresh enough or no answer (semantics G3 to Q1)."""
+"""A read is as fresh as its caller has asked, or it gets no answer (semantics G3 to Q1).
+
+`bench` is one real node in virtual time (`node_bench.py`). `bench.opened` registers branches as if
+through another node, and `bench.engine` stands in for the rest of the cluster.
+"""
 
 from __future__ import annotations
 

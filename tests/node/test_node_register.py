@@ -1,4 +1,8 @@
-"""Registering: ids, stamps, all or nothing, waiting for parents (semantics W1 to W3)."""
+"""Registering: ids, stamps, all or nothing, waiting for parents (semantics W1 to W3).
+
+`bench` is one real node in virtual time (`node_bench.py`). `bench.opened` registers branches as if
+through another node, and `bench.engine` stands in for the rest of the cluster.
+"""
 
 from __future__ import annotations
 

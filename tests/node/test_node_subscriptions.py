@@ -1,4 +1,8 @@
-"""Subscriptions: list, SYNCED, then watch; slow readers; ends (semantics U1 to U4)."""
+"""A subscription lists the open branches, sends SYNCED, and then each change (semantics U1 to U4).
+
+`bench` is one real node in virtual time (`node_bench.py`). `bench.opened` registers branches as if
+through another node, and `bench.engine` stands in for the rest of the cluster.
+"""
 
 from __future__ import annotations
 

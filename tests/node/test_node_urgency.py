@@ -1,4 +1,8 @@
-"""Which blocked calls make the cluster commit at once, and which closes are worth an entry."""
+"""Which blocked calls make the cluster commit at once, and which closes are worth an entry.
+
+`bench` is one real node in virtual time (`node_bench.py`). `bench.opened` registers branches as if
+through another node, and `bench.engine` stands in for the rest of the cluster.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Waiting: no lost wake-up, predicate before clock, nothing left behind (semantics R3, R5, G7)."""
+"""A wait misses no wake-up, and leaves nothing behind (semantics R3, R5, G7).
+
+`bench` is one real node in virtual time (`node_bench.py`). `bench.opened` registers branches as if
+through another node, and `bench.engine` stands in for the rest of the cluster.
+"""
 
 from __future__ import annotations
 

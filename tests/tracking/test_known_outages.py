@@ -1,4 +1,9 @@
-"""An outage of the cluster is paid for once, and no context can feign one."""
+"""An outage of the cluster is paid for once, and no context can feign one.
+
+After one call has found the cluster unreachable, other reads do not ask it for a while. A call that
+fails only because of its own context must not have that effect. `GENERATED` is a rule with the
+generated settings. `proto/FORMAT.md` explains the text of a context.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +37,7 @@ from rendezvous_raft.tracking.writes import Write
 STRICT = Rule(service="shop", regions=["us"], timeout=0.01)
 GENERATED = Rule(service="shop", regions=["us"], **generated())
 EMPTY = Source("a stand-in for a replica without markers", lambda *_: ())
+# A context with a revision that the cluster has not reached.
 FALSE = "1;r=other;v=999999999;m="
 
 

@@ -1,4 +1,9 @@
-"""A marker that can never arrive leaves the user's cookie. The servers are stand-ins."""
+"""A marker that can never arrive leaves the user's cookie. The servers are stand-ins.
+
+A failover can lose a write, whose marker the cookie still names. A read then replaces that marker
+with a checkpoint. `new_id(age_s)` makes such a marker, which no server has. The outcome "cookie"
+means that a read went ahead without the cookie's write, and was counted (see `tracking_bench.py`).
+"""
 
 from __future__ import annotations
 
@@ -18,6 +23,8 @@ EDGE = IncomingPolicy(start_requests=True, cookie=COOKIE)
 
 
 class Browser:
+    """Keeps its cookies between visits. Each visit calls a handler with a new session."""
+
     def __init__(self):
         self.jar = {}
 
@@ -33,6 +40,8 @@ class Browser:
 
 
 def after_writing(marker, *, is_shared=False):
+    """Returns a browser whose cookie names this marker."""
+
     def write(session):
         session.name_marker(marker, HERE, is_registered=False)
         if is_shared:

@@ -1,4 +1,10 @@
-"""When reads stop waiting for a replica, and when they start again. The servers are stand-ins."""
+"""When reads stop waiting for a replica, and when they start again. The servers are stand-ins.
+
+A replica is *stuck* if it gets no writes at all, which `server.lag_s = inf` simulates. After one
+read has waited for its whole second, a *question* to the primary confirms that the marker exists.
+Later reads that may proceed then do not wait. So `[1, 0, 0]` lists the seconds that three reads
+have waited. `tracking_bench.py` explains `server` and the rules.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +25,7 @@ from tracking_bench import (
 
 from rendezvous_raft.tracking.read_source import NoCheckpoint
 
+# The ways in which a request needs a new write: by its context, by a cookie, or as a fresh read.
 KINDS = {
     "task": lambda server: request(server.write(server.lag_s)),
     "page": lambda server: page_after(server.write(server.lag_s), patience_s=1),
@@ -37,6 +44,7 @@ def waits(server, kind, count=1, rule=FALLBACK, pause_s=0.0):
 
 
 def resume(server, lag_s):
+    """Lets the replica catch up. Later writes reach it after `lag_s`."""
     server.lag_s = lag_s
     server.arrivals_s = dict.fromkeys(server.on_primary, 0)
 

@@ -60,7 +60,7 @@ class Hospitable:
 
 
 class Member:
-    """Links with a book of what came in and of connections."""
+    """The real links of one node, with lists of the messages and connections they report."""
 
     def __init__(self, name: str, ports: dict[str, int], **changed: Any) -> None:
         self.received: list[tuple[str, dict[str, Any]]] = []
@@ -93,7 +93,7 @@ class Member:
         self.refused.append((peer, reason))
 
     def why(self, peer: str) -> str:
-        """Why connections of or to somebody were refused."""
+        """Returns the reasons for which connections from or to a peer were refused."""
         return "; ".join(reason for name, reason in self.refused if name.startswith(peer))
 
     def send(self, receiver: str, **fields: object) -> None:

@@ -1,4 +1,8 @@
-"""A real node in this process, with TLS, and callers with every kind of certificate."""
+"""A real node in this process, with TLS, and callers with every kind of certificate.
+
+A test calls `start`, and then calls the node as one of the callers in `SPECS`: `sdk`, `stub`,
+`channel` and `http` take the caller's name, and use its certificate.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +44,8 @@ SPECS = [
 
 
 class Secured:
+    """A certificate authority, and a node that trusts it and enforces roles."""
+
     def __init__(self, directory, stack: AsyncExitStack):
         self.directory, self._stack = directory, stack
         self.authority = Authority.open(directory / "certs", cluster_id="shop")

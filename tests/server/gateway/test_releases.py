@@ -1,6 +1,9 @@
 """A release reaches the nearest node on every route, whatever happens to the writes (R6.5).
 
 An engine that commits nothing stands in for one without a quorum.
+
+A *release* is a monitor's message that a branch is visible. It ends the waits on one node, and
+needs no commit. The fixture `world` starts nodes, shards and gateways.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from rendezvous_raft.monitor.sdk import SdkMetadataService
 
 
 async def is_granted(client, request_id, branch_id):
+    """Returns whether the node would let a reader of this branch go ahead at once."""
     wait = await client.wait_request(
         request_id, required_branches=[branch_id], timeout=0, consistency=Consistency.LOCAL
     )

@@ -1,4 +1,12 @@
-"""`/v1/wait` on a real node, with real monitors whose replica is a set of branch ids."""
+"""`/v1/wait` on a real node, with real monitors whose replica is a set of branch ids.
+
+A proxy calls this route with a request's context, and gets 200 once the writes are visible. A test
+makes a write visible by adding its id to `node.replica`. The query `SHORT` answers at once, and
+`LONG` waits up to 30 s.
+
+`proto/FORMAT.md` explains the text of a context: `r` is the request's id, `v` the revision, `m`
+lists markers, and `u` stands for writes that the markers do not cover.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +67,7 @@ async def node(world):
 
 
 async def assert_waits_for(node, context, *branch_ids, at=None):
+    """Asserts that the hook waits, on the node `at`, until the replica gets these ids."""
     assert await hook(node, context) == "timeout"
     call = asyncio.create_task(hook(node, context, LONG))
     await until(lambda: waits_at(at or node))

@@ -1,4 +1,10 @@
-"""Tests the checks of progress and truth with made-up histories, and the measure of starvation."""
+"""Tests the checks of progress and truth with made-up histories, and the measure of starvation.
+
+A *history* is the list of events that a chaos run records. `run()` makes one that passes, and each
+case changes one aspect of it. A *signal* is a source of health, such as `/readyz`, and it *blames*
+the nodes that it reports as unhealthy. A run is *starved* while its machine gives it no CPU, and
+the checks count only the remaining *net* time.
+"""
 
 from __future__ import annotations
 
@@ -51,14 +57,17 @@ def run(*more, fault=LONG, proof="seen", fails=None, blames=None, slow=()):
 
 
 def served(from_s, until_s):
+    """Returns the event of a monitor's call that has lasted for this period."""
     return h.Served(at_s=until_s, task="monitor", node="n1", called_s=from_s)
 
 
 def starved(share):
+    """Returns events which say that the run has lost this share of every second."""
     return [h.Starved(at_s=now + share, began_s=now) for now in range(80)]
 
 
 def timeouts(*, copies, times=DURING):
+    """Returns a write, and reads of it whose waits time out at these seconds."""
     post = {"store": "posts", "key": "p", "region": "us", "granted": False, "copies": copies}
     write = h.Written(at_s=1, store="posts", key="p", called_s=0, outcome=h.Outcome.UNKNOWN)
     return [write, *(h.Read(at_s=now, called_s=now - 5, **post) for now in times)]
@@ -81,6 +90,7 @@ PASSING = {
     "waits time out for data that is missing": run(*timeouts(copies=0)),
     "nobody waits between two timeouts": run(*timeouts(copies=1, times=(25, 45))),
 }
+# For each case: the history, and the kind of the one violation that the verdict must report.
 FAILING = {
     "a monitor is served only after the fault": (run(served(21, 50)), "no progress"),
     "so it is on a busy machine": (run(served(21, 50), *starved(0.6)), "no progress"),

@@ -33,7 +33,7 @@ class Origin:
     node: str
     call: Call | None
     waited_for: tuple[str, ...]
-    """For an expiry: the requests that its node had to know waiters of."""
+    """For an expiry: the requests whose waiters the node must have known."""
 
 
 @dataclass(frozen=True)
@@ -56,9 +56,9 @@ class Chronicle:
         """The model at each revision."""
         self.effects = [Effect(None, None, changed=False)]
         self.digests = [snapshot.digest(log.machine.state)]
-        """Of the state at each revision. Empty within an entry, which is applied as a whole."""
+        """The state's digest at each revision. Empty inside an entry, which is applied whole."""
         self.origins: dict[bytes, list[Origin]] = {}
-        """Of each command. A `RegisterMany` has one for each of its registrations."""
+        """The origins of each command. A `RegisterMany` has one for each registration."""
         self.asked: dict[int, c.LookUpBranches] = {}
         """The look-ups by their revision."""
         self.sought_for: list[dict[str, str]] = [{}]

@@ -2,6 +2,11 @@
 
 `script` explains the lines. There are few names to choose from, so that the steps of an example
 often concern each other.
+
+In the arguments of the rules, `node` and `which` are random numbers that `pick` turns into a living
+node, or into one of the things that exist. A *shape* is a branch that has no name yet. `patience_s`
+is how long a call may wait for a registration. `self.do(line)` performs a line and judges the
+result.
 """
 
 from __future__ import annotations
@@ -108,6 +113,7 @@ class Service(LineMachine):
     """The rules. Each performs one or more lines."""
 
     end = "the end"
+    # Patterns for the parts of a line that may be dropped to shorten a failing example.
     optional = (
         r" & .+",
         r" \+ \w+( \w+=\S+| unmonitored)*",
