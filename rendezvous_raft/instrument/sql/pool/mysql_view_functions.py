@@ -86,8 +86,9 @@ async def _is_opaque(internal: InternalStatements, definition: str, depth: int) 
     if await internal.catalog.runs_code(statements.describe(text, is_mysql=True), internal.ask):
         return True
     for schema, name in _sources(text):
-        # A source that the user may not see can be another view.
-        for inner in await _look_up(internal, _text(_hex(schema)), [name.lower()]) or [""]:
+        definitions = await _look_up(internal, _text(_hex(schema)), [name.lower()])
+        # A source that the user may not see can be another view, so it counts as a hidden one.
+        for inner in definitions or [""]:
             if await _is_opaque(internal, inner, depth - 1):
                 return True
     return False

@@ -2,7 +2,8 @@
 
 The connection either runs the reads of a lagging replica, or commits *checkpoints*: markers without
 data that show when a replica has caught up. A *factory* of the application opens it, such as a
-Django database or a SQLAlchemy engine, and `primary_pool.py` keeps it between reads.
+Django database or a SQLAlchemy engine, and `primary_pool.py` keeps it between reads. A *backend* is
+the server process that answers on a connection. The server's *usage* says how full the server is.
 
 With a synchronous driver, the coroutines of this module never suspend, so `run_now` can run them
 without an event loop. `suppress()` makes the instrumentation ignore the calls in a block.
@@ -73,7 +74,7 @@ class TimeLimit:
     `primary_liveness.EXTENSION_S_MAX`. 0: packets do not postpone the deadline."""
     began_s: float
     alarm: tuple[float, Callable[[], None]] | None = None
-    """A moment, and what the watchdog then calls once. That function must not block."""
+    """A moment, and a function that the watchdog calls once at that moment. It must not block."""
 
 
 @dataclass(eq=False, slots=True)
@@ -102,7 +103,7 @@ class PrimaryConnection(policy.Slot):
     request: Callable[[], Session | None] = lambda: None
     """A weak reference to the request of that read."""
     transaction: Hashable = field(default=None, repr=False)
-    """What reads must have in common to share its open transaction. None: it has none."""
+    """What reads must have in common to share the open transaction. None if none is open."""
     began_s: float = 0.0
     """When that transaction began."""
     checked: tuple[str, Rows] | None = field(default=None, repr=False)
@@ -122,13 +123,13 @@ class PrimaryConnection(policy.Slot):
     """Whether the server is full, so that the connection must close for the application's sake. Any
     thread may set this, and the watchdog then interrupts a running statement."""
     is_blocked: bool = False
-    """Whether its query was last seen waiting for a lock."""
+    """Whether the connection's query was waiting for a lock at the last check."""
     is_new: bool = True
-    """Whether no caller has given it back to the pool yet."""
+    """Whether no caller has given the connection back to the pool yet."""
     has_expired: bool = False
-    """Whether the watchdog has shut its socket down."""
+    """Whether the watchdog has shut the connection's socket down."""
     was_lost: bool = False
-    """Whether it had worked before, and then failed because the server had closed it."""
+    """Whether the connection had worked before, and then failed because the server closed it."""
     _stack: AsyncExitStack = field(default_factory=AsyncExitStack)
 
     def __post_init__(self) -> None:
@@ -137,22 +138,25 @@ class PrimaryConnection(policy.Slot):
 
     @property
     def can_send(self) -> bool:
-        """False while its event loop does not run."""
+        """False if the connection belongs to an event loop that is not running."""
         return self.loop is None or self.loop.is_running()
 
     def must_close(self) -> bool:
-        """Returns whether the policy allows it no further read."""
+        """Returns whether the policy says that the connection must serve no further read."""
         return policy.must_close(self, clock.monotonic(), can_check=self.can_send)
 
     async def open(
         self, target: Target, timeout_s: float, keep: Callable[[PrimaryConnection], None]
     ) -> None:
-        """Logs in, unless it is open already.
+        """Logs in, unless the target's factory has opened this connection already.
+
+        The login can outlast this call. So it fills a separate `PrimaryConnection`, and this object
+        takes over the driver's connection only if the login succeeds in time.
 
         Args:
             target: The server's address, and the factory that connects to it.
             timeout_s: How long the server may be silent.
-            keep: Gets the connection as a new object, if the login succeeds after the timeout.
+            keep: Receives the separate object if the login succeeds after the timeout.
 
         Raises:
             TimeoutError: The server was silent.
@@ -163,19 +167,28 @@ class PrimaryConnection(policy.Slot):
         self.close()
         new = PrimaryConnection(self.address, self.loop, kind=self.kind, budget=self.budget)
         new.reopen, new.factory = partial(target.factory.open, target.address), target.factory
-        login, is_late, context = new._begin_login(timeout_s), False, copy_context()
+        login = new._begin_login(timeout_s)
+        callers_context = copy_context()
+        has_timed_out = False
 
-        def end(_: object) -> None:
-            if not login.cancelled() and login.exception() is None:  # noqa: LOG004 - no logger
-                context.run(keep if is_late else PrimaryConnection.close, new)
+        def end_abandoned_login(_: object) -> None:
+            if login.cancelled() or login.exception() is not None:  # noqa: LOG004 - no logger
+                return  # The login has opened no connection.
+            if has_timed_out:
+                callers_context.run(keep, new)
+            else:
+                callers_context.run(new.close)
 
         try:
-            if is_late := not await wait_for_login(login, *target.address[:2], timeout_s):
+            has_timed_out = not await wait_for_login(login, *target.address[:2], timeout_s)
+            if has_timed_out:
                 raise TimeoutError
         except BaseException:
-            if not is_late:
+            # After a timeout, the login continues, because it can serve a later read. After any
+            # other interruption, such as a cancelled task, nobody wants the connection.
+            if not has_timed_out:
                 login.cancel()
-            login.add_done_callback(end)
+            login.add_done_callback(end_abandoned_login)
             raise
         try:
             login.result()
@@ -256,13 +269,15 @@ class PrimaryConnection(policy.Slot):
         return f"PREPARE {name} AS {query}; EXECUTE {name}"
 
     async def roll_back(self) -> None:
-        """Ends its transaction, if it has one. Behind a pooler, its settings end too."""
+        """Rolls back the open transaction, if there is one."""
         if self.transaction is not None:
-            self.transaction, self.state = None, None if self.is_pooled else self.state
+            self.transaction = None
+            if self.is_pooled:  # Behind a pooler, the settings end with the transaction.
+                self.state = None
             await self.link.run("ROLLBACK")
 
     def within(self, timeout_s: float) -> AbstractContextManager[TimeLimit]:
-        """Breaks the connection if the server is silent for so long during the block."""
+        """Breaks the connection if the server is silent for `timeout_s` during the block."""
         now_s = clock.monotonic()
         return _watchdog.watching(self, TimeLimit(now_s + timeout_s, timeout_s, now_s))
 
@@ -274,13 +289,16 @@ class PrimaryConnection(policy.Slot):
 
 
 class _Watchdog:
-    """One thread for all time limits, because a thread for each costs more than a checkpoint."""
+    """Enforces all time limits on one thread.
+
+    A thread for each limit would cost more than a checkpoint does.
+    """
 
     def __init__(self) -> None:
         self.reset()
 
     def reset(self) -> None:
-        """Starts anew, as in a child process."""
+        """Forgets all time limits and the thread, as a forked child must."""
         self._watched: dict[_socket.socket, tuple[PrimaryConnection, TimeLimit]] = {}
         self._lock = process.real_lock()
         self._is_running = False
@@ -315,6 +333,7 @@ class _Watchdog:
                     # If this thread wakes late, the process was stalled and could read no answer
                     # either. That time does not count against the server.
                     limit.deadline_s += max(now_s - due_s, 0.0)
+                    # Postpone the deadline if the server has sent a packet in the meantime.
                     if limit.silence_s and now_s >= limit.deadline_s:
                         latest_s = limit.began_s + primary_liveness.EXTENSION_S_MAX
                         answered_s = min(primary_liveness.last_answer_s(socket), latest_s)
@@ -322,7 +341,8 @@ class _Watchdog:
                     if (alarm := limit.alarm) and now_s >= alarm[0]:
                         limit.alarm = None
                         _keep_alive(socket)
-                        with ignore(RuntimeError):  # without a thread or a loop, the limit stays
+                        # If the alarm gets no thread or event loop, the deadline still applies.
+                        with ignore(RuntimeError):
                             alarm[1]()
                     elif now_s >= limit.deadline_s or connection.has_yielded:
                         connection.has_expired = True
@@ -336,7 +356,7 @@ class _Watchdog:
 def _keep_alive(socket: _socket.socket) -> None:
     """Makes TCP notice within 20 s that the network has dropped this one connection.
 
-    The progress checks cannot notice that, because they use other connections.
+    The checks of `fallback/slow_query_checks.py` cannot notice that, as they use other connections.
     """
     with ignore(OSError, AttributeError):  # a Unix socket, or a system without these options
         socket.setsockopt(_socket.SOL_SOCKET, _socket.SO_KEEPALIVE, 1)

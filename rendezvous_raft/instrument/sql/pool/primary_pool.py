@@ -5,7 +5,8 @@ takes one to commit a *checkpoint*, a marker without data that shows when a repl
 
 `policy.py` decides when a connection opens or closes, and this module carries that out. The policy
 counts all connections to one *place*, a host and port, whatever their database, user or purpose. A
-connection's *budget* says how full the server is for that connection's user and database.
+connection's *budget* says how full the server is for that connection's user and database. The
+server is *ample* while it has plenty of room. The *sweep* is the thread that applies the policy.
 
 The invariant is that a connection is either idle, or belongs to exactly one caller, who must give
 it back or discard it. Any other thread can only mark a busy connection as unwanted.
@@ -104,10 +105,12 @@ class PrimaryPool:
         loop, now_s = asyncio.get_running_loop() if is_async else None, clock.monotonic()
 
         def is_reserved(one: PrimaryConnection) -> bool:
-            is_of_other = one.state not in (None, state) and one.user() not in (None, user)
-            return is_of_other and _serves_request(one)
+            is_for_other_reader = one.state not in (None, state) and one.user() not in (None, user)
+            return is_for_other_reader and _serves_request(one)
 
         def rank(one: PrimaryConnection) -> tuple[bool, bool, bool]:
+            # Prefer a connection that is not reserved, then one that needs no set-up, and then the
+            # one that has last served the same connection of the application.
             return is_reserved(one), one.state != state, one.user() is not user
 
         with self._lock:
@@ -120,7 +123,8 @@ class PrimaryPool:
             idle = (
                 one for one in there if one.is_idle and one.budget is budget and one.kind == kind
             )
-            best, choice, replaced = min(idle, key=rank, default=None), policy.PoolChoice.WAIT, None
+            best = min(idle, key=rank, default=None)
+            choice, replaced = policy.PoolChoice.WAIT, None
             if best is None or (is_reserved(best) and policy.is_ample(budget, now_s)):
                 new = PrimaryConnection(address, loop, kind=kind, budget=budget)
                 refusals = budget.refusals.get(self._has_others(new))
@@ -129,7 +133,8 @@ class PrimaryPool:
                     new, there, now_s=now_s, waited_s=waited_s, is_paused=is_paused
                 )
                 if choice is policy.PoolChoice.OPEN:
-                    self._all.append(best := new)
+                    best = new
+                    self._all.append(new)
             if best is not None:
                 best.idle_since_s = None
         if choice is policy.PoolChoice.GIVE_UP:
@@ -159,7 +164,8 @@ class PrimaryPool:
         now_s, budget = clock.monotonic(), primary.budget
         # If two open connections have seen the same backend, their pooler is not in session mode.
         others = (one for one in self._all.copy() if one is not primary and one.budget is budget)
-        if primary.is_pooled and any(0 != primary.backend == one.backend for one in others):
+        knows_pooled_backend = primary.is_pooled and primary.backend != 0
+        if knows_pooled_backend and any(one.backend == primary.backend for one in others):
             budget.multiplexed_s = now_s
         primary.is_new = primary.is_blocked = False
         self._make_idle(primary, now_s)
@@ -196,13 +202,15 @@ class PrimaryPool:
     def may_retry(self, failed: PrimaryConnection, error: Exception) -> bool:
         """Notes the failure of a discarded connection, and returns whether another one may work.
 
-        Two failures say nothing about the server's health. It may have closed an idle connection.
-        Or it has refused one more, so the caller can wait for those that the process already has.
+        Two failures say nothing about the server's health. In the first, the server has closed an
+        idle connection. In the second, the server has refused an additional connection, and the
+        caller can wait for one that the process already has.
         """
         if failed.is_admitted or failed.was_lost or isinstance(error, TimeoutError):
             return failed.was_lost
         with self._lock:
-            if (has_others := self._has_others(failed)) or connection_budget.is_full(error):
+            has_others = self._has_others(failed)
+            if has_others or connection_budget.is_full(error):
                 # The back-off grows with `cost_s`. A process without any connection retries sooner,
                 # because its reads can be stale meanwhile.
                 cost_s = clock.monotonic() - failed.created_s if has_others else 0.0
@@ -236,7 +244,7 @@ class PrimaryPool:
         return any(map(self._is_vacated, places))
 
     def pause(self, places: Collection[str]) -> None:
-        """Opens no connection to full servers while the application repeats a login there."""
+        """Keeps the pool from connecting to full servers while the application repeats a login."""
         self._paused_until_s |= dict.fromkeys(places, clock.monotonic() + policy.LOGIN_WAIT_S)
 
     def discard(self, primary: PrimaryConnection) -> None:
@@ -271,6 +279,7 @@ class PrimaryPool:
         return [one for one in self._all.copy() if one.address.place in places]
 
     def _has_others(self, new: PrimaryConnection) -> bool:
+        """Returns whether an admitted connection can serve the same reads as a new one."""
         return any(one.is_admitted and one.is_like(new) for one in self._all)
 
     def _is_vacated(self, place: str) -> bool:
@@ -292,8 +301,10 @@ class PrimaryPool:
         """Makes a connection available, or closes one that cannot serve again."""
         status = primary.link.status()
         stays_open = primary.transaction is not None and status in {Status.OPEN, Status.READY}
-        is_fit = stays_open or (status in {Status.IDLE, Status.READY} and not primary.must_close())
-        if primary.has_expired or primary.has_yielded or not is_fit:
+        can_serve_again = stays_open or (
+            status in {Status.IDLE, Status.READY} and not primary.must_close()
+        )
+        if primary.has_expired or primary.has_yielded or not can_serve_again:
             self.discard(primary)
             return
         with self._lock:
@@ -339,6 +350,7 @@ class PrimaryPool:
         """Starts `_run_upkeep` in the background, unless a read takes the connection first."""
 
         def take() -> Coroutine[Any, Any, None] | None:
+            """Marks the connection as busy and returns its upkeep, or None if it needs none now."""
             with self._lock:
                 if (since_s := primary.idle_since_s) is None or not _needs_upkeep(primary):
                     return None
@@ -394,7 +406,8 @@ def _must_roll_back(primary: PrimaryConnection) -> bool:
 def _closes_without_rollback(primary: PrimaryConnection) -> bool:
     """Returns whether the sweep closes an idle connection at once.
 
-    Where possible, the upkeep rolls back first, or a pooler would drop its server connection.
+    Where possible, the upkeep first rolls back an open transaction. A pooler would otherwise drop
+    its own connection to the server.
     """
     if primary.loop is not None and primary.loop.is_closed():
         return True

@@ -85,7 +85,7 @@ async def log_in(
 
 
 def named_in(options: Callable[[], Mapping[str, Any]], *, is_mysql: bool) -> Servers:
-    """Returns the `Servers` for the arguments of a driver's `connect`."""
+    """Returns a function that finds the addresses in the arguments of a driver's `connect`."""
     return lambda: addresses_in(options(), is_mysql=is_mysql)
 
 
@@ -110,11 +110,13 @@ def _vacate(
     overload = _overload_of(places)
     # With `rendezvous run --observe`, reads only report, and need no connection to a primary.
     is_used = not owner.reader.observes and any(_may_use(rule, servers) for rule in owner.rules)
+    # During an overload, a first refusal is not worth a wait for other processes.
+    may_wait_for_others = is_used and (retries > 0 or not overload.is_active)
     pause_s = retry_pause_s(
         retries,
         refusals_s[-1] - refusals_s[0],
         has_released=shared_pool.vacate(places, interrupts=retries > 0),
-        others_may_hold=is_used and (retries > 0 or not overload.is_active),
+        others_may_hold=may_wait_for_others,
         blocks_loop=blocks_loop,
     )
     if pause_s is not None:

@@ -63,7 +63,7 @@ class PostgresSettings:
     """The functions, views and tables through which a query may change a setting."""
 
     async def admit(self, primary: PrimaryConnection) -> None:
-        """Asks a new connection which server it has reached, how full that is, and its defaults.
+        """Asks a new connection's server for its identity, its usage and its default settings.
 
         Raises:
             UnsuitableFactory: The connection has another user.
@@ -81,7 +81,9 @@ class PostgresSettings:
         Behind a pooler, this begins a transaction.
         """
         values = primary.defaults | json.loads(bytes.fromhex(self.values))
-        values |= _IDLE_LIMIT if primary.is_pooled else _IDLE_LIMIT | _FOR_SESSION
+        values |= _IDLE_LIMIT
+        if not primary.is_pooled:  # Behind a pooler, `BEGIN` sets these for the transaction.
+            values |= _FOR_SESSION
         # Drop the role first and set it last, because the user may have the right to a setting that
         # the role lacks. PostgreSQL ignores the case of names, so both keys mean the same setting.
         values = {"ROLE": "none", **values, "role": bytes.fromhex(self.role).decode()}
@@ -95,7 +97,7 @@ class PostgresSettings:
         elif not primary.is_new:
             await link.run("RESET ALL")
         ((backend, _),) = await link.run(query)
-        # Another backend has answered, so a pooler shares its server connections among clients.
+        # If another backend has answered, a pooler shares its server connections among clients.
         if primary.backend != int(backend):
             primary.budget.multiplexed_s = clock.monotonic()
         primary.backend = int(backend)
@@ -127,7 +129,7 @@ class MysqlSettings:
         return self
 
     async def admit(self, primary: PrimaryConnection) -> None:
-        """Gives a new connection these settings, and asks which server it is and how full.
+        """Gives a new connection these settings, and asks its server for its identity and usage.
 
         It sets only the variables that differ, because a proxy may pin its connection for each one.
 
@@ -149,8 +151,8 @@ class MysqlSettings:
             changes = [_assignment(*one) for one in self.values if one[0] in names]
             await run(f"SET {', '.join([*changes, 'SESSION autocommit = 1'])}")
             ((backend, primary.identity, used, account, *shown),) = await run(query)
-            there = (one.partition("=") for one in shown)
-            differing = {name for name, _, one in there if _plain(one) != _plain(wanted[name])}
+            actual = (one.partition("=") for one in shown)
+            differing = {name for name, _, value in actual if _plain(value) != _plain(wanted[name])}
             if differing <= names:
                 break
             if len(_differing) >= _SERVERS_MAX:
@@ -216,7 +218,8 @@ async def read(internal: InternalStatements, variables: Collection[str]) -> Sess
             raise ResultMayDiffer(_HAS_STATE)
         return MysqlSettings(_values(shown), (account[0][0], *_privileges(grants)))
     in_schema, setters = await _read_schema(internal)
-    if HIDDEN in (names := {*variables, *in_schema}):
+    names = {*variables, *in_schema}
+    if HIDDEN in names:
         raise ResultMayDiffer(
             "a statement or a function computes the name of a setting. Use a literal"
         )
