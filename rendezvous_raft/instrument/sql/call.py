@@ -196,6 +196,7 @@ class Call:
                 elif statement.only_kind in _SECOND_PHASE:
                     await self._note_second_phase(statement)
         self._conclude(outcome)
+        # The writes that remain belong to a transaction that is still open.
         for write in tracked.writes.values():
             write.stays_open()
         if link.status() is Status.LOST:
@@ -203,7 +204,9 @@ class Call:
         elif error is None or isinstance(error, Exception | GeneratorExit):
             await self._write_due_markers()  # A cancelled task must not wait for this INSERT.
         has_succeeded = error is None and not tracked.writes
-        for write in writes if has_succeeded else ():
+        if not has_succeeded:
+            return
+        for write in writes:
             if write.is_marked:
                 for rule, branch_id in write.markers:
                     identity = tracked.peer.seen.identity
@@ -318,10 +321,11 @@ class Call:
         internal = self._internal
         if internal.catalog.is_split or not await internal.is_read_only(in_doubt=not has_changed):
             return True
+        # The server is read-only. `reaches_primary` tests where a write would go.
         if has_changed:
             if (answer := await internal.reaches_primary(rule, insists=True)) is not None:
                 return answer
-        elif statement.only_kind is Kind.QUERY:  # A proxy would send it to the replica too.
+        elif statement.only_kind is Kind.QUERY:  # A proxy sends a query to the replica too.
             return False
         if not (await self._marker_check.identify()).is_pooled:
             return False
@@ -402,7 +406,7 @@ class Call:
         await self._marker_check.wait(rules, snapshot, is_lazy=self._is_lazy)
 
     async def _mark_transaction(self) -> None:
-        """Inserts the markers before the COMMIT. If that fails, they become due after it."""
+        """Inserts the markers before the COMMIT. If that fails, they are due after the COMMIT."""
         try:
             await self._internal.insert(list(self.tracked.writes.values()))
             self._is_marked = True
@@ -462,7 +466,7 @@ class Call:
         tracked, session, own = self.tracked, self._session, self.tracked.prepared
         is_commit = statement.only_kind is Kind.COMMIT_PREPARED
         if own is None or own.name != statement.subject:
-            # Another connection has prepared it, so the server must say which transaction ended.
+            # Another connection has prepared the transaction, so ask the server which one ended.
             own = None
             if session is not None or not is_commit:
                 request = session if is_commit else None
@@ -471,7 +475,7 @@ class Call:
             tracked.due += own.end(is_committed=is_commit)
         if own is not None and own.name:
             tracked.prepared = None  # Another transaction may get the same name.
-        # A transaction also belongs to the request that commits it, such as that of a coordinator.
+        # A transaction also belongs to the request that commits it, as a coordinator does.
         if session is None or not is_commit or (own and own.belongs_to(session)):
             return
         if rules := self._owner.select(tracked.address.server):
@@ -509,8 +513,8 @@ class Call:
         is_between_transactions = not state.is_open or state.is_pristine
         if tracked.due and is_between_transactions and self._internal.is_free():
             await self._mark_afterwards()
-        unclear = tracked.writes.values() if state.may_have_committed else ()
-        for write in (*tracked.due, *unclear):
+        possibly_committed = tracked.writes.values() if state.may_have_committed else ()
+        for write in (*tracked.due, *possibly_committed):
             write.marker_is_due(is_committed=True)
 
     async def _mark_afterwards(self) -> None:
@@ -550,7 +554,7 @@ def outermost(
     if link.status() is Status.LOST or (tracked := owner.tracked(link)).is_in_call:
         yield
         return
-    is_plain = (
+    needs_no_call = (
         isinstance(statement, str)
         and link.status() in {Status.IDLE, Status.READY}
         and link.has_autocommit()
@@ -558,7 +562,7 @@ def outermost(
     )
     tracked.is_in_call = True
     try:
-        with nullcontext() if is_plain else Call(owner, link, statement, **details):
+        with nullcontext() if needs_no_call else Call(owner, link, statement, **details):
             yield
     finally:
         tracked.is_in_call = False

@@ -192,7 +192,8 @@ class SqlCheckpointWriter:
         named = self._known.named.setdefault((self.key, rule.service), NamedPrimary())
         if clock.monotonic() < named.until_s or named.backoff.is_active:
             return named.takes_writes
-        if named.until_s > -math.inf:  # Other reads keep the last answer meanwhile.
+        was_asked_before = named.until_s > -math.inf
+        if was_asked_before:  # Other reads use the last answer while this read asks again.
             named.until_s = clock.monotonic() + CHOICE_S
         attempt = self._ask_named(rule, named, list(self._candidates(rule)))
         if not named.is_silent:
@@ -210,22 +211,22 @@ class SqlCheckpointWriter:
 
         This can run in the background, because it sends nothing on the application's connection.
         """
-        identity, began_s = self._tracked.peer.seen.identity, clock.monotonic()
-        answer, is_silent, self._timeout_s = False, False, checkpoints.ANSWER_S
+        own_identity, began_s = self._tracked.peer.seen.identity, clock.monotonic()
+        self._timeout_s = checkpoints.ANSWER_S
+        has_other_writer = is_silent = False
         for target in self._untried(targets):
-            if not (answer or is_silent) and self._is_named(rule, target):
+            if not (has_other_writer or is_silent) and self._is_named(rule, target):
                 try:
-                    answer = (
-                        await self._on(target, lambda one: one.require_writes(rule)) != identity
-                    )
+                    writer_identity = await self._on(target, lambda one: one.require_writes(rule))
+                    has_other_writer = writer_identity != own_identity
                 except NoCheckpoint as error:
                     is_silent = error.is_silent
-        if answer:
+        if has_other_writer:
             named.backoff.note_success()
         else:
             named.backoff.note_failure(clock.monotonic() - began_s)
-        named.takes_writes, named.is_silent = answer, is_silent
-        named.until_s = clock.monotonic() + (CHOICE_S if answer else 0.0)
+        named.takes_writes, named.is_silent = has_other_writer, is_silent
+        named.until_s = clock.monotonic() + (CHOICE_S if has_other_writer else 0.0)
 
     async def _follows_nobody(self, rule: Rule) -> bool:
         """Returns whether the reader's server takes writes, and seems to replicate no other."""
@@ -288,6 +289,7 @@ class SqlCheckpointWriter:
         """Runs a step on the most likely primary on which it succeeds, or raises `NoCheckpoint`."""
         self._timeout_s, key = timeout_s, (self.key, rule.service)
         failures: dict[Target, NoCheckpoint] = {}
+        # Try the last choice without a new search, as long as that choice is recent.
         last, until_s = self._known.chosen.get(key, (None, 0.0))
         recent = last if clock.monotonic() < until_s else None
         while target := recent or await self._choose(rule, last, failures):
@@ -317,31 +319,36 @@ class SqlCheckpointWriter:
             is_other = is_read_only == "0" and one.primary.identity != primary.identity
             return is_other and bool(await one.internal.query(marker_query))
 
-        self._timeout_s, known = timeout_s, {self.key.server, primary.address.server}
+        self._timeout_s = timeout_s
+        pair = {self.key.server, primary.address.server}
+        pair_shares_address = len(pair) == 1
         # By server: True if it is certainly no rival, and False if no attempt could tell.
-        answers: dict[str, bool] = {}
+        is_ruled_out: dict[str, bool] = {}
         # Ignore the rule's `primary` unless fresh reads need it. `rendezvous init` always writes
         # that setting, so it may name an unreachable server of another environment.
         for target in self._untried(self._candidates(rule, has_named=rule.fresh)):
             # Skip the replica and `primary`, unless they have the same address. The login then
             # decides which server answers, so another login may reach a third server.
-            if (server := target.address.server) not in known or len(known) == 1:
+            server = target.address.server
+            if server not in pair or pair_shares_address:
                 try:
                     if await self._on(target, is_rival):
                         return server
-                    answers[server] = True
+                    is_ruled_out[server] = True
                 except NoCheckpoint as error:
                     if error.is_silent:
                         return server
-                    answers[server] = answers.get(server) or isinstance(error, _NoMarkers)
-        return next((server for server in answers if not answers[server]), "")
+                    is_ruled_out[server] = is_ruled_out.get(server) or isinstance(error, _NoMarkers)
+        return next((server for server in is_ruled_out if not is_ruled_out[server]), "")
 
     async def _choose(
         self, rule: Rule, last: Target | None, failures: dict[Target, NoCheckpoint]
     ) -> Target | None:
-        """Returns the most likely primary that has not failed. Adds to the failures."""
+        """Returns the most likely primary that has not failed. Adds new failures to `failures`."""
 
         def order(one: Target) -> tuple[bool, ...]:
+            # Prefer the primary that `pairs` names, then the last choice, then the reader's
+            # database name, and then a factory that uses asyncio only if the reader does too.
             return (
                 not self._is_named(rule, one),
                 one != last,
@@ -385,8 +392,8 @@ class SqlCheckpointWriter:
         account.
         """
         for one in dict.fromkeys(targets):
-            is_old = isinstance(one.factory, RepeatedCall)
-            if not (is_old and (one.address.server, one.factory.user) in self._tried):
+            is_repeated = isinstance(one.factory, RepeatedCall)
+            if not (is_repeated and (one.address.server, one.factory.user) in self._tried):
                 yield one
 
     def _candidates(self, rule: Rule, *, has_named: bool = True) -> Iterator[Target]:
@@ -418,7 +425,7 @@ class SqlCheckpointWriter:
             )
 
     async def _rank(self, rule: Rule, replica: Replica | None, target: Target) -> int:
-        """Returns how likely a target is the primary. Raises `NoCheckpoint` if it cannot be."""
+        """Ranks a target as a possible primary. Raises `NoCheckpoint` if it is ruled out."""
 
         async def ask(query: str) -> Rows | None:
             return await self._on(target, lambda one: one.internal.ask_if_allowed(query))
@@ -466,7 +473,8 @@ class SqlCheckpointWriter:
         (address, factory), timeout_s = target, self._timeout_s
         # The role `CHECKPOINTS` keeps these connections apart from those for fallback reads.
         # `state` prefers a connection that is already set up for this timeout.
-        login, apart = (address.server, factory.user), address._replace(role=CHECKPOINTS)
+        apart = address._replace(role=CHECKPOINTS)
+        login = address.server, factory.user
         wanted = Wanted(
             apart, factory, factory.is_async, account=factory.user, state=timeout_s, factory=factory
         )
@@ -537,21 +545,21 @@ class _Candidate(NamedTuple):
 
     async def require_writes(self, rule: Rule) -> str:
         """Returns the server's identity. Raises `NoCheckpoint` unless the server takes writes."""
+        if await _takes_writes(self.internal):
+            return self.primary.identity
         # A proxy may send queries to a replica and writes to the primary. `reaches_primary` tests
         # that with an empty INSERT. Without `insists`, it does not repeat a refused INSERT.
-        if await _takes_writes(self.internal) or (
-            self.primary.is_pooled and await self.internal.reaches_primary(rule, insists=False)
-        ):
+        if self.primary.is_pooled and await self.internal.reaches_primary(rule, insists=False):
             return self.primary.identity
         raise NoCheckpoint("it is a replica")
 
     async def require_primary(self, rule: Rule) -> None:
         """Raises `NoCheckpoint` unless the server takes writes, and follows no other server."""
         await self.require_writes(rule)
-        if (await self.internal.facts()).is_subscriber or (
-            self.internal.dialect.is_mysql
-            and await replication_proof.as_replica(self.internal, rule)
-        ):
+        internal = self.internal
+        if (await internal.facts()).is_subscriber:
+            raise NoCheckpoint("it is a replica")
+        if internal.dialect.is_mysql and await replication_proof.as_replica(internal, rule):
             raise NoCheckpoint("it is a replica")
 
     async def commit(self, rule: Rule) -> tuple[str, str]:
@@ -593,12 +601,15 @@ class _Candidate(NamedTuple):
             ((snapshot, started),) = await link.run(self.primary.planned_once(_POSITION))
             _, first_unfinished, running = snapshot.split(":")
             ended = int(first_unfinished) - (len(running.split(",")) if running else 0)
-            if last == f"{head}{started[-7:].upper()}{(ended - 1) % 16**9:09X}":
+            # This is the id that `_SHARED_CHECKPOINT` calls `previous`.
+            reusable_id = f"{head}{started[-7:].upper()}{(ended - 1) % 16**9:09X}"
+            if last == reusable_id:
                 known[schema, rule.service] = last, 0
                 return last
         query = _SHARED_CHECKPOINT.format(head=literals([head]), table=link.dialect.table(schema))
         ((branch_id, _),) = await link.run(self.primary.planned_once(query, _PREPARED))
-        known[schema, rule.service] = branch_id, 0 if branch_id == last else new_count + 1
+        new_count = 0 if branch_id == last else new_count + 1
+        known[schema, rule.service] = branch_id, new_count
         return branch_id
 
 
@@ -631,7 +642,8 @@ def _keep_late_login(primary: PrimaryConnection) -> None:
 async def _admit(primary: PrimaryConnection) -> None:
     """Has the pool accept a new connection. Raises `BudgetExhausted` if the server is too full.
 
-    The server is not asked how full it is behind a pooler, or if it has refused to say so before.
+    This first asks the server how full it is, unless a pooler is in between, or the server has
+    refused that question before.
     """
     if not (primary.is_pooled or primary.budget.is_hidden):
         try:

@@ -118,10 +118,8 @@ class SqlMarkerCheck:
             await reader.wait(rules, source, is_async=is_async, decides=decides)
         finally:
             facts = self._internal.catalog.known_facts
-            for rule in rules if snapshot and facts and facts.is_read_only else ():
-                is_long = clock.monotonic() - began_s >= min(rule.timeout, LONG_WAIT_S) > 0
-                if is_long and rule.when_late == "primary" and self._internal.may_be_fixed():
-                    _log.warn_once(_KEEPS_SNAPSHOT, source.server)
+            if snapshot and facts and facts.is_read_only:
+                self._warn_of_long_wait(rules, source.server, began_s)
 
     async def check_ahead(self, rules: Sequence[Rule], session: Session) -> None:
         """Checks once without waiting, because no check can run later in a psycopg pipeline."""
@@ -217,6 +215,14 @@ class SqlMarkerCheck:
         """Returns the object that commits checkpoints on the primary of this server."""
         return SqlCheckpointWriter(self._owner, self._link, self._internal, self.identify)
 
+    def _warn_of_long_wait(self, rules: Sequence[Rule], server: str, began_s: float) -> None:
+        """Warns if a read has waited long, and its snapshot may have prevented a fallback."""
+        for rule in rules:
+            long_s = min(rule.timeout, LONG_WAIT_S)
+            is_long = long_s > 0 and clock.monotonic() - began_s >= long_s
+            if is_long and rule.when_late == "primary" and self._internal.may_be_fixed():
+                _log.warn_once(_KEEPS_SNAPSHOT, server)
+
     async def _explain(self, rule: Rule, missing: Mapping[str, str]) -> dict[str, AbsenceReason]:
         """Returns why each marker is missing: the server lags, has deleted it, or has other data.
 
@@ -298,6 +304,7 @@ class SqlMarkerCheck:
             if not is_pinned:
                 await link.end("ROLLBACK")
         if is_pinned:
+            # With autocommit, the caller ends the transaction. Without it, the application does.
             self.is_wrapped, state.is_open = has_autocommit, not has_autocommit
             peer.seen.found.intersection_update(branch_ids)
             peer.found_in = state.snapshot

@@ -133,7 +133,10 @@ class MapperFactory(Factory):
 
     @abstractmethod
     async def connect(self, address: Address | None) -> Link | None:
-        """Calls the application's code. None: that code only lends connections from a pool."""
+        """Calls the application's code to connect.
+
+        Returns None if that code only lends connections from a pool, or its driver has no adapter.
+        """
 
     @property
     def user(self) -> str:
@@ -156,13 +159,15 @@ class MapperFactory(Factory):
     async def open(self, address: Address | None) -> AsyncGenerator[Link]:
         """Opens a connection. Raises `UnsuitableFactory`, or any error of the application."""
         own, *others = self.addresses()
+        # `is_own` means that the factory can connect as it is configured, without another address.
         is_own = address is None or (not others and _is_same_database(address, own))
         if self.is_opaque and not is_own:
             raise UnsuitableFactory("the engine's creator cannot connect to another server")
         # Connect twice the first time, to find out whether the function always returns the same
         # connection. Closing such a connection would break the application.
         if self.is_opaque and self.reached is None:
-            self.note(first := await self._connect_anew(None))
+            first = await self._connect_anew(None)
+            self.note(first)
             link = await self._connect_anew(None)
             await first.close()
         else:
@@ -269,7 +274,8 @@ def _has_ignored(wanted: Address, reached: Address, own: Address | None) -> bool
     `own` is the factory's own server, or None if the factory has several.
     """
     is_other_database = bool(wanted.database) and reached.database not in {"", wanted.database}
-    stayed_at_own_server = own is not None and reached[:2] == own[:2] != wanted[:2]
+    # The first two fields of an address are its host and port.
+    stayed_at_own_server = own is not None and reached[:2] == own[:2] and own[:2] != wanted[:2]
     return is_other_database or stayed_at_own_server
 
 

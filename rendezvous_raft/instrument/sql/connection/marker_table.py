@@ -103,7 +103,7 @@ async def tidy(internal: InternalStatements, rule: Rule) -> None:
             notes = await _read_notes(internal, schema)
             await _remember(internal, schema, notes)
         if facts.allows_horizon(schema) and await _delete_some(internal, schema, notes):
-            catalog.tidy.discard(schema)
+            catalog.tidy.discard(schema)  # Old markers may be left, so the next write continues.
     except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
         if internal.fatal is None:
             _log.warn_once(NOT_TIDY, internal.dialect.table(schema), str(error))

@@ -102,7 +102,7 @@ class Position(NamedTuple):
     process: str
     """The start time of the server's main process, which changes with each restart."""
     receiver: str
-    """The process with which a standby receives the log. Empty: it is not connected."""
+    """The process with which a standby receives the log. Empty if the standby is not connected."""
     timeline: int
     checkpoint_s: int
     """The Unix time of PostgreSQL's last WAL checkpoint."""
@@ -155,7 +155,9 @@ class StandbyProof:
         with a later time than one of the primary's positions, it must have reached that position.
         Otherwise another server made that commit.
         """
-        return (bool(standby.receiver) and not primary.has_standbys) or any(
+        if standby.receiver and not primary.has_standbys:
+            return True  # The standby is connected to a server, but this primary feeds nobody.
+        return any(
             standby.lsn < one.lsn and standby.time_s > one.time_s > 0 for one in list(self._recent)
         )
 
@@ -176,7 +178,8 @@ class StandbyProof:
         if is_ahead or before.timeline > primary.timeline:
             self._accepted = None
             raise NotItsPrimary(_OTHER_HISTORY)
-        if self._processes != (processes := (after.process, primary.process)):
+        processes = after.process, primary.process
+        if self._processes != processes:
             self._processes, self._accepted = processes, None
             self._recent.clear()
         if not self.has_seen(primary.lsn):
@@ -225,8 +228,8 @@ class Replica(ABC):
 
         Args:
             ask_primary: Runs a query on that server, and returns None if the server refuses it.
-            proof: What the process has seen of both.
-            is_named: Whether the rules name them as a pair.
+            proof: The log positions that the process has seen of both servers.
+            is_named: Whether the rules name the two servers as a pair.
             written: Markers that this process has written on that server.
 
         Raises:
@@ -242,7 +245,8 @@ class Replica(ABC):
         dialect, table = self._internal.dialect, self._table
         database = "''" if dialect.is_mysql else _DATABASE.format(table.replace("'", "''"))
         # `is_plain` accepts only ids that are safe within an SQL literal.
-        written_ids = literals(next(batches(filter(is_plain, reversed(written))), [""]))
+        safe_ids = filter(is_plain, reversed(written))
+        written_ids = literals(next(batches(safe_ids), [""]))  # Only the first batch is used.
         rows = await self._internal.ask(
             _MARKERS.format(table=table, database=database, own=written_ids)
         )
@@ -317,8 +321,9 @@ def allowed_by_pairs(
 
     def lineage(server: Address) -> set[str]:
         """Returns a server and all servers upstream of it, or nothing if no pair names it."""
-        found = set(_plain(f"{server.host}:{server.port}")) & {one for two in pairs for one in two}
-        while more := {first for first, second in pairs if second in found} - found:
+        named = {place for pair in pairs for place in pair}
+        found = set(_plain(f"{server.host}:{server.port}")) & named
+        while more := {source for source, follower in pairs if follower in found} - found:
             found |= more
         return found
 
@@ -375,18 +380,29 @@ class _Standby(Replica):
             if after is None or proof.has_other_source(after, primary):
                 self.remedy = "The replica seems to receive its log from another server"
                 return ProofResult.UNKNOWN
-        elif (of_standby := await self._internal.ask_if_allowed(_HISTORY)) and (
-            of_primary := await ask_primary(_HISTORY)
-        ):
-            (system, timeline), (their_system, their_timeline) = of_standby[0], of_primary[0]
-            if system != their_system or int(timeline) > int(their_timeline):
-                raise NotItsPrimary(_OTHER_HISTORY)
+        else:
+            await self._check_history(ask_primary)
         # The state of the replication has given no answer, so the markers decide.
         proof.shared_s = SHARED_S
         if (markers := await self._read_markers(written)) is None:
             return ProofResult.UNKNOWN
         values = await self._ask_as_primary(ask_primary, markers.columns)
         return markers.result(values, is_named=is_named)
+
+    async def _check_history(self, ask_primary: Ask) -> None:
+        """Raises `NotItsPrimary` if the standby has another system identifier or a later timeline.
+
+        This serves where a server hides its log position. If one hides these values too, the check
+        passes.
+        """
+        if not (of_standby := await self._internal.ask_if_allowed(_HISTORY)):
+            return
+        if not (of_primary := await ask_primary(_HISTORY)):
+            return
+        system, timeline = of_standby[0]
+        primary_system, primary_timeline = of_primary[0]
+        if system != primary_system or int(timeline) > int(primary_timeline):
+            raise NotItsPrimary(_OTHER_HISTORY)
 
 
 class _MysqlReplica(Replica):
@@ -458,6 +474,7 @@ class _MysqlReplica(Replica):
         has_replicated = applied or self._sources or self._is_running or has_other_feed
         if server_gtids and not has_replicated:
             raise NotItsPrimary(_OTHER_HISTORY)  # The replica may be a restored dump.
+        # Only MariaDB's ids name the `server_id` of their writer, so this list is empty in MySQL.
         from_server = [one for one in applied if not uuid and one.endswith(f"-{server_id}")]
         # The replica must have no transaction that the server lacks. If SHOW REPLICA STATUS has
         # named the server, only the transactions with its MariaDB `server_id` are compared.
@@ -466,7 +483,8 @@ class _MysqlReplica(Replica):
                 raise NotItsPrimary(_OTHER_HISTORY)
         # Without that status, a running MariaDB replica qualifies if every transaction that it has
         # applied came from the server.
-        return bool(self._sources) or (self._is_running and 0 < len(from_server) == len(applied))
+        has_applied_only_from_server = 0 < len(from_server) == len(applied)
+        return bool(self._sources) or (self._is_running and has_applied_only_from_server)
 
     async def _check_filters(self) -> None:
         """Raises `NotItsPrimary` if a replication filter affects a database that the user sees.
@@ -498,9 +516,14 @@ def is_filtered(database: str, *, name: str, value: str) -> bool:
         return bool(re.fullmatch("".join(parts), database, re.IGNORECASE))
 
     entries = list(filter(names_it, map(str.strip, re.split(",|->", value))))
-    if "_do_" not in name:
+    if "_do_" not in name:  # An "ignore" filter drops what it names.
         return bool(entries)
-    return not any(name.endswith("db") or ("wild" in name and one[-2:] == ".%") for one in entries)
+
+    def covers_whole_database(entry: str) -> bool:
+        return name.endswith("db") or ("wild" in name and entry.endswith(".%"))
+
+    # A "do" filter drops everything that it does not name.
+    return not any(map(covers_whole_database, entries))
 
 
 _IS_KEPT = f"written_at > NOW() - INTERVAL '{KEPT_S}' SECOND"

@@ -181,6 +181,8 @@ class TrackedConnection:
             if write.is_awaited and (reopen := self.peer.reopen):
                 retry = partial(insert_elsewhere, reopen, None, UnwrittenMarkers(write.markers))
                 write.marker_failed(None, retry)
-        self.writes, self.due, self.state.is_locked, self.peer = {}, [], False, PeerState()
+        self.writes, self.due = {}, []
+        self.state.is_locked = False
+        self.peer = PeerState()
         if self.state.session_isolation:  # The same object may connect again, without that level.
             self.state.session_isolation = None

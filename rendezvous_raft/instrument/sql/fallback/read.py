@@ -178,8 +178,8 @@ class FallbackRead:
         """The `Replica.identity` of the reader's server. None: it is no replica, or was not
         asked."""
         self._obstacle: str | None = None
-        """Why this query cannot fall back to any server. None: no obstacle is known. Empty: there
-        is one, but it needs no further warning."""
+        """Why this query cannot fall back to any server, or None if no obstacle is known. An empty
+        text stands for an obstacle that needs no further warning."""
         self._factories: dict[str, list[Factory]] = {}
         """The application's factories, by `Address.server`."""
         self._rules: Sequence[Rule] = ()
@@ -201,7 +201,7 @@ class FallbackRead:
     async def run(self, send: Send, *, streams: bool = False) -> QueryResult | None:
         """Waits as the rules say, and returns the primary's result if the read falls back.
 
-        After None, the caller sends the query to the replica.
+        If this returns None, the caller sends the query to the replica.
 
         Args:
             send: Runs the query.
@@ -212,7 +212,7 @@ class FallbackRead:
             Exception: The error of the query.
         """
         self._rules, self._streams = await self._wait(self._choose), streams
-        for is_first in (True, False):
+        for is_first_attempt in (True, False):
             if self._chosen is None:
                 return None
             (primary, route, rule), began_s = self._chosen, clock.monotonic()
@@ -237,7 +237,8 @@ class FallbackRead:
             # connection was idle. Such a failure comes quickly. After a later one, a retry would
             # repeat a slow query that an operator may have ended to relieve the primary.
             is_quick = clock.monotonic() < began_s + ATTEMPT_S_MIN
-            if not (is_first and is_quick and (primary.was_lost or has_old_plan)):
+            may_retry = is_first_attempt and is_quick and (primary.was_lost or has_old_plan)
+            if not may_retry:
                 break
             shared_pool.close_idle(primary.address)
             if not await self._try(rule, primary.address, route):
@@ -288,6 +289,7 @@ class FallbackRead:
         elif (check or self._streams) and primary.transaction is None:
             await link.run(session_settings.BEGIN)
             self._note_transaction(primary)
+        # Read the settings before the query, unless an earlier read has left that result.
         if check and not (primary.checked and primary.checked[0] == check):
             primary.checked = check, await link.run(check)
         try:
@@ -307,9 +309,9 @@ class FallbackRead:
         if tracked.may_be_alias:
             await database_aliases.resolve(self._owner, tracked, internal)
         rules = self._owner.select(tracked.address.server)
-        is_within = tracked.state.is_open or not link.has_autocommit()
+        in_transaction = tracked.state.is_open or not link.has_autocommit()
         # A transaction that keeps one snapshot (`is_fixed`) must run all reads on one server.
-        if rules and not (is_within and await internal.is_fixed()):
+        if rules and not (in_transaction and await internal.is_fixed()):
             access = await internal.catalog.access_of(self._statement, rules, internal.ask)
             if (rules := list(access.read)) and not access.written:
                 source = SqlMarkerCheck(self._owner, link, internal).source(None, move=fall_back)
@@ -364,13 +366,14 @@ class FallbackRead:
         if len(known) > ROUTES_MAX:
             known.clear()
         # `writers` has the servers that have told this process that they take writes.
-        places = {one[:2] for one, _ in self._owner.writers.values()}
+        # The first two fields of an address are its host and port.
+        writable_places = {one[:2] for one, _ in self._owner.writers.values()}
         addresses: dict[str, Address] = {}
         is_mysql, self._factories = self._link.dialect.is_mysql, {}
         for one, factory in self._owner.primaries.targets(own, is_mysql=is_mysql):
             if one.server != own.server or self._may_lead_elsewhere(factory):
                 self._factories.setdefault(one.server, []).append(factory)
-                if not isinstance(factory, RepeatedCall) or one[:2] in places:
+                if not isinstance(factory, RepeatedCall) or one[:2] in writable_places:
                     addresses.setdefault(one.server, one)
         served = [one for one in addresses.values() if rule in self._owner.rules_of(one.server)]
         routes = {
@@ -381,8 +384,10 @@ class FallbackRead:
         def rank(one: Address) -> tuple[float, bool, bool, bool]:
             # Prefer the most recently chosen server, then the reader's database name, then a known
             # writer, and then a host and port other than the reader's.
-            is_other = one.database != own.database
-            return -routes[one].chosen_s, is_other, one[:2] not in places, one[:2] == own[:2]
+            is_other_database = one.database != own.database
+            is_known_writer = one[:2] in writable_places
+            has_readers_place = one[:2] == own[:2]
+            return -routes[one].chosen_s, is_other_database, not is_known_writer, has_readers_place
 
         return {one: routes[one] for one in sorted(routes, key=rank)}
 
@@ -396,12 +401,14 @@ class FallbackRead:
         return not is_own and (factory.is_opaque or factory.user != self._tracked.address.user)
 
     async def _examine(self, rule: Rule) -> bool:
-        """Learns the replica's identity and settings. False: the read cannot fall back."""
+        """Learns the replica's identity and settings. Returns whether the read can fall back."""
         link, peer, session = self._link, self._tracked.peer, _request()
-        known, now_s, self._replica = _findings.get(peer), clock.monotonic(), None
+        known, now_s = _findings.get(peer), clock.monotonic()
+        self._replica = None
         if known is None or known.request() is not session or now_s >= known.until_s:
             replica = await self._ask_replica(rule)
-            identity, until_s = replica and replica.identity, now_s + replication_proof.SHARED_S
+            identity = replica.identity if replica else None
+            until_s = now_s + replication_proof.SHARED_S
             known = _findings[peer] = _ReplicaFindings(ref(session), until_s, identity)
         self._identity = known.replica
         if known.replica is None:
@@ -412,7 +419,8 @@ class FallbackRead:
         key = peer.settings_version, session.changes, variables, link.options()
         try:
             if key != known.settings_key or not (link.shows_all_calls() or self._has_settings):
-                known.settings, known.settings_key = None, key  # A refusal is remembered too.
+                # If the settings cannot be copied, `read` raises, and later reads find this None.
+                known.settings, known.settings_key = None, key
                 known.settings = await session_settings.read(self._internal, variables)
             if known.settings is not None:
                 self._settings, self._has_settings = known.settings, True
@@ -549,24 +557,23 @@ class FallbackRead:
         they suit only if a pooler maps both names to one database user.
         """
         link, own = self._link, self._tracked.address
-        theirs = self._factories.get(address.server, ())
-        theirs = [one for one in theirs if one.is_usable and one.is_async == link.is_async]
+        known = self._factories.get(address.server, ())
+        of_server = [one for one in known if one.is_usable and one.is_async == link.is_async]
         # The mappers are the Django databases and the SQLAlchemy engines.
-        mappers = [one for one in theirs if not isinstance(one, RepeatedCall)]
-        alike = [one for one in mappers if one.user in {"", own.user}]
-        is_unknown = not address.host and any(one.is_opaque for one in theirs)
-        own_ways = (
-            []
-            if is_unknown or address.server == own.server
-            else login_factories.factories_of(link, own)
-        )
-        others = [one for one in theirs if one.user != own.user]
-        return sorted(dict.fromkeys([*alike, *own_ways, *others]), key=lambda one: one != last)
+        mappers = [one for one in of_server if not isinstance(one, RepeatedCall)]
+        with_same_user = [one for one in mappers if one.user in {"", own.user}]
+        is_address_unknown = not address.host and any(one.is_opaque for one in of_server)
+        can_redirect_reader = not is_address_unknown and address.server != own.server
+        of_reader = login_factories.factories_of(link, own) if can_redirect_reader else []
+        with_other_user = [one for one in of_server if one.user != own.user]
+        ordered = dict.fromkeys([*with_same_user, *of_reader, *with_other_user])
+        return sorted(ordered, key=lambda one: one != last)
 
     async def _admit(self, primary: PrimaryConnection, factory: Factory) -> None:
         """Checks that a new connection can behave like the reader's.
 
-        Raises `UnsuitableFactory` if another factory may do better, and any other error if not.
+        Raises `UnsuitableFactory` if another factory may do better. Any other error ends the
+        search for a factory.
         """
         owner, link = self._owner, primary.link
         if factory != RepeatedCall(self._link, self._tracked.address):
@@ -601,7 +608,8 @@ class FallbackRead:
 
     def _note_transaction(self, primary: PrimaryConnection) -> None:
         primary.note_transaction(self._state(in_transaction=True))
-        self._owner.tracked(primary.link).state.observe(Status.OPEN)  # drivers of MySQL do not say
+        # The drivers of MySQL do not report that a transaction is open.
+        self._owner.tracked(primary.link).state.observe(Status.OPEN)
 
     async def _prove(self, rule: Rule, primary: PrimaryConnection, route: Route) -> bool:
         """Returns whether the replica follows this server (step 3). Reuses a recent proof."""
@@ -621,13 +629,14 @@ class FallbackRead:
         if result is ProofResult.FOLLOWS_UNLESS_RIVAL:
             # Only markers connect the two servers. That suffices unless there is a *rival*: another
             # writable server that has the replica's newest marker too.
-            if clock.monotonic() >= route.rival[1]:
+            rival, known_until_s = route.rival
+            if clock.monotonic() >= known_until_s:
                 writer = SqlMarkerCheck(self._owner, self._link, self._internal).checkpoint_writer()
                 query = replica.newest_marker_query()
                 rival = await writer.rival_of(rule, primary, query, ATTEMPT_S_MIN)
                 # A silent server counts as a rival, so the answer lasts as long as a back-off.
                 route.rival = rival, clock.monotonic() + PAUSE_S_MAX
-            doubt = route.rival[0] and f"the replica may also follow {route.rival[0]}"
+            doubt = f"the replica may also follow {rival}" if rival else ""
         if doubt:
             route.cause = f"{primary.address.server}: {doubt}. {replica.remedy}"
         route.note_proof(_request(), replica.identity, None if doubt else primary.identity)

@@ -41,8 +41,8 @@ overloaded primary with many slow queries must not get ever more of those."""
 ANSWER_STEPS = 2
 """The time for a check, in units of `step_s`: one to connect, and one to answer."""
 POOLED_ANSWER_STEPS = 10
-"""The same behind a pooler. A check that waits for a free connection must not end a healthy
-query."""
+"""Replaces `ANSWER_STEPS` behind a pooler. A check that waits there for a free connection must not
+end a healthy query."""
 
 # Both queries return a row if the fallback query is running, or if its result may be in transit.
 # The value is '1' if the fallback query waits for a lock.
@@ -66,7 +66,9 @@ class ProgressChecks:
     def __init__(self, primary: PrimaryConnection, *, deadline_s: float, step_s: float) -> None:
         self._primary, self._deadline_s, self._step_s = primary, deadline_s, step_s
         steps = POOLED_ANSWER_STEPS if primary.is_pooled else ANSWER_STEPS
-        self._answer_s, self._began_s = steps * step_s + primary.budget.login_s, clock.monotonic()
+        self._answer_s = steps * step_s + primary.budget.login_s
+        """How long one check may take, including its login."""
+        self._began_s = clock.monotonic()
         self._in_flight: Future[None] | None = None
 
     @contextmanager
@@ -101,7 +103,8 @@ class ProgressChecks:
             # The server has few connections left, so a check must notice soon if it becomes full.
             pause_s = min(pause_s, max(CHECK_S, self._step_s))
         next_s = clock.monotonic() + pause_s
-        self._limit.deadline_s, self._limit.alarm = next_s + self._answer_s, (next_s, self.start)
+        self._limit.deadline_s = next_s + self._answer_s
+        self._limit.alarm = next_s, self.start
 
     async def _check(self) -> None:
         """Schedules the next check if the query may continue, and otherwise ends its time limit."""
@@ -115,6 +118,7 @@ class ProgressChecks:
             # On a full server, `has_yielded` closes the query's connection.
             self._primary.has_yielded |= is_full(error)
         now_s = clock.monotonic()
+        # A query may work for any time, but may wait for a lock only until the request's deadline.
         left_s = self._deadline_s - now_s if self._primary.is_blocked else math.inf
         if rows and left_s > 0:
             self._schedule(min(GROWTH * (now_s - self._began_s), INTERVAL_S_MAX, left_s))
