@@ -66,8 +66,8 @@ class PsycopgLink(LibpqLink):
         pipeline = self.connection._pipeline
         if not (pipeline and pipeline.level) or status is Status.LOST:
             return status
-        is_first = self.is_preparing and getattr(pipeline, _ENDS_WITH_SYNC, True)
-        is_free = not pipeline.result_queue and (self.is_synchronized or is_first)
+        is_before_first = self.is_preparing and getattr(pipeline, _ENDS_WITH_SYNC, True)
+        is_free = not pipeline.result_queue and (self.is_synchronized or is_before_first)
         return status if is_free else Status.BUSY
 
     def has_pipeline(self) -> bool:
@@ -175,6 +175,7 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
     yield psycopg.BaseConnection, "__init__", _open
     # `psycopg.connect` is an alias of the original `Connection.connect`, so it needs its own hook.
     yield psycopg, "connect", partial(_connect, psycopg.Connection)
+    # `a` is the letter that tells `__aenter__` from `__enter__`. It is empty without asyncio.
     for prefix, a, call, stream, copy_ in (
         ("", "", _call, _stream, _copy),
         ("Async", "a", _call_async, _stream_async, _copy_async),
@@ -242,10 +243,13 @@ def _end(name: str, connection: Any, arguments: Any, options: Any) -> _Plan | No
     """Plans a method of `_ENDS`. The driver's `_tpc` is None, or (xid, is prepared)."""
     statement, two_phase = _ENDS[name], connection._tpc
     xid = next(iter((*arguments, *options.values())), None)
-    is_own = name.startswith("tpc") and xid is None
-    if connection._num_transactions or bool(two_phase) != is_own:
-        return None  # the driver refuses it
-    if xid is not None or (two_phase and two_phase[1]):
+    ends_own_two_phase = name.startswith("tpc") and xid is None
+    # The driver refuses these methods within a transaction block. It also refuses a method that
+    # does not fit the connection's state, such as `commit()` during a two-phase transaction.
+    if connection._num_transactions or bool(two_phase) != ends_own_two_phase:
+        return None
+    is_prepared = xid is not None or (two_phase and two_phase[1])
+    if is_prepared:
         statement = statements.second_phase(statement, xid)
     return _Plan(connection, statement, synchronizes=not connection.autocommit)
 
@@ -258,7 +262,9 @@ def _enter_block(block: Any, *_: Any) -> _Plan:
 
 
 def _exit_block(block: Any, arguments: Any, _: Any) -> _Plan:
-    statement = statements.ROLLBACK if arguments[1] or block.force_rollback else statements.COMMIT
+    """Plans the end of `connection.transaction()`. A savepoint counts as a `SETTING`."""
+    error = arguments[1]
+    statement = statements.ROLLBACK if error or block.force_rollback else statements.COMMIT
     if not block._outer_transaction:
         statement = statements.SETTING
     return _Plan(block.connection, statement, is_exit=True)
@@ -281,7 +287,9 @@ def _begin(owner: SqlInstrumentor, plan: _Plan | None) -> tuple[Call, PsycopgLin
     link = PsycopgLink(plan.connection)
     call = Call(owner, link, plan.statement, is_many=plan.is_many, is_lazy=plan.is_lazy)
     # executemany() synchronizes its own pipeline, while its `Call` already holds the lock.
-    return None if plan.statement is None and call.tracked.lock.locked() else (call, link, plan)
+    if plan.statement is None and call.tracked.lock.locked():
+        return None
+    return call, link, plan
 
 
 def _execute(
@@ -289,7 +297,7 @@ def _execute(
 ) -> Any:
     """Hooks the synchronous `execute`. A query that has nothing to wait for skips the `Call`."""
     connection = cursor.connection
-    is_plain = (
+    needs_no_call = (
         arguments
         and type(arguments[0]) is str
         and (tracked := owner.known(connection))
@@ -298,7 +306,7 @@ def _execute(
         and not connection._pipeline
         and tracked.can_skip(owner, arguments[0], is_mysql=False)
     )
-    if is_plain:
+    if needs_no_call:
         return original(cursor, *arguments, **options)
     return _call(_query, owner, original, cursor, *arguments, **options)
 
@@ -321,7 +329,7 @@ def _call(
             link.is_synchronized, must_exit = plan.synchronizes, False
             return original(target, *arguments, **options)
     except BaseException as error:
-        if must_exit:
+        if must_exit:  # The `Call` has failed before the block's own exit could run.
             original(target, type(error), error, None)
         raise
 
@@ -344,7 +352,7 @@ async def _call_async(
             link.is_synchronized, must_exit = plan.synchronizes, False
             return await original(target, *arguments, **options)
     except BaseException as error:
-        if must_exit:
+        if must_exit:  # The `Call` has failed before the block's own exit could run.
             await original(target, type(error), error, None)
         raise
 

@@ -112,7 +112,7 @@ class DatabaseFacts:
         return self.is_read_only or self.is_subscriber or self.is_galera or self.is_unordered_group
 
     def allows_horizon(self, schema: str) -> bool:
-        """Returns whether writers may delete old markers in a schema, or in all for ""."""
+        """Returns whether writers may delete old markers in a schema. "" stands for all schemas."""
         return schema in self.with_horizon or (not schema and self.with_horizon == self.schemas)
 
     def schema(self, rule: Rule) -> str:
@@ -176,7 +176,9 @@ class Catalog:
         four columns say whether the table has triggers, whether the user may insert markers,
         whether the table allows a horizon, and what its schema is.
         """
-        for query in self._dialect.facts if self.known_facts is None else ():
+        if self.known_facts is not None:
+            return self.known_facts
+        for query in self._dialect.facts:
             if (rows := await ask(query)) and _is_readable(rows):
                 variables = await ask(self._dialect.variables) if self._dialect.variables else ()
                 if variables is None:
@@ -228,6 +230,8 @@ class Catalog:
             hidden += letters if word in statement.calls else letters.replace("w", "")
 
         async def select(*, by_name: bool, is_hidden: bool) -> list[Rule]:
+            # With `by_name`, a rule applies if it covers one of the `tables`. With `is_hidden`, the
+            # statement may reach any table, so every rule with a table in this database applies.
             return [
                 rule
                 for rule in rules
@@ -253,7 +257,8 @@ class Catalog:
             self.forget_names()
         known = self._names
         unknown = [word for word in words if word not in known and is_plain(word)]
-        for new in batches(unknown) if 0 < len(unknown) <= ASKED_MAX else ():
+        should_ask = 0 < len(unknown) <= ASKED_MAX
+        for new in batches(unknown) if should_ask else ():
             rows = await ask(self._dialect.names.format(names=literals(new)))
             if rows is not None:
                 tables: dict[str, set[str]] = {word: set() for word in new}
@@ -270,7 +275,7 @@ class Catalog:
     async def _is_here(self, rule: Rule, ask: Ask) -> bool:
         """Returns whether the database has any table of a rule.
 
-        Otherwise, no monitor of the rule watches this database, and a branch would stay open.
+        If it has none, no monitor of the rule watches this database, and a branch would stay open.
         """
         known, patterns = self._has_tables, tuple(rule.patterns)
         if not rule.is_whole and patterns not in known:

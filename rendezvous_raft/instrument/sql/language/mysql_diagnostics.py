@@ -9,6 +9,8 @@ INSERT of a marker. A *question* is SQL with which the application asks for one 
 | found rows | the next SELECT | `FOUND_ROWS()` |
 | warnings and errors | the next statement | `SHOW WARNINGS`, `@@warning_count` and similar |
 
+MySQL calls warnings and errors *conditions*.
+
 MariaDB keeps warnings longer, until a statement uses a table or causes new ones. SQL has no way to
 restore any of these values. So `Diagnostics` saves them before an internal statement runs. If the
 application then asks for a value, its question is replaced with the saved answer. Most values come
@@ -88,10 +90,10 @@ class Diagnostics:
         # The saved warnings are obsolete once a statement causes new ones or clears the old ones.
         if result.has_conditions:
             self._has_conditions, self.conditions = True, None
-        elif (self._has_conditions or self.conditions is not None) and (
-            not self._is_mariadb or may_write or _USES_TABLE(text)
-        ):
-            self._has_conditions, self.conditions = False, None
+        elif self._has_conditions or self.conditions is not None:
+            clears_conditions = not self._is_mariadb or may_write or _USES_TABLE(text)
+            if clears_conditions:
+                self._has_conditions, self.conditions = False, None
 
     async def save(self, send: Callable[[str], Awaitable[Rows]]) -> None:
         """Saves the values that the next internal statement will overwrite."""
@@ -110,8 +112,8 @@ class Diagnostics:
 
     def answer(self, text: str) -> str:
         """Returns the application's next statement, with saved values in place of its questions."""
-        was_displaced, self.is_displaced, self.unseen = self.is_displaced, False, text
-        self.latest = text
+        was_displaced, self.is_displaced = self.is_displaced, False
+        self.unseen = self.latest = text
         if self.conditions is None and self._found_rows is None and not was_displaced:
             return text
         if not _MAY_ASK(text):
@@ -280,7 +282,8 @@ def _fill(text: str, counts: dict[str, int | None]) -> str:
                 # The server cuts the name of a column at 255 characters.
                 name = text[tokens[level.first].start() : end][:255].replace("`", "``")
                 if "%s" not in name and "%(" not in name:  # SQLAlchemy has yet to fill these in
-                    name = name[:_INNER_NAME_LENGTH_MAX].rstrip(" `") if levels[1:] else name
+                    if len(levels) > 1:
+                        name = name[:_INNER_NAME_LENGTH_MAX].rstrip(" `")
                     edits.append((end, end, f" AS `{name}`"))
             level.is_in_columns = word == ","
         if word == ";":
@@ -290,7 +293,7 @@ def _fill(text: str, counts: dict[str, int | None]) -> str:
             level.first, level.has_changed = at + 1, False
         if word == "(":
             levels.append(_Level())
-        elif word == ")" and levels[1:]:
+        elif word == ")" and len(levels) > 1:
             levels.pop()
         token = tokens[at]
         value = counts.get((token["function"] or token["variable"] or "").lower())
@@ -308,4 +311,6 @@ def _has_alias(column: list[str]) -> bool:
     """Returns whether the last word of a column is its name, with or without AS."""
     if len(column) < 2 or column[-1] in {")", "end"} or column[-2] in _OPERATORS:
         return False
-    return column[-2][-1].isalnum() or column[-2][-1] in ")'\"`_"
+    # A name follows AS or a complete expression, and never a sign such as `+`.
+    preceding_character = column[-2][-1]
+    return preceding_character.isalnum() or preceding_character in ")'\"`_"

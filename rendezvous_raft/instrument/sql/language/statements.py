@@ -67,14 +67,14 @@ class Statement:
 
     kinds: tuple[Kind, ...]
     reads: bool = False
-    """Whether it may read tables, and so may have to wait. A change counts only if it selects from
-    a table, as INSERT ... SELECT does."""
+    """Whether the text may read tables, and so may have to wait. A change counts only if it
+    selects from a table, as INSERT ... SELECT does."""
     words: frozenset[str] = frozenset()
-    """Its keywords and names, in lower case unless PostgreSQL has them in quotes."""
+    """The keywords and names, in lower case unless PostgreSQL has them in quotes."""
     calls: frozenset[str] = frozenset()
     """The words that may be functions of the application."""
     sets_isolation: bool = False
-    """Whether it may change an isolation level."""
+    """Whether the text may change an isolation level."""
     subject: str = ""
     """What the statement acts on: the database of USE, or the id of a prepared transaction."""
     variables: frozenset[str] = frozenset()
@@ -134,8 +134,8 @@ def skim(text: str, *, is_mysql: bool) -> Statement:
     word. That saves scanning the long statements of a bulk load.
     """
     is_simple = ";" not in text and "_isolation" not in text and "set_config" not in text
-    is_simple &= not (is_mysql and (":=" in text or " @" in text))
-    if is_simple and (plain := _PLAIN.match(text)):
+    may_set_variable = is_mysql and (":=" in text or " @" in text)
+    if is_simple and not may_set_variable and (plain := _PLAIN.match(text)):
         return _SOME_QUERY if plain[1] else _SOME_CHANGE
     return describe(text, is_mysql=is_mysql)
 
@@ -285,11 +285,13 @@ def _scan(text: str, *, is_mysql: bool) -> Statement:
         kinds.append(kind)
         words.update(part)
         if kind in DATA_KINDS:
+            # Any word before an opening parenthesis may be a function.
             calls.update(part[at - 1] for at, word in enumerate(part) if at and word == "(")
         reads |= _reads(kind, part, is_mysql=is_mysql)
         if kind in {Kind.COMMIT, Kind.ROLLBACK} and part[-2:] == ["and", "chain"]:
             kinds.append(Kind.BEGIN)
-        if kind in {Kind.DEFINITION, Kind.UNKNOWN} and "begin" in part and part is not parts[-1]:
+        has_routine_body = kind in {Kind.DEFINITION, Kind.UNKNOWN} and "begin" in part
+        if has_routine_body and part is not parts[-1]:
             # The semicolons are in the body of a routine. Only a parser could find its end.
             if parts[-1][0] != "end":
                 kinds.append(Kind.UNKNOWN)
@@ -300,13 +302,14 @@ def _scan(text: str, *, is_mysql: bool) -> Statement:
         subject = "".join(_TRANSACTION_NAME.findall(text)[-1:])
     elif any(part[0] == "use" for part in parts) and (used := _USE.findall(text)):
         subject = used[-1].strip("`")
-    sets = any(part[0] in {"set", "begin", "start"} for part in parts) or "set_config" in words
-    sets_isolation = sets and "isolation" in text.lower()
+    may_set = any(part[0] in {"set", "begin", "start"} for part in parts) or "set_config" in words
+    sets_isolation = may_set and "isolation" in text.lower()
     names, calls = _names(words), calls - (_HARMLESS_IN_MYSQL if is_mysql else _HARMLESS)
     variables = _variables(text, words, is_mysql=is_mysql)
-    is_plain = kinds == [Kind.QUERY] and not (_names(calls) or sets or (is_mysql and variables))
+    is_one_query = kinds == [Kind.QUERY]
+    is_plain = is_one_query and not (_names(calls) or may_set or (is_mysql and variables))
     is_temporary = len(parts) == 1 and _is_temporary(parts[0])
-    keeps_state = kinds == [Kind.QUERY] and _keeps_state(parts[0], is_mysql=is_mysql)
+    keeps_state = is_one_query and _keeps_state(parts[0], is_mysql=is_mysql)
     has_source = not reads and any(_has_source(one, text, is_mysql=is_mysql) for one in parts)
     details = sets_isolation, subject, variables, is_plain, is_temporary, keeps_state, has_source
     return Statement(tuple(kinds), reads, names, _names(calls), *details)
@@ -358,10 +361,12 @@ def _variables(text: str, words: set[str], *, is_mysql: bool) -> frozenset[str]:
     if words.isdisjoint({"set", "do", "set_config", "current_setting"}):
         return frozenset()
     names = ("".join(one).replace('"', "").lower() for one in _VARIABLE.findall(text))
+    # A custom variable has a dot in its name. A name is empty if it is no plain literal.
     return frozenset(name or HIDDEN for name in names if "." in name or not name)
 
 
 def _keeps_state(part: list[str], *, is_mysql: bool) -> bool:
+    """Returns whether a lock, a cursor or a variable ties a query to its connection."""
     pairs = set(pairwise(part))
     return (
         part[0] in {"declare", "copy", "handler", "do", "set"}
@@ -382,11 +387,12 @@ def _kind_of(part: list[str], *, is_mysql: bool) -> Kind:
     kind = _PHRASES.get((verb, second)) or _VERBS.get(verb, Kind.UNKNOWN)
     if verb == "copy":
         kind = Kind.CHANGE if second != "(" and "from" in part else Kind.QUERY
-    elif kind is Kind.ROLLBACK and "to" in part:
+    elif kind is Kind.ROLLBACK and "to" in part:  # A rollback to a savepoint ends no transaction.
         kind = Kind.SETTING
     elif kind is Kind.DEFINITION and {"temporary", "temp"} & set(part[1:4]):
         # MySQL does not commit around CREATE or DROP TEMPORARY, as it does for a `DEFINITION`.
-        kind = Kind.UNKNOWN if verb in {"create", "drop"} and second != "table" else kind
+        if verb in {"create", "drop"} and second != "table":
+            kind = Kind.UNKNOWN
     elif is_mysql and verb in {"lock", "unlock"} and second.startswith("table"):
         kind = Kind.LOCK_TABLES if verb == "lock" else Kind.UNLOCK_TABLES
     elif is_mysql and verb == "show" and not _SCHEMA.isdisjoint(part[1:4]):
@@ -394,7 +400,7 @@ def _kind_of(part: list[str], *, is_mysql: bool) -> Kind:
     elif is_mysql and verb == "analyze" and "table" not in part:
         kind = Kind.UNKNOWN  # MariaDB executes the statement that follows
     elif is_mysql and (verb == "do" or (verb == "set" and kind is Kind.SETTING and "(" in part)):
-        kind = Kind.QUERY
+        kind = Kind.QUERY  # These evaluate expressions, which may call functions or read tables.
     writes = kind is Kind.QUERY and _has_change(verb, part, is_mysql=is_mysql)
     return Kind.CHANGE if writes else kind
 
@@ -415,7 +421,7 @@ def _reads(kind: Kind, part: list[str], *, is_mysql: bool) -> bool:
 def _has_source(part: list[str], text: str, *, is_mysql: bool) -> bool:
     """Returns whether one statement of the text writes rows that depend on another table.
 
-    A doubt gives True, which only costs a marker check on a replica.
+    In doubt, it returns True, which only costs a marker check on a replica.
     """
     kind = _kind_of(part, is_mysql=is_mysql)
     if kind is Kind.DEFINITION:
@@ -458,6 +464,7 @@ def _has_change(verb: str, part: list[str], *, is_mysql: bool) -> bool:
         return False
     if not is_mysql and "into" in part:
         return True
+    # In FOR UPDATE and FOR NO KEY UPDATE, the word only asks for a lock.
     return verb in {"with", "explain", "copy"} and any(
         word in {"update", "delete", "create", "execute"} and part[at - 1] not in {"for", "key"}
         for at, word in enumerate(part)
