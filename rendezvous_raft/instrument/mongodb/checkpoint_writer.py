@@ -118,8 +118,8 @@ class MongoDbCheckpointWriter:
         for client in (one for one in others if one is not None):
             is_alike = isinstance(client, AsyncMongoClient) == isinstance(own, AsyncMongoClient)
             # A client for asyncio belongs to the first event loop that uses it.
-            is_free = vars(client).get("_loop") in (None, vars(own).get("_loop"))
-            if client is not own and is_alike and is_free and not vars(client).get("_closed"):
+            fits_loop = vars(client).get("_loop") in (None, vars(own).get("_loop"))
+            if client is not own and is_alike and fits_loop and not vars(client).get("_closed"):
                 members = client.topology_description.server_descriptions()
                 if any(rule.serves(f"{host}:{port}/{database}") for host, port in members):
                     yield client
@@ -168,7 +168,8 @@ async def on_primary(
 
     async def log_in() -> Any:
         with timeout(timeout_s + EXTENSION_S_MAX):
-            await MarkerCollection(client, found := await primary_of(client), "admin").ping()
+            found = await primary_of(client)
+            await MarkerCollection(client, found, "admin").ping()
         note_answer()
         return found
 
@@ -181,7 +182,8 @@ async def on_primary(
     is_direct = len(members) == 1 and topology.description.topology_type == TOPOLOGY_TYPE.Single
     address = next((one for one in members if is_direct or members[one].is_writable), None)
     member: Any = topology.get_server_by_address(address) if address else None
-    if member is None or not (member.pool.conns and member.description.is_server_type_known):
+    has_idle_connection = member is not None and member.pool.conns
+    if not (has_idle_connection and member.description.is_server_type_known):
         likely = address or reader.description.primary or ("", 0)
         member = await _in_background(client, log_in(), likely, timeout_s)
     travel_s = ROUND_TRIPS_MAX * (member.description.round_trip_time or 0.0)

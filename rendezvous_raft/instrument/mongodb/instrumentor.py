@@ -123,7 +123,7 @@ class _Call:
     """The task or thread that executes the call. Background tasks that pymongo starts meanwhile
     inherit the context variable, and must not act for the call."""
     session: Any = None
-    """The `ClientSession` in whose transaction it runs."""
+    """The `ClientSession` in whose transaction the call runs."""
 
 
 class MongoDbInstrumentor(OrderedInstrumentor):
@@ -220,6 +220,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         try:
             result = await self._within(call, partial(original, owner, *arguments, **options))
         except BaseException as error:
+            # After a retry, an earlier attempt may have written, even if the last one was rejected.
             if _is_rejected(method, error) and call.writes.attempts == 1:
                 _withdraw(call.writes)
             await _mark(call.writes, error)
@@ -253,7 +254,10 @@ class MongoDbInstrumentor(OrderedInstrumentor):
     async def _select(
         self, original: Hook, client: Any, selector: Any, session: Any, *rest: Any, **options: Any
     ) -> Any:
-        """Returns the member for the current call. A read waits first, and a write begins."""
+        """Returns the member that runs the current call.
+
+        Before a read, this waits for the request's writes. Before a write, it begins the branches.
+        """
         member = await resolved(original(client, selector, session, *rest, **options))
         call = self._call.get()
         if call is None or call.runner != _runner():
@@ -270,7 +274,8 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             return member
         if session is not None and session.in_transaction:
             call.session = session
-        if await self._wait(call, client, member, session, selector):
+        falls_back = await self._wait(call, client, member, session, selector)
+        if falls_back:
             member = await primary_of(client)
             await self._wait(call, client, member, session, selector)
         if call.effects.written and (member.description.is_writable or call.effects.is_forwarded):
@@ -287,8 +292,9 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             w = getattr(concern, "document", {}).get("w")
             await self._begin(writes, call.effects.written, w)
             # The writes of a transaction stay uncommitted after this call returns.
-            for write in () if writes is call.writes else writes.by_database.values():
-                write.stays_open()
+            if writes is not call.writes:
+                for write in writes.by_database.values():
+                    write.stays_open()
         return member
 
     async def _wait(
@@ -299,7 +305,8 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         if session is not None and (session.in_transaction or session.options.snapshot):
             snapshot = self._snapshot(session)
             if not snapshot.is_taken and place is None:
-                snapshot.taken_s = clock.monotonic()  # a write never waits; later reads are checked
+                # A write takes the snapshot without a wait. Later reads still check for markers.
+                snapshot.taken_s = clock.monotonic()
             elif not snapshot.is_taken and place is not None:
                 # The first read takes the snapshot for all later reads, so it waits for
                 # the writes to every collection.
@@ -311,6 +318,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         if snapshot is not None and snapshot.is_taken:
             markers = replace(markers, session=session, collection=place[1])
         rules = self._rules_for(_address(member), place)
+        # With a read preference other than the primary, a router may choose any secondary.
         if member.description.server_type in _ROUTERS and getattr(selector, "mode", None):
             rules = [_distrusting(rule) for rule in rules]
         is_majority = session.options.snapshot if snapshot else level == "majority"
@@ -334,7 +342,8 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         if session is None or (backoff := self._backoffs.setdefault(session, Backoff())).is_active:
             return False
         answered_s = self._answered_s.setdefault(session, {})
-        if id(client) in answered_s and clock.monotonic() < answered_s[id(client)] + ATTEMPT_S_MIN:
+        last_answer_s = answered_s.get(id(client))
+        if last_answer_s is not None and clock.monotonic() < last_answer_s + ATTEMPT_S_MIN:
             return True
         began_s, limit_s = clock.monotonic(), max(left_s, within_deadline(ATTEMPT_S_MIN))
         try:
@@ -354,8 +363,9 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         # Even on the primary, a majority read can miss what this process has written there.
         is_behind = is_majority and address in self._ahead_of_majority
         seen = self._seen_markers(markers, is_behind=is_behind)
-        seen.is_primary = markers.member.description.server_type == SERVER_TYPE.RSPrimary
-        seen.is_primary &= not is_majority  # A majority read lags there too, so waiting helps.
+        is_on_primary = markers.member.description.server_type == SERVER_TYPE.RSPrimary
+        # A majority read lags on the primary too, so waiting helps there as it does on a secondary.
+        seen.is_primary = is_on_primary and not is_majority
         more |= {"witness": seen, "explain": markers.explain}
         more["upstream"] = partial(
             MongoDbCheckpointWriter, markers, is_majority, self._clients, self._notes_of
@@ -385,7 +395,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         )
         if is_first or session not in self._snapshots:
             self._snapshots[session] = Snapshot()
-            if not is_first:  # it is older than the request
+            if not is_first:  # The session took its snapshot before the request.
                 self._snapshots[session].taken_s = float("-inf")
         return self._snapshots[session]
 
@@ -442,7 +452,8 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         identity = self._seen_markers(markers).identity
         notes = self._notes.get(identity)
         if notes is None or clock.monotonic() >= notes.expires_s:
-            self._notes = self._notes if len(self._notes) < DATABASES_MAX else {}
+            if len(self._notes) >= DATABASES_MAX:
+                self._notes = {}
             notes = self._notes[identity] = await markers.read_notes()
         return notes
 
@@ -457,7 +468,10 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             await write.confirm_async()
 
     async def _check_in(self, original: Hook, pool: Any, connection: Any) -> Any:
-        """Marks a write with `w=0`. Only on its own connection is the marker sure to follow it."""
+        """Inserts the marker of a write with `w=0`, before its connection returns to the pool.
+
+        Such a write gets no answer, so only a marker on the same connection is sure to follow it.
+        """
         call = self._call.get()
         try:
             is_writing = call and call.writes.by_database and call.runner == _runner()
@@ -549,8 +563,9 @@ def _address(member: Any) -> str:
 def _writer(member: Any) -> str:
     """Returns where the writes go. With a direct connection, the member can be a secondary."""
     description = member.description
-    is_other = not description.is_writable and description.primary
-    return "{}:{}".format(*description.primary) if is_other else _address(member)
+    if not description.is_writable and description.primary:
+        return "{}:{}".format(*description.primary)
+    return _address(member)
 
 
 def _is_rejected(method: str, error: BaseException) -> bool:
@@ -562,7 +577,7 @@ def _is_rejected(method: str, error: BaseException) -> bool:
 
 
 def _has_aborted(error: OperationFailure) -> bool:
-    """Returns whether the server has ended the transaction. It survives some refused commands."""
+    """Returns whether the server has ended the transaction. Not every refused command ends it."""
     if isinstance(error, BulkWriteError):
         return bool(error.details.get("writeErrors"))
     return isinstance(error, WriteError) or error.has_error_label(_ABORTED)
@@ -618,6 +633,7 @@ async def _mark(
     # After a lost connection or a cancellation, an attempt now would only delay the application.
     # `marker_failed` retries in the background.
     failure = error if isinstance(error, ConnectionFailure) or _is_cancellation(error) else None
+    # Only an acknowledged write that an election can lose ties its retry to the same primary.
     election = "" if error or writes.is_durable else writes.election
     for (database, _), write in pending.items():
         branch_ids = [one for _, one in write.markers]
@@ -643,9 +659,9 @@ def _is_cancellation(error: BaseException | None) -> bool:
 
 
 async def _insert_again(client: Any, election: str, database: str, branch_ids: list[str]) -> None:
-    """Retries failed markers. With an `election`, it refuses the winner of any other one.
+    """Retries failed markers. Given an `election` id, it raises if the primary has another one.
 
-    The address would not suffice: a member can roll back a write and then become primary again.
+    An address would not suffice: a member can roll back a write and then become primary again.
     """
     member = await primary_of(client)
     if election and election != str(member.description.election_id):

@@ -115,7 +115,8 @@ class MarkerCollection:
         """Returns the branches whose markers the member has. This is the marker check."""
         wanted, count = {"$in": list(branch_ids)}, len(branch_ids)
         found = {one["_id"] for one in await self._find({"_id": wanted}, count)}
-        if self.collection is not None and len(found) < count:  # a shim may have written it
+        # A shim may have stored the missing markers in the application's documents.
+        if self.collection is not None and len(found) < count:
             documents = await self._find({MONGODB_INDEX: wanted}, count, self.collection)
             found.update(entry["id"] for one in documents for entry in one[MONGODB_BRANCHES])
         return found
@@ -170,8 +171,8 @@ class MarkerCollection:
     async def tidy(self, notes: DatabaseNotes) -> None:
         """Stores a missing id of the data, and deletes a batch of old markers if that is allowed.
 
-        The note `MONGODB_HORIZON_ALLOWED` allows it, and says that the monitors understand
-        horizons.
+        The note `MONGODB_HORIZON_ALLOWED` allows the deletion. That note says that the monitors
+        understand horizons.
         """
         notes.is_tidy = True
         try:
@@ -179,7 +180,9 @@ class MarkerCollection:
                 await self.insert([horizon.ORIGIN + notes.clock.ulid()])
                 notes.ids = await self._notes()
             if MONGODB_HORIZON_ALLOWED in notes.ids and notes.clock.is_known:
-                notes.is_tidy = await self._delete_some(notes) < horizon.DELETED_AT_ONCE_MAX
+                deleted_count = await self._delete_some(notes)
+                # After a full batch, more old markers may remain for the next write to delete.
+                notes.is_tidy = deleted_count < horizon.DELETED_AT_ONCE_MAX
         except PyMongoError as error:
             _log.warning("Old markers in %s are not deleted: %s", self.database, error)
 

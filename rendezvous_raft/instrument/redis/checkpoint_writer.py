@@ -170,7 +170,8 @@ class RedisCheckpointWriter:
             except (redis.RedisError, NoCheckpoint) as error:
                 primary.connection.disconnect()
                 is_silent = isinstance(error, redis.TimeoutError)
-                silent.update([borrowed.address] * is_silent)
+                if is_silent:
+                    silent.add(borrowed.address)
                 failures.append(NoCheckpoint(f"{borrowed.address}: {error}", is_silent=is_silent))
                 return None
             if len(self.known.idle) >= CONNECTIONS_MAX:
@@ -183,12 +184,16 @@ class RedisCheckpointWriter:
                 return await asyncio.to_thread(attempt, primary, reader)
             return attempt(primary, reader)
 
+        # Try the last connection first. If that choice has expired, `attempt` confirms it.
         if (last := self.known.idle.pop(key, None)) is not None:
-            if is_due := clock.monotonic() >= last.until_s:
+            role_to_confirm = None
+            if clock.monotonic() >= last.until_s:
                 last.until_s = clock.monotonic() + CHOICE_S
-            if (result := await run(last, await self.ask_role() if is_due else None)) is not None:
+                role_to_confirm = await self.ask_role()
+            if (result := await run(last, role_to_confirm)) is not None:
                 return result
-        if not (role := await self.ask_role()).histories:
+        role = await self.ask_role()
+        if not role.histories:
             raise NoCheckpoint("the server does not answer INFO replication")
         for connection in self._candidates(rule, role, timeout_s):
             primary = _PrimaryConnection(connection, clock.monotonic() + CHOICE_S)
@@ -200,8 +205,10 @@ class RedisCheckpointWriter:
     def _candidates(self, rule: Rule, role: Role, timeout_s: float) -> Iterator[Any]:
         """Yields an unopened connection to each possible primary, the most likely one first."""
         likely, database = role.primary or self.borrowed.address, self.borrowed.database
+        # A *route* is an address, and the pool that supplies the login for it.
         routes: list[tuple[str, Any]] = []
-        for pool in (*filter(None, [one() for one in self.known.pools.valuerefs()]), self.pool):
+        live_pools = filter(None, [reference() for reference in self.known.pools.valuerefs()])
+        for pool in (*live_pools, self.pool):
             options = pool.connection_kwargs
             own = f"{options.get('host', 'localhost')}:{options.get('port', 6379)}"
             is_of_sentinel = hasattr(pool, "service_name")
@@ -210,7 +217,7 @@ class RedisCheckpointWriter:
             elif pool.service_name == getattr(self.pool, "service_name", None):
                 routes.append((likely, pool))
         routes.append((likely, self.pool))
-        routes = [one for one in routes if rule.serves(f"{one[0]}/{database}")]
+        routes = [(at, pool) for at, pool in routes if rule.serves(f"{at}/{database}")]
         routes.sort(key=lambda one: one[0] != likely)
         if (place := rule.primary_address) is not None:
             routes.append(("{}:{}".format(*place), self.pool))
@@ -239,7 +246,7 @@ def _connection(address: str, pool: Any, database: int, timeout_s: float) -> Any
     options |= {"db": database, "socket_timeout": timeout_s, "socket_connect_timeout": timeout_s}
     host, _, port = address.rpartition(":")
     kind: Any = redis.Connection
-    if not port.isdigit():
+    if not port.isdigit():  # The address is the path of a Unix socket.
         kind = redis.UnixDomainSocketConnection
         return kind(path=address, **options)
     if any(one.__name__ == "SSLConnection" for one in inspect.getmro(pool.connection_class)):

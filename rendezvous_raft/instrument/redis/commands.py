@@ -122,6 +122,7 @@ def effects_of(commands: Sequence[Command]) -> CommandEffects:
     """Returns what commands may do. Accepts malformed ones too, for Redis to refuse."""
     if len(commands) == 1:
         return _effects_of(commands[0])
+    # The call has each effect that any of its commands has.
     return CommandEffects(*map(any, zip(*set(map(_effects_of, commands)), strict=True)))
 
 
@@ -141,7 +142,8 @@ def _effects_of(command: Command) -> CommandEffects:
     effects = _EFFECTS.get(name := name_of(command), _UNKNOWN)
     if effects.has_script:
         # A script whose `numkeys` is 0 names no keys, so it may write any key.
-        return effects._replace(writes_any=list(map(text, words_of(command)[2:3])) == ["0"])
+        numkeys = words_of(command)[2:3]  # The slice is empty for a malformed command.
+        return effects._replace(writes_any=list(map(text, numkeys)) == ["0"])
     if effects.writes and name in _STORING:
         stores = any(text(one).upper() in {"STORE", "STOREDIST"} for one in words_of(command)[2:])
         return effects._replace(reads=not stores, writes=stores)
@@ -206,6 +208,7 @@ def is_marker(key: object, prefixes: tuple[str, ...]) -> bool:
 
 
 def _key_positions(name: str, words: Command) -> slice:
+    """Returns which of a command's words may be keys."""
     if name in _ANYWHERE:
         return slice(1, None)
     if name in COUNTED:

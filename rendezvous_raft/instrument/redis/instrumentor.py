@@ -273,7 +273,8 @@ class RedisInstrumentor(OrderedInstrumentor):
             prefix, colon, _ = next(iter(keys), "").partition(":")
             observations.name_data(colon and f"{prefix}:*")  # The rest of a key may be a secret.
         # A session is `unprotected` if it has no request, or lacks the context of its sender.
-        if (session is None or session.unprotected) and not (effects.writes or effects.writes_any):
+        is_unprotected = session is None or session.unprotected
+        if is_unprotected and not (effects.writes or effects.writes_any):
             await self._count_read(call, read)
         if session is None:
             return await resolved(call.send(call.connection))
@@ -282,7 +283,8 @@ class RedisInstrumentor(OrderedInstrumentor):
             role, peer = await self._role(borrowed, ROLE_S), self._peer(borrowed)
             origin = await _prepare_write(call, session, peer)
             if origin and history_of(peer.seen.identity).is_sharded:
-                self._count_write_to_cluster(call.written[0])  # It never raises, whatever the rule.
+                # Unlike `_command_in_cluster`, this only reports the write, whatever the rule says.
+                self._count_write_to_cluster(call.written[0])
                 role = None
                 if call.checkpoint is not None:
                     call.checkpoint += call.written
@@ -293,8 +295,8 @@ class RedisInstrumentor(OrderedInstrumentor):
         if effects.reads_any:
             read = await self._rules_for_any_key(call, read)
         if read and not self.reader.is_idle(session):
-            is_write = effects.writes and role is not None and not role.is_replica
-            source = self._source(call, is_write=is_write and not effects.has_script)
+            writes_on_primary = effects.writes and role is not None and not role.is_replica
+            source = self._source(call, is_write=writes_on_primary and not effects.has_script)
             await self.reader.wait(read, source, is_async=call.is_async)
         if borrowed.loss and (borrowed.mode.has_selected or call.is_watching):
             raise borrowed.loss  # a new connection would silently lack the SELECT or the WATCH
@@ -346,9 +348,11 @@ class RedisInstrumentor(OrderedInstrumentor):
         try:
             result = await call.send(prepender) if call.is_async else call.send(prepender)
         except Exception as error:
+            # The error is the application's, unless the check has shown that the server lags.
             if prepender.answers is None or counters.reach(needed, prepender.answers):
                 raise
-            # Old data can cause an error too: it may have another type, or not be text.
+            # Old data may have caused the error: the old value may have another type, or not be
+            # text. So the caller repeats the read.
             if not isinstance(error, redis.ResponseError):
                 await borrowed.close()
             return _UNPROVEN
@@ -364,9 +368,9 @@ class RedisInstrumentor(OrderedInstrumentor):
         be a replica, where a script is only a read. The branch then begins after the answer.
         """
         borrowed, peer = call.borrowed, self._peer(call.borrowed)
-        is_plain = not (call.effects.may_block or peer.role.is_replica or borrowed.mode.is_occupied)
+        marks_later = call.effects.may_block or peer.role.is_replica or borrowed.mode.is_occupied
         marking = None
-        if is_plain and CommandAppender.fits(call.connection):
+        if not marks_later and CommandAppender.fits(call.connection):
             marking = _MarkerWriter(self, call, peer, origin)
         error: BaseException | None = None
         try:
@@ -376,13 +380,15 @@ class RedisInstrumentor(OrderedInstrumentor):
             error = caught
             raise
         finally:
+            # The next command would take any unread answers for its own, so close the connection.
             if not _is_answered(call, error) and (marking is None or marking.appender.is_sent):
                 await borrowed.close()
             is_rejected = _is_rejected(call, error)
             if marking is not None:
                 await marking.end_together(error, is_rejected=is_rejected)
             elif not is_rejected:
-                if peer.role.is_replica and borrowed.is_connected:  # it may have been promoted
+                # Ask a replica for its role again, because it may have been promoted.
+                if peer.role.is_replica and borrowed.is_connected:
                     await self._role(borrowed, 0.0)
                     peer = self._peer(borrowed)
                     origin = await _prepare_write(call, session, peer)
@@ -434,7 +440,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         if now_s - peer.asked_s < age_s_max:
             return peer.role
         role = await self._role_queries[borrowed.address].ask(borrowed)
-        peer = self._peer(borrowed)  # the question may have opened the connection
+        peer = self._peer(borrowed)  # Sending INFO may have opened a new socket.
         peer.role, peer.asked_s = role, now_s
         if role.histories:
             peer.seen.identity = "" if role.is_replica else _identity(role, borrowed)
@@ -467,7 +473,8 @@ class RedisInstrumentor(OrderedInstrumentor):
             # The cached identity is trusted only if it says that the server lags, which just
             # prolongs the wait. Any other reason could end the wait, so the server is asked again.
             place, lagging = MarkerPlace.of(rule), dict.fromkeys(missing, AbsenceReason.LAGGING)
-            if place not in peer.data or peer.data[place].explain(missing, "") != lagging:
+            seems_to_lag = place in peer.data and peer.data[place].explain(missing, "") == lagging
+            if not seems_to_lag:
                 role = await self._role(borrowed, 0.0)
                 peer.data[place] = await redis_markers.describe(borrowed, rule, role)
             return peer.data[place].explain(missing, "")
@@ -502,13 +509,17 @@ class RedisInstrumentor(OrderedInstrumentor):
     def _command_in_cluster(
         self, original: Hook, store: Any, /, *command: Any, **options: Any
     ) -> Any:
-        """Refuses a cluster client's write to covered keys, or reports it if it must not fail."""
+        """Refuses a cluster client's write to covered keys.
+
+        If all rules for those keys fall back and fail open, this only reports the write.
+        """
         nodes = getattr(store, "cluster_client", getattr(store, "_client", store)).nodes_manager
         written = list(keys_of([command], written=True))
         servers = nodes.startup_nodes if written else ()
         if rules := [rule for name in servers for rule in self.select(f"{name}/0", written)]:
             if not all(policy_of(one).never_fails for one in rules):
-                self.refuse(written, text(command[0]), _LEAVE_CLUSTER)  # It lets scripts through.
+                # `refuse` does not raise for code outside of a request, such as a migration.
+                self.refuse(written, text(command[0]), _LEAVE_CLUSTER)
             self._count_write_to_cluster(rules[0])
         return original(store, *command, **options)
 
@@ -655,7 +666,9 @@ async def _prepare_write(call: _Call, session: Session, peer: _PeerState) -> str
     # A flush deletes the earlier markers, so the flush's marker has to replace all of them.
     at_least = 1 if call.effects.flushes else UNREPLACED_MAX
     # A request that cannot have writes (`is_blank`) has no markers to replace.
-    for rule in call.written if session.earlier or not session.is_blank else ():
+    if not session.earlier and session.is_blank:
+        return origin
+    for rule in call.written:
         find_markers = partial(redis_markers.find_markers, call.borrowed)
         await find_earlier_markers(session, rule, origin, seen, find_markers, at_least=at_least)
     return origin
@@ -685,8 +698,9 @@ def _addressed(borrowed: BorrowedConnection, steps: list[_Step]) -> list[Command
 
 async def _check_marks(borrowed: BorrowedConnection, steps: list[_Step]) -> None:
     """Reads the answers to the steps, and raises only if a marker itself has failed."""
-    for answer, (_, _, is_proof) in zip(await borrowed.receive(len(steps)), steps, strict=True):
-        if is_proof and isinstance(answer, Exception):
+    answers = await borrowed.receive(len(steps))
+    for answer, (_, _, is_the_marker) in zip(answers, steps, strict=True):
+        if is_the_marker and isinstance(answer, Exception):
             raise answer
 
 
@@ -721,11 +735,12 @@ async def _correct_size_or_random_key(call: _Call, answer: Any, prefixes: tuple[
     """Corrects the answer to DBSIZE or RANDOMKEY, as far as a short search allows."""
     name = words_of(call.commands[0])[0]
     is_size = name == "DBSIZE" and type(answer) is int and 0 < answer <= KEYS_SEARCHED_MAX
-    if not is_size and not (name == "RANDOMKEY" and is_marker(answer, prefixes)):
+    has_drawn_marker = name == "RANDOMKEY" and is_marker(answer, prefixes)
+    if not (is_size or has_drawn_marker):
         return answer
     try:
         cursor, keys = await call.borrowed.ask(("SCAN", 0, "COUNT", KEYS_SEARCHED_MAX + 1))
-    except redis.ResponseError:  # no permission
+    except redis.ResponseError:  # The user may lack the permission for SCAN.
         return answer
     own = [key for key in set(keys) if not is_marker(key, prefixes)]
     is_complete = int(cursor) == 0
@@ -737,5 +752,5 @@ async def _correct_size_or_random_key(call: _Call, answer: Any, prefixes: tuple[
 
 
 def _identity(role: Role, borrowed: BorrowedConnection) -> str:
-    """Returns the server's replication id and the database. Empty: the server names no id."""
+    """Returns the server's replication id and the database, or "" if the server names no id."""
     return f"{role.histories[0]}/{borrowed.database}" if role.histories else ""

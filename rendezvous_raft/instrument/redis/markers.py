@@ -63,10 +63,11 @@ HISTORIES_MAX = 1_000
 
 
 class MarkerPlace(NamedTuple):
-    """Where a rule stores its markers, and for how long. Database None: that of the connection."""
+    """Where a rule stores its markers, and for how long."""
 
     prefix: str
     database: int | None
+    """None stands for the database that the connection uses."""
     ttl_s: int
 
     @classmethod
@@ -82,14 +83,14 @@ class Role(NamedTuple):
     """What a server has said about its replication."""
 
     histories: tuple[str, ...] = ()
-    """Its replication id, and the one before a failover. Empty: the server does not say."""
+    """The server's replication id, and its id before a failover. Empty if it names none."""
     is_replica: bool = False
     is_cut_off: bool = False
     """Whether the server is a replica whose link is down. Its primary may have a newer history."""
     primary: str = ""
     """`host:port` of the server that a replica follows."""
     has_info: bool = False
-    """Whether it answers INFO. A proxy may do that without naming a history."""
+    """Whether the server answers INFO. A proxy may do that without naming a history."""
 
     @classmethod
     async def ask(cls, borrowed: BorrowedConnection) -> Role:
@@ -128,11 +129,12 @@ class RoleQuery:
         loss, role = borrowed.loss, await Role.ask(borrowed)
         # After a timeout of a server that supports INFO, a second attempt would only wait again.
         is_frozen = self._has_answered and isinstance(borrowed.loss, redis.TimeoutError)
-        if borrowed.loss is not loss and not is_frozen:
+        has_info_broken_connection = borrowed.loss is not loss
+        if has_info_broken_connection and not is_frozen:
             loss = borrowed.loss
             with ignore(redis.RedisError):
                 await borrowed.ask(("PING",))
-            if borrowed.loss is loss:
+            if borrowed.loss is loss:  # The new connection has survived the PING.
                 role = await Role.ask(borrowed)
                 if borrowed.loss is not loss and not self._has_answered:
                     self._backoff.note_refusal()
@@ -181,12 +183,14 @@ class PrimaryHistory:
 
     def take(self, now_ms: int) -> MarkerCounter:
         """Returns a counter that no write uses. `now_ms` must come from `self.clock`."""
-        try:
-            while not 0 <= now_ms - (counter := self._idle.pop()).began_ms < COUNTER_MS:
-                pass
-        except IndexError:
-            return MarkerCounter(now_ms)
-        return counter
+        while True:
+            try:
+                counter = self._idle.pop()
+            except IndexError:
+                return MarkerCounter(now_ms)
+            # Drop a counter that is too old, or whose age is negative as the clock has gone back.
+            if 0 <= now_ms - counter.began_ms < COUNTER_MS:
+                return counter
 
     def give_back(self, counter: MarkerCounter) -> None:
         """Frees a counter whose new value was acknowledged or never sent.
@@ -213,7 +217,8 @@ class PrimaryHistory:
             origin = _origins_without_info.get(server, origin)
         origin = origin or _identity(borrowed, place, role, None).text
         due_s = clock.monotonic() + NOTES_S
-        self._notes[place] = origin, due_s  # Concurrent writes do not ask too.
+        # Store the origin now, so that concurrent writes do not read the notes too.
+        self._notes[place] = origin, due_s
         try:
             stored = await self._read_notes(borrowed, place, role, origin)
         except redis.RedisError:
@@ -234,8 +239,10 @@ class PrimaryHistory:
         """Returns the data's stored id. Updates `clock` and `is_sharded`, and deletes counters."""
         keys = [place.prefix + counters.ORIGIN, place.prefix + counters.HORIZON]
         commands = [origin_command(place, "" if role.histories else origin), ("MGET", *keys)]
-        # Proxies that know no INFO may hang up on TIME too.
-        commands += [("INFO", "cluster")] * role.has_info + [("TIME",)] * bool(role.histories)
+        if role.has_info:
+            commands.append(("INFO", "cluster"))
+        if role.histories:  # Proxies that know no INFO may hang up on TIME too.
+            commands.append(("TIME",))
         _, notes, *facts = await _ask(borrowed, place, commands)
         is_cluster = is_cross_slot(notes) or any("cluster_enabled:1" in str(one) for one in facts)
         self.is_sharded = is_cluster and not (role.histories and await _is_only_shard(borrowed))
@@ -245,12 +252,13 @@ class PrimaryHistory:
             return None
         has_time = role.histories and not isinstance(facts[-1], Exception)
         now_ms = int(facts[-1][0]) * 1_000 if has_time else None
-        self.clock, latest = ServerClock(now_ms), text(notes[1] or "")
+        stored_id, stored_horizon = notes[0], text(notes[1] or "")
+        self.clock = ServerClock(now_ms)
         # A new write with a time before the horizon would count as visible at once.
-        self.clock.stay_after(latest)
+        self.clock.stay_after(stored_horizon)
         if now_ms is not None:  # This machine's clock may be wrong, and must not raise the horizon.
-            await _tidy(borrowed, place, latest, now_ms)
-        return notes[0]
+            await _tidy(borrowed, place, stored_horizon, now_ms)
+        return stored_id
 
 
 @lru_cache(HISTORIES_MAX)
