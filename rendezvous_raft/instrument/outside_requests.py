@@ -143,12 +143,12 @@ def _start_thread(original: Hook, thread: Any) -> Any:
     if session is None or session is context.outside_session() or is_internal:
         return original(thread)
     find_session, run = _ThreadSession(session, is_daemon=thread.daemon), thread.run
-    had_own = "run" in vars(thread)
+    had_own_run = "run" in vars(thread)  # The instance, and not its class, has defined `run`.
 
     def restore() -> None:
         if vars(thread).get("run") is installed():  # another library may have wrapped it since
             del thread.run
-            if had_own:
+            if had_own_run:
                 thread.run = run
 
     def run_in_request(*_: object) -> Any:  # Sentry's wrapper passes the thread
@@ -160,7 +160,7 @@ def _start_thread(original: Hook, thread: Any) -> Any:
     installed: Callable[[], object] = ref(run_in_request)  # a cycle would keep the thread alive
     try:
         return original(thread)
-    except RuntimeError:  # it has not started
+    except RuntimeError:  # The thread has not started.
         restore()
         raise
 

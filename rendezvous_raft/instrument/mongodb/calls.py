@@ -60,7 +60,7 @@ _WRITING = frozenset({"create", "delete", "drop", "findandmodify", "insert", "up
 _JOINING = frozenset({"$facet", "$graphLookup", "$lookup", "$unionWith"})
 
 Namespace = tuple[str, str | None]
-"""A database and one of its collections. None: any of them."""
+"""A database and one of its collections. None stands for any collection of the database."""
 
 
 @dataclass(slots=True)
@@ -94,6 +94,7 @@ def of_database(database: Any, method: str, call: Mapping[str, Any]) -> CallEffe
         return CallEffects(written=[(database.name, name)])
     command = call.get("command")
     fields = command if isinstance(command, Mapping) else {str(command): call.get("value")}
+    # The command's name must stay the first key. Keyword arguments can add further fields.
     return _of_command(database.name, {**fields, **call})
 
 
@@ -134,6 +135,8 @@ def _of_pipeline(place: Namespace, pipeline: object) -> CallEffects:
             if name in _JOINING:
                 effects.read = place[0], None
             elif name in {"$merge", "$out"}:
+                # The target is a collection's name or `{"db": ..., "coll": ...}`. `$merge` can put
+                # either form under the key `into`.
                 into = value.get("into", value) if isinstance(value, Mapping) else value
                 target = into if isinstance(into, Mapping) else {"coll": into}
                 effects.is_forwarded = True

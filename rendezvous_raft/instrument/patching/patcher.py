@@ -164,7 +164,10 @@ class Patcher(ABC):
             raise
 
     def _restore(self, adapter: _Adapter) -> None:
-        """Removes an adapter's patches. Those that another library has wrapped only turn off."""
+        """Removes an adapter's patches.
+
+        A patch that another library has wrapped stays in place, but no longer calls its hook.
+        """
         adapter.subscriptions.close()
         while adapter.patches:
             owner, name, patch, original = adapter.patches.pop()
@@ -200,6 +203,7 @@ class Patcher(ABC):
                 is_hooked = runs_always
             else:
                 is_hooked = runs_always or not (may_skip and is_suppressed())
+            # After `uninstrument`, `patches` is empty, but another library may still call `call`.
             if not (is_hooked and patches):
                 return original(*arguments, **options)
             if len(arguments) < required:
@@ -249,7 +253,7 @@ class LibraryPatcher(Patcher):
     """Replaces functions of libraries as soon as the application has imported them.
 
     So it never imports a library that the application does not use. If a library cannot be
-    instrumented, the application continues without, and a warning says why.
+    instrumented, the application continues without those hooks, and a warning says why.
     """
 
     def __init__(self, rules: Iterable[Any]) -> None:
@@ -346,7 +350,7 @@ def _can_import(module: str) -> bool:
 
 
 def _obstacle(owner: Any, name: str, hook: Hook) -> str:
-    """Returns why a function of a class or module cannot be replaced. Empty: it can."""
+    """Returns why a function of a class or module cannot be replaced, or "" if it can."""
     if not (inspect.isclass(owner) or inspect.ismodule(owner)) and callable(owner):
         kind = owner if inspect.isroutine(owner) else type(owner)
         return _REPLACED.format(f"{kind.__module__}.{kind.__qualname__}")

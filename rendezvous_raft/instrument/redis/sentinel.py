@@ -62,5 +62,6 @@ class SentinelCoverage:
         # A command such as SCAN may read any key, so every rule could apply to it.
         if not effects_of(commands).reads_any:
             rules = self._instrumentor.matching(keys_of(commands, written=False))
+        # Each entry of `servers` may end with a pattern for the database's number, after a slash.
         patterns = (one.partition("/")[2] or "*" for rule in rules for one in rule.servers)
         return any(fnmatchcase(str(database), one) for one in patterns)

@@ -138,7 +138,8 @@ class Hold:
             return False
         is_blank = session.is_blank and session.earlier is None
         is_idle = not session.has_writes if self._is_response else is_blank
-        if is_idle or session.changes == self._changes or observations.is_on():
+        is_unchanged = session.changes == self._changes
+        if is_idle or is_unchanged or observations.is_on():
             return self._is_visible
         with tracing.delay(tracing.HOLD) as delay:
             delay.describe((), "", session.request_id)
@@ -156,7 +157,8 @@ class Hold:
             problem = str(error)
         finally:
             budget.charge(began_s, clock.monotonic())
-        if problem and self._is_visible:  # a streamed response counts once
+        # A streamed response waits several times, and only its first failure is counted.
+        if problem and self._is_visible:
             warning = f"a hold has ended without evidence: {problem}"
             evidence.count(evidence.Reason.HOLD, "" if shared.has_warned else warning)
             shared.has_warned = True
@@ -202,10 +204,9 @@ def _requests_in(earlier: EarlierRequests, own_id: str) -> list[Session]:
     requests = [one.split("!") for one in earlier.passed_on if one not in (CUT_OFF, UNREPORTED)]
     listed = {branch_id for request in requests for branch_id in request}
     # Older callers send only the markers. Monitors look up those that nobody has registered.
-    if others := [
-        one for cookie in earlier.sessions for one in cookie.markers if one not in listed
-    ]:
-        requests.append([own_id, *others])
+    unlisted = [one for cookie in earlier.sessions for one in cookie.markers if one not in listed]
+    if unlisted:
+        requests.append([own_id, *unlisted])
     return [
         Session(RendezvousContext(request_id, unacknowledged=tuple(branch_ids)))
         for request_id, *branch_ids in requests

@@ -123,9 +123,10 @@ class Work:
         name: The name that the sender, the worker and the reader share. It must differ from the
             `service` of every rule.
         timeout: How many seconds a request waits for this work.
-        on_timeout: What happens then. `"raise"`: `awaited` raises the error. `"proceed"`: it yields
-            False, and records a read without evidence. Two cases always proceed: the jobs in a
-            cookie or a token, and a request whose `[[receive]]` rule has `on_timeout = "proceed"`.
+        on_timeout: What happens after the timeout. With `"raise"`, `awaited` raises the error. With
+            `"proceed"`, `awaited` yields False, and records a read without evidence. Two cases
+            always proceed: the jobs in a cookie or a token, and a request whose `[[receive]]` rule
+            has `on_timeout = "proceed"`.
 
     Raises:
         InvalidArgument: An argument is invalid, or the process is standalone.
@@ -263,7 +264,8 @@ class Work:
         """Waits within one span. Returns whether all jobs have ended."""
         with tracing.delay(tracing.WORK) as delay:
             delay.describe([self.name], tracing.own_region(), session.request_id)
-            delay.note(tracing.Outcome.VISIBLE)  # A count or an error corrects that.
+            # A read without evidence or an error replaces this outcome later.
+            delay.note(tracing.Outcome.VISIBLE)
             return await self._wait_within_budget(session, is_async=is_async)
 
     async def _wait_within_budget(self, session: Session, *, is_async: bool) -> bool:

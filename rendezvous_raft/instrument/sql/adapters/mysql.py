@@ -107,7 +107,7 @@ def place_of(address: Address) -> dict[str, Any]:
     """Returns the drivers' `host`, `port` and `unix_socket`. The last is empty for TCP."""
     is_socket = address.host.startswith("/")
     host = "localhost" if is_socket or not address.host else address.host
-    return {"host": host, "port": address.port, "unix_socket": address.host * is_socket}
+    return {"host": host, "port": address.port, "unix_socket": address.host if is_socket else ""}
 
 
 def redirected_mysql(options: Mapping[str, Any], address: Address) -> dict[str, Any]:
@@ -140,7 +140,8 @@ def connection_hooks(kind: type, link: type[MysqlLink]) -> Iterable[tuple[Any, s
             database = as_text(next(iter((*arguments, *options.values())), ""))
             # The method has the effect of the statement `USE database`.
             statement = replace(statement, words=frozenset({"use"}), subject=database)
-        with outermost(owner, own := link(connection), statement):
+        own = link(connection)
+        with outermost(owner, own, statement):
             # This only records that a command replaces the last statement's diagnostics.
             own.with_diagnostics("")
             return original(connection, *arguments, **options)

@@ -181,7 +181,8 @@ def _execute(owner: SqlInstrumentor, original: Hook, cursor: Any, query: Any) ->
     text = as_text(query, connection.encoding)
     with outermost(owner, MysqldbLink(connection), text, is_lazy=is_lazy):
         result = original(cursor, query)
-        if not (is_lazy and cursor.description) and not _has_more(connection, text):
+        has_unread_rows = is_lazy and cursor.description
+        if not (has_unread_rows or _has_more(connection, text)):
             _unread.discard(connection)
         return result
 
@@ -213,8 +214,8 @@ def _next_result(owner: SqlInstrumentor, original: Hook, connection: Any) -> Any
         return original(connection)
     with outermost(owner, link, None):
         _unread.discard(connection)
-        # If another result follows (0), its diagnostics belong to the latest statement.
-        # `unseen` names the statement whose diagnostics are not recorded yet.
+        # The driver returns 0 if another result follows. That result's diagnostics belong to the
+        # latest statement. `unseen` names the statement whose diagnostics are not recorded yet.
         known.unseen = known.latest
         if (answer := original(connection)) == 0:
             _unread.add(connection)

@@ -97,6 +97,7 @@ class Psycopg2Link(LibpqLink):
             await super().end(f"{verb} AND CHAIN")
             return
         if not self.connection.closed:
+            # This calls the driver's own `commit` or `rollback`, which has no hook.
             getattr(extensions.connection, verb.lower())(self.connection)
         await super().end(verb)
 
@@ -184,7 +185,10 @@ class _Connection:
 
 
 class _Base(extensions.connection):  # type: ignore[misc]
-    """The last base class of a connection. It extends the cursor class that the others choose."""
+    """The last base class of a connection.
+
+    It adds the mixin `_Cursor` to the cursor class that the other bases have chosen.
+    """
 
     _rendezvous_is_entered = False
     """Whether a `with` block is active, in which the driver sends BEGIN in spite of autocommit."""
@@ -348,8 +352,10 @@ def _end(
             tracked.peer.note_call(statements.SETTING)
         is_two_phase = name.startswith("tpc")
         if is_two_phase and arguments and connection.status == extensions.STATUS_READY:
+            # The argument is the id of the prepared transaction that this call ends.
             statement = statements.second_phase(_ENDS[name], arguments[0])
         elif connection.status == extensions.STATUS_PREPARED:
+            # Only a two-phase method can end the transaction that this connection has prepared.
             statement = statements.second_phase(_ENDS[name], None) if is_two_phase else None
         elif connection.status != extensions.STATUS_BEGIN:
             statement = None  # the driver ends only a transaction that it has begun

@@ -84,7 +84,8 @@ class PymysqlLink(MysqlLink):
     async def send(self, text: str) -> Rows:
         """Runs a statement without hooks or decoders, and restores the driver's last result."""
         connection = self.connection
-        result, decoders, connection.decoders = connection._result, connection.decoders, {}
+        result, decoders = connection._result, connection.decoders
+        connection.decoders = {}
         try:
             connection._execute_command(COMMAND.COM_QUERY, text)
             connection._read_query_result()
@@ -195,7 +196,8 @@ def _connect(
     owner.closed(connection)
     diagnostics_of.pop(connection, None)
     connect = partial(original, connection, *arguments, **options)
-    if any((*arguments, *options.values())):  # The caller's socket serves only one attempt.
+    # The only argument is a socket that the caller has opened, which serves only one attempt.
+    if any((*arguments, *options.values())):
         connect()
     else:
         run_now(log_in(owner, connect, lambda: [PymysqlLink(connection).address()]))

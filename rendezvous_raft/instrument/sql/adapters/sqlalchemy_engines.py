@@ -177,9 +177,8 @@ def _call_of_default_creator(creator: Any) -> tuple[Sequence[Any], Mapping[str, 
     if not (module.startswith("sqlalchemy.engine.") and inspect.isfunction(creator)):
         return None
     variables = inspect.getclosurevars(creator).nonlocals
-    arguments = variables.get(
-        "cargs_tup", variables.get("cargs")
-    )  # The name depends on the version.
+    # The variable's name depends on the version of SQLAlchemy.
+    arguments = variables.get("cargs_tup", variables.get("cargs"))
     if arguments is None or "cparams" not in variables:
         warn_of_loss(
             "cargs_tup" if arguments is None else "cparams",
@@ -203,7 +202,8 @@ def _calls_getconn(creator: Any) -> bool:
 def _note_engine(_: object, original: Hook, /, *arguments: Any, **options: Any) -> Any:
     """Hooks a function whose first argument may be an engine, and remembers that engine."""
     if arguments and isinstance(engine := arguments[0], Engine):
-        # `execution_options()` returns a short-lived proxy. Without `_proxied`, the proxy serves.
+        # `execution_options()` returns a short-lived proxy, so remember the engine behind it. An
+        # object without `_proxied` is remembered itself.
         _engines[getattr(engine, "_proxied", engine)] = None
     return original(*arguments, **options)
 
@@ -233,7 +233,10 @@ def _log_in_for_application(
 
 
 def _factory_of(pool: Pool) -> _EngineFactory:
-    """Raises `KeyError` unless the pool belongs to an engine of PostgreSQL or MySQL."""
+    """Returns the factory of a pool's engine.
+
+    Raises `KeyError` unless the pool belongs to an engine of PostgreSQL or MySQL.
+    """
     if pool not in _factories:
         list(factories())  # This creates the factories of new engines.
     return _factories[pool]

@@ -104,7 +104,8 @@ class InternalStatements:
         """Returns whether a replica answers queries, or `in_doubt` if that cannot be confirmed."""
         if not (await self.facts()).is_read_only:
             return False
-        rows = await self.ask(self._link.dialect.is_read_only)  # it may have been promoted
+        # Ask again, because the replica may have been promoted since the facts were cached.
+        rows = await self.ask(self._link.dialect.is_read_only)
         return rows[0][0] == "1" if rows else in_doubt
 
     async def reaches_primary(self, rule: Rule, *, insists: bool) -> bool | None:
