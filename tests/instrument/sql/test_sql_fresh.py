@@ -48,7 +48,6 @@ from rendezvous_raft.instrument.sql.connection import replication_proof
 from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sql.pool import primary_connection
-from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import checkpoints, read_wait
@@ -486,10 +485,9 @@ def test_reads_that_gave_up_on_a_stuck_replica_wait_again_after_a_failover(rig, 
     _unused, reader = rig.connect(), rig.connect("us")
     assert [waits(), waits()] == [True, False]
 
-    # A stand-in for the failover: new connections report another server.
-    identify = "SELECT pg_backend_pid()::text, 'promoted'"
-    replace_constant(monkeypatch, primary_connection, "pg_postmaster_start_time", identify)
-    shared_pool.close_idle()
+    # A stand-in for the failover: the primary loses the checkpoints, and a second passes.
+    rig.servers.unseen("DELETE FROM rendezvous_branches WHERE branch_id LIKE 'shop-%'")
+    monkeypatch.setattr(clock, "monotonic", lambda: real() + timeout_s * costs.pauses + 1)
     assert waits()
 
 
