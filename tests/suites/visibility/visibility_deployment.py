@@ -22,7 +22,7 @@ from visibility_world import Transport, World
 from chaos.benches.fake_clock import WALL_BEGIN_MS
 from rendezvous_raft import RendezvousError, Unavailable
 from rendezvous_raft.client import evidence, reports
-from rendezvous_raft.context import session, use_session
+from rendezvous_raft.context import progress, session, use_session
 from rendezvous_raft.instrument.instrumentor import Rule
 from rendezvous_raft.instrument.request import incoming
 from rendezvous_raft.propagation import calls, cookie
@@ -33,9 +33,12 @@ from rendezvous_raft.tracking import (
     checkpoints,
     cluster_outages,
     marker_checks,
+    read_limits,
+    read_wait,
     reads,
     registrar,
     required_writes,
+    stuck_replicas,
     writes,
 )
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
@@ -46,6 +49,11 @@ RULES = {name: Rule(service=name, regions=["us"]) for name in SERVICES}
 COOKIE = cookie.BrowserCookie(secret="s" * 16, timeout_s=0.05, max_age_s=100 * DAY)
 EDGE = incoming.IncomingPolicy(start_requests=True, cookie=COOKIE)
 CHECKPOINT_S = 0.004
+VIRTUAL_TIME = (
+    *(reads, read_wait, read_limits, stuck_replicas, marker_checks, required_writes),
+    *(cluster_outages, writes, checkpoints, session, progress),
+)
+"""The modules that get the deployment's clock. A module that compares times with them needs it."""
 _numbers = itertools.count()
 
 
@@ -193,15 +201,7 @@ class Deployment(World):
         self.process = Process(None)
         self.has_cluster = False
         self.takes_checkpoints = True
-        for module in (
-            reads,
-            marker_checks,
-            required_writes,
-            cluster_outages,
-            writes,
-            checkpoints,
-            session,
-        ):
+        for module in VIRTUAL_TIME:
             patch.setattr(module, "clock", self)
         patch.setattr(cookie, "time", self.time)
         # The model expects the cookie to list as much as a token. See `test_cookie_sizes.py`.
