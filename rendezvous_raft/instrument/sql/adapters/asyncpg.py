@@ -58,7 +58,8 @@ class AsyncpgLink(Link):
 
     def address(self) -> Address:
         """Returns the address that the driver has chosen among those of its arguments."""
-        # `_addr` is the path of a Unix socket, or a host and a port.
+        # `_addr` is a host and a port, or the path of a Unix socket: `DIRECTORY/.s.PGSQL.PORT`.
+        # For a path, `[::2]` takes the directory and the port, and skips the separator.
         place, settings = self.connection._addr, self.connection._params
         host, port = place.rpartition("/.s.PGSQL.")[::2] if isinstance(place, str) else place[:2]
         standby = getattr(self.connection.get_settings(), "in_hot_standby", None)
@@ -90,6 +91,8 @@ class AsyncpgLink(Link):
         # prepared statement, which leaves nothing behind on the server.
         if text.startswith("SHOW"):
             shown = await self.connection._get_statement(text, None, use_cache=False)
+            # The arguments mean: no parameters, the unnamed portal, no row limit, only the rows as
+            # the result, and no timeout.
             return as_rows(await protocol.bind_execute(shown, (), "", 0, False, None))
         if not text.lstrip().startswith(("SELECT", "WITH")):
             await protocol.query(text, None)
@@ -203,7 +206,8 @@ async def _prepare(
             # Rendezvous's record of the connection, which keeps the time of that snapshot.
             owner.tracked(AsyncpgLink(connection)).state.note_snapshot()
         return await send()
-    # Preparing runs none of the query's functions, so it needs no marker.
+    # `calls` names the query's functions. If one of them may write, `Call` adds a marker. Preparing
+    # runs no function, so the statement passes as one without any.
     statement = replace(statement, calls=frozenset())
     return await _call(owner, connection, statement, send, returns_rows=False)
 
@@ -236,10 +240,13 @@ async def _call(
     link.returns_rows = returns_rows
     tracked = owner.tracked(link)
     if tracked.lock.locked():
-        # While the driver runs (`is_in_call`), it accepts its own nested calls and refuses a second
-        # task. At other times within a `Call`, this hook must refuse that task.
+        # An earlier `_call` on this connection holds the lock, in this task or in another one.
         if tracked.is_in_call:
+            # The holder is within the driver. So this is either the driver's own nested call, or a
+            # second task, which the driver refuses itself.
             return await send()
+        # The holder waits or sends internal statements, and this call is from a second task. The
+        # driver may be idle and accept the call, so the hook raises the driver's error.
         raise asyncpg.InterfaceError("cannot perform operation: another operation is in progress")
     async with tracked.lock, Call(owner, link, query):
         tracked.is_in_call = True

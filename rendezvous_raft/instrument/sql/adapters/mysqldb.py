@@ -89,12 +89,15 @@ class MysqldbLink(MysqlLink):
     def last_result(self) -> LastResult:
         """Returns the row counts of the last statement, and whether it has caused warnings."""
         one = self.connection
+        # The fields are the value of `ROW_COUNT()`, whether there are warnings or an error, and the
+        # number of returned rows. The defaults stand for an error.
         if one.errno():
             return LastResult()
         count, has_conditions = one.affected_rows(), bool(one.warning_count())
-        if not one.field_count():
+        if not one.field_count():  # The statement has no result set.
             return LastResult(count, has_conditions)
-        # The driver reports an unknown count as -1, which may arrive as an unsigned number.
+        # After a result set, `ROW_COUNT()` is -1, and `count` is the number of rows. The driver
+        # reports an unknown number as -1, which may arrive as an unsigned number.
         return LastResult(-1, has_conditions, count if 0 <= count < 2**63 else None)
 
     async def run(self, text: str) -> Rows:
@@ -177,6 +180,11 @@ def _close(owner: SqlInstrumentor, original: Hook, connection: Any) -> None:
 
 
 def _execute(owner: SqlInstrumentor, original: Hook, cursor: Any, query: Any) -> Any:
+    """Runs a cursor's statement, and notes if the cursor has left no result unread.
+
+    `original` calls `Connection.query`, so the hook `_query` runs within this one. Only this outer
+    hook then waits and adds markers.
+    """
     connection, is_lazy = cursor._get_db(), isinstance(cursor, CursorUseResultMixIn)
     text = as_text(query, connection.encoding)
     with outermost(owner, MysqldbLink(connection), text, is_lazy=is_lazy):
@@ -188,6 +196,10 @@ def _execute(owner: SqlInstrumentor, original: Hook, cursor: Any, query: Any) ->
 
 
 def _query(owner: SqlInstrumentor, original: Hook, connection: Any, query: Any) -> None:
+    """Sends a statement, for `_execute` or for an application that calls `query` itself.
+
+    The driver's `query` fetches no rows, so any result set counts as unread afterwards.
+    """
     link, text = MysqldbLink(connection), as_text(query, connection.encoding)
     with outermost(owner, link, text, is_lazy=True):
         _unread.discard(connection)
@@ -208,14 +220,16 @@ def _next_result(owner: SqlInstrumentor, original: Hook, connection: Any) -> Any
     if not connection.open:
         return original(connection)
     link = MysqldbLink(connection)
-    # This records the driver's row counts, which the call resets even if no result follows.
+    # `diagnostics()` also copies the driver's row counts into the object that it returns. That must
+    # happen first, because `original` resets the counts even if no result follows.
     known = link.diagnostics()
     if connection not in _unread:
         return original(connection)
     with outermost(owner, link, None):
         _unread.discard(connection)
-        # The driver returns 0 if another result follows. That result's diagnostics belong to the
-        # latest statement. `unseen` names the statement whose diagnostics are not recorded yet.
+        # Setting `unseen` makes the next `diagnostics()` record the driver's counts again, for the
+        # same (`latest`) statement. That is needed only if another result follows, in which case
+        # the driver returns 0.
         known.unseen = known.latest
         if (answer := original(connection)) == 0:
             _unread.add(connection)

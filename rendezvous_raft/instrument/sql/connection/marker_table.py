@@ -1,8 +1,13 @@
 """Maintains the marker table: reads and writes its notes, and deletes old markers.
 
-A *note* is a row that is not a marker (`protocol/horizon.py` has the format). The origin note
-identifies the data that a primary shares with its replicas. The horizon note holds a time: older
-writes count as visible without their markers.
+A *note* is a row that is not a marker (`protocol/horizon.py` has the format). The horizon note
+holds a time: older writes count as visible without their markers.
+
+An *origin* identifies the data that a primary shares with its replicas. It is a `DatabaseIdentity`,
+whose text the context stores with each write. Two of its sources have similar names:
+
+- The *origin note* holds a random id, which the first writer stores.
+- `facts.origin` is PostgreSQL's `system identifier/database`. It is empty in MySQL.
 
 The invariant: the horizon is committed before the markers that it covers are deleted. For example,
 a writer at 12:00 stores the horizon 11:00, and then deletes a marker of 10:30. Each replica that
@@ -81,6 +86,7 @@ async def detached(internal: InternalStatements, missing: Mapping[str, str]) -> 
 
 async def subscribes_to_nothing(internal: InternalStatements) -> bool:
     """Returns whether PostgreSQL has no logical replication source, built in or by extension."""
+    # A "replication origin" is PostgreSQL's term for such a source, unrelated to our origins.
     rows = await internal.ask("SELECT roname FROM pg_catalog.pg_replication_origin LIMIT 1")
     return rows is not None and not rows
 
@@ -117,14 +123,20 @@ async def _delete_some(internal: InternalStatements, schema: str, notes: Sequenc
     latest = horizon.latest(notes)
     if horizon.is_due(latest, now_ms):
         # The DELETE comes first, so that a user without that privilege adds no horizon notes.
+        # `NOTE` is the bare prefix of notes, which matches no row. It keeps the list from being
+        # empty if there are no older horizon notes to delete.
         await internal.change(dialect.delete(schema, [horizon.NOTE, *horizon.superseded(notes)]))
-        limit_ms = now_ms - horizon.AGE_MS
+        limit_ms = now_ms - horizon.AGE_MS  # the new horizon, unless an open write is older
         for (began_s,) in await internal.ask_if_allowed(dialect.oldest_transaction) or ():
-            if began_s:  # The horizon must not cover a marker that is yet to be committed.
+            # The horizon must not cover a marker that is yet to be committed. The time in its id
+            # can be `CLOCK_ERROR_MS_MAX` behind the server's clock. Twice that leaves a margin.
+            if began_s:
                 limit_ms = min(limit_ms, int(float(began_s) * 1_000) - 2 * CLOCK_ERROR_MS_MAX)
         if (raised := horizon.as_digits(limit_ms)) > latest:
             await internal.change(dialect.add_note(schema, horizon.HORIZON + raised))
             latest = raised
+    # Two cutoffs apply: a marker's `written_at` must precede `before_s`, and the horizon (`latest`)
+    # must cover the time in its id. A marker that has outlived `MARKER_TTL_S` needs no horizon.
     before_s = (now_ms - horizon.AGE_MS) // 1_000
     rows = await internal.query(dialect.old_markers(schema, latest, before_s))
     old = [branch_id for (branch_id,) in rows if is_plain(branch_id)]

@@ -183,6 +183,7 @@ class FallbackRead:
         self._factories: dict[str, list[Factory]] = {}
         """The application's factories, by `Address.server`."""
         self._rules: Sequence[Rule] = ()
+        # `_has_settings` says whether an attempt of this query has assigned `_settings`.
         self._streams = self._has_settings = False
         self._deadline_s = 0.0
 
@@ -281,15 +282,19 @@ class FallbackRead:
         """Runs the query, and raises `ResultMayDiffer` if it has changed a setting.
 
         Such a query must run again on the application's connection, which needs that setting.
+
+        `_check` reads the settings, and must return the same rows before and after the query.
+        `primary.checked` holds the check's text and the rows from before. Those rows stay valid
+        until the transaction ends, so later reads with the same check reuse them.
         """
         link, check = primary.link, self._check
         if link.dialect.is_mysql:
+            # MySQL's check lists the user variables, and a primary connection must have none.
             primary.checked = check, []
         # A commit would hide a local setting, and make the server compute all rows of a cursor.
         elif (check or self._streams) and primary.transaction is None:
             await link.run(session_settings.BEGIN)
             self._note_transaction(primary)
-        # Read the settings before the query, unless an earlier read has left that result.
         if check and not (primary.checked and primary.checked[0] == check):
             primary.checked = check, await link.run(check)
         try:
@@ -401,7 +406,15 @@ class FallbackRead:
         return not is_own and (factory.is_opaque or factory.user != self._tracked.address.user)
 
     async def _examine(self, rule: Rule) -> bool:
-        """Learns the replica's identity and settings. Returns whether the read can fall back."""
+        """Learns the replica's identity and settings. Returns whether the read can fall back.
+
+        The answers are kept in three places:
+
+        - `_replica` has the replica's full answer, for one attempt.
+        - `_settings` has the settings, for the remaining steps of this query.
+        - `_findings` has the identity and the settings, for the request's next queries on this
+          connection. An entry expires after `SHARED_S`.
+        """
         link, peer, session = self._link, self._tracked.peer, _request()
         known, now_s = _findings.get(peer), clock.monotonic()
         self._replica = None
@@ -418,6 +431,8 @@ class FallbackRead:
         # also read again whenever the request's state has changed (`session.changes`).
         key = peer.settings_version, session.changes, variables, link.options()
         try:
+            # If some statements bypass the hooks (`shows_all_calls` is False), the key can miss a
+            # change. Each query then reads the settings again, in its first attempt.
             if key != known.settings_key or not (link.shows_all_calls() or self._has_settings):
                 # If the settings cannot be copied, `read` raises, and later reads find this None.
                 known.settings, known.settings_key = None, key
@@ -497,11 +512,12 @@ class FallbackRead:
     def _state(self, *, in_transaction: bool) -> tuple[Hashable, ...]:
         """Returns a key that is equal for reads that can share one run of step 2.
 
-        With `in_transaction`, both reads can also share a transaction.
+        With `in_transaction`, both reads can also share a transaction. A connection keeps these
+        keys in `state` and `transaction`. Each key begins with the settings and the request.
         """
         settings, session = self._settings, _request()
         # `now()` is the start of the transaction, and must not precede a write that the read sees.
-        # So a new write, or a new block of fresh reads, needs a new transaction.
+        # So a new write (`changes` grows), or a new block of fresh reads, needs a new transaction.
         if in_transaction:
             block = session.fresh_block
             return settings, ref(session), session.changes, block and block.began_s
@@ -597,6 +613,7 @@ class FallbackRead:
             tracked.state.observe(Status.IDLE)
         if primary.state != state:
             # A connection may keep prepared statements only while it has its first settings.
+            # `state[0]` has the settings of its previous read.
             if isinstance(primary.state, tuple) and primary.state[0] != settings:
                 link.may_prepare = False
             await settings.apply(primary)
@@ -604,6 +621,8 @@ class FallbackRead:
             if primary.is_pooled:
                 self._note_transaction(primary)
         await self._link.copy_conversions(link)
+        # Step 2 always chooses this level, but the hooks do not see its statements. Without this
+        # note, internal statements would assume the server's default level.
         tracked.state.session_isolation = "read committed"
 
     def _note_transaction(self, primary: PrimaryConnection) -> None:
