@@ -93,6 +93,7 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
             result = original(connection, dialect, context, *more)
             if link.dialect.is_mysql and result.returns_rows:
                 kind = statements.skim(text, is_mysql=True).only_kind
+                # A script (None) or a procedure (`UNKNOWN`) may have further result sets.
                 link.has_unread = is_lazy or kind in {None, Kind.UNKNOWN}
             return result
 
@@ -107,6 +108,7 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
             statement = None  # With autocommit, most drivers send no COMMIT or ROLLBACK.
         with self._call(link, statement):
             if isinstance(link.native, MysqlLink):
+                # This only records that the call replaces MySQL's warnings and row counts.
                 link.native.with_diagnostics("")
             original(connection, *arguments)
             if statement is None and link.native is None and self.tracked(link).state.is_open:
@@ -145,6 +147,7 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
         except BaseException as error:
             if isinstance(error, RendezvousError):
                 raise
+            # This always raises. It converts a driver's error to SQLAlchemy's class.
             link.connection._handle_dbapi_exception(error, None, None, None, None)
         try:
             yield

@@ -251,6 +251,9 @@ class TransactionState:
                 strong = "repeatable read" if "repeatable" in statement.words else "serializable"
                 self.isolation = "read committed" if is_weak else strong
             else:
+                # The statement may concern the session or the whole server. Only a weak level for a
+                # MySQL session is recorded. Otherwise the session's level becomes unknown. An open
+                # transaction counts as keeping its snapshot.
                 is_weak &= "session" in statement.words
                 self.isolation = "serializable" if self.is_open else ""
                 self.session_isolation = "read committed" if is_weak and self._is_mysql else None

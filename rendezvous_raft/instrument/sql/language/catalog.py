@@ -311,4 +311,5 @@ def _is_unordered_group(variables: Mapping[str, str]) -> bool:
 
 def _is_readable(facts: Rows) -> bool:
     """Returns False if the session has chosen an encoding that the driver does not know of."""
+    # The fourth column is the flag for a read-only server, so any other text is garbled.
     return facts[0][3] in {"0", "1"}

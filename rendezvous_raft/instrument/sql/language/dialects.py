@@ -182,6 +182,7 @@ POSTGRES = Dialect(
     is_mysql=False,
     quote='"',
     on_duplicate="ON CONFLICT DO NOTHING",
+    # The second query leaves the origin empty, in case the server refuses `pg_control_system()`.
     facts=tuple(_POSTGRES_FACTS.format(origin=origin) for origin in (_POSTGRES_ORIGIN, "''")),
     variables="",
     isolation="SHOW transaction_isolation",
@@ -198,7 +199,11 @@ SELECT coalesce(extract(epoch FROM min(began))::text, '') FROM (
 ) one (began)""",
     from_unix_time="to_timestamp",
     matches="~",
+    # A logical replica is complete once all of its tables have the state 'r' (ready).
     is_complete="NOT EXISTS (SELECT FROM pg_catalog.pg_subscription_rel WHERE srsubstate <> 'r')",
+    # The kinds are ordinary ('r'), foreign ('f') and partitioned ('p') tables, views ('v') and
+    # materialized views ('m'). A foreign key changes no rows with NO ACTION ('a') or RESTRICT
+    # ('r'). A function is volatile ('v'), stable or immutable ('i').
     names=f"""
 SELECT c.relname::text, n.nspname::text, c.relname::text, CASE
   WHEN c.relkind <> 'r' OR c.relrowsecurity OR EXISTS (

@@ -90,5 +90,6 @@ def mysql_usage(*, is_mariadb: bool) -> str:
 
 def is_full(error: BaseException) -> bool:
     """Returns whether a connection limit has refused a login. libpq gives no code for that."""
+    # 53300 is PostgreSQL's `too_many_connections`.
     is_known = isinstance(error, BudgetExhausted) or getattr(error, "sqlstate", None) == "53300"
     return is_known or bool(_FULL.search(str(error)))
