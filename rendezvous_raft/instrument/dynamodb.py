@@ -138,6 +138,7 @@ class DynamoDbInstrumentor(Instrumentor):
             return self._write_transaction(call, store, options)
         rules = self.matching(map(_name, _tables_read(operation, options)))
         self.wait(rules)
+        # With `--observe`, Rendezvous only reports, so the read stays as it is.
         if rules and not self.reader.observes:
             options = self._read_consistently(store, operation, options)
         return call(options)
@@ -155,6 +156,7 @@ class DynamoDbInstrumentor(Instrumentor):
         if not answer and wanted != "NONE":
             # The response with the requested values was lost. Plain boto3 would write again too.
             answer = write()
+        # The updated attributes include the shim's, which the application has not set.
         if wanted.startswith("UPDATED"):
             updated = answer.pop("Attributes", {})
             if own := {one: value for one, value in updated.items() if one not in OWN}:
@@ -167,6 +169,7 @@ class DynamoDbInstrumentor(Instrumentor):
         Such an update creates no item, but adding a marker would. So the update is tracked on the
         condition that the item exists, and otherwise sent without a marker.
         """
+        # An item exists if an attribute of its key does. Try NOT_NULL first, and then NULL.
         part = next(iter(options["Key"]))
         track = partial(self._write, call, store, rule, name="Key")
         for write, state in ((track, "NOT_NULL"), (call, "NULL")):
@@ -233,6 +236,8 @@ class DynamoDbInstrumentor(Instrumentor):
                 reasons = dict(enumerate(error.response.get("CancellationReasons", ())))
                 for place, (_, _, own) in items.items():
                     if own.get("ReturnValuesOnConditionCheckFailure") != "ALL_OLD":
+                        # A transaction's error has a reason for each item. A single write's error
+                        # has the item itself.
                         reasons.get(place, error.response).pop("Item", None)
                 raise
         for place, (_, _, own) in items.items():

@@ -82,6 +82,8 @@ class OrderedInstrumentor(Instrumentor):
     """
 
     works_standalone = True
+    # The hooks count reads without a context themselves. With `outside_requests`, they also run
+    # outside of requests.
     _counts_missing_contexts = _needs_request = False
 
     def __init__(self, rules: Iterable[Rule], **clients: Any) -> None:
@@ -183,6 +185,7 @@ class OrderedInstrumentor(Instrumentor):
         session = current_session()
         assert session is not None  # noqa: S101 - hooks begin a write only with a session
         client = self._async_client if is_async else self._client
+        # Without a client, the write registers no branch with the cluster.
         client = None if session.is_lasting else client
         write = Write(client, session, server, origin, is_async=is_async, **details)
         write.add(rules)

@@ -102,6 +102,7 @@ class S3Instrumentor(Instrumentor):
         """Tracks, refuses or delays one API call of boto3, depending on its operation."""
         if store.meta.service_model.service_name != "s3":
             return original(store, operation, options)
+        # DeleteObjects lists its keys. Other operations have at most one, in `options` itself.
         deleted = options.get("Delete", {}).get("Objects", [options])
         names = [f"{options.get('Bucket')}/{one.get('Key')}" for one in deleted]
         if operation in REFUSED:

@@ -112,6 +112,8 @@ class _Watcher:
                 execute(module)
             finally:
                 self._thread.depth -= name.startswith(OWN)
+            # Queue each callback once. Run the queue unless an import of Rendezvous's own modules
+            # is still in progress.
             due = self._thread.due
             due += dict.fromkeys((*self.callbacks.pop(name, ()), *self.repeated.get(name, ())))
             while due and not self._thread.depth:

@@ -120,6 +120,7 @@ class BorrowedConnection:
         database = self.database if database is None else database
         if database == self.database and not self.mode.has_selected:
             return command
+        # The 0 is EVAL's number of keys, so all further words become the script's `ARGV`.
         return ("EVAL", _IN_DATABASE, 0, database, *command)
 
     async def ask(self, command: Command) -> Any:
@@ -240,4 +241,5 @@ def _without_cache(connection: Any) -> Any:
 
 def _socket(connection: Any) -> object:
     plain = _without_cache(connection)
+    # A synchronous connection has `_sock`, and one for asyncio has `_writer`.
     return getattr(plain, "_sock", None) or getattr(plain, "_writer", None)
