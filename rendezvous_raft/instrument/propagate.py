@@ -137,6 +137,7 @@ class ContextInstrumentor(LibraryPatcher):
         """Returns the hooks of one client, with the settings for hosts as their first argument."""
         if name not in HTTP_CLIENTS:
             subscriptions = threads.SUBSCRIPTIONS if name == "threads" else {}
+            # The empty version stands for the library's entry in `versions.OLDEST`.
             return Library("", CLIENTS[name], subscriptions).bind(self._trusted)
         held = [
             holds.HeldPaths([one.lower() for one in rule.hold_hosts or "*"], rule.hold_timeout)

@@ -172,6 +172,7 @@ class ReceiverInstrumentor(LibraryPatcher):
                 policies[name] = IncomingPolicy(
                     start_requests=rule.start_requests or other.start_requests,
                     on_missing="raise" if rule.on_missing == "raise" else other.on_missing,
+                    # `Callers` lists its values from lax to strict, so the strictest one wins.
                     contexts_from=max(
                         rule.contexts_from, other.contexts_from, key=get_args(Callers).index
                     ),

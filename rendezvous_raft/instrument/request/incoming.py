@@ -78,6 +78,8 @@ def has_received() -> bool:
 def new_request_id() -> str:
     """Returns the id of a request that begins here. With shards, the id names one of them."""
     request_id = _ids.request_id()
+    # A router has a map of the shards, whose version is 0 until the client has learned one. The
+    # router with the newest map changes the id so that it names a shard.
     known = [routes.router for one in _routers if (routes := one())] if _routers else []
     if known and (routers := [router for router in known if router and router.map.version]):
         newest = max(routers, key=lambda router: router.map.version)

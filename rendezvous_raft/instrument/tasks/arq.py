@@ -108,6 +108,7 @@ def _load_job(
     if (run := _run.get()) is not None:
         run.data = data
         fields = jobs.own_fields(found) | {jobs.AT_END: found.get(jobs.AT_END)}
+        # `job` is a tuple that begins with the name of the job's function.
         run.blocks.enter_context(jobs.running(incoming, fields, name=job[0]))
     return job
 
@@ -136,6 +137,7 @@ async def _keep_end(worker: Any, job_id: str, data: bytes) -> None:
     try:
         # The job may have modified its arguments, so they are read from the original bytes.
         content = _or_default(worker.job_deserializer, "loads")(data)
+        # Replace the job only if it still exists (`xx`), and keep its expiry.
         await worker.pool.set(key, add(content), xx=True, keepttl=True)
     except Exception:  # noqa: BLE001 - any serializer, or Redis
         jobs.report_lost_end()

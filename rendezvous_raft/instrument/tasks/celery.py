@@ -75,6 +75,7 @@ def _get_part_of_chord(
     _: object, original: Hook, backend: Any, part: Any, decode: Hook, *rest: Any, **options: Any
 ) -> Any:
     """Fetches the end context of a chord's task. The chord's list in Redis has only the values."""
+    # An element of that list decodes to a sequence whose second field is the task's id.
     task_id = decode(part)[1]
     with jobs.bookkeeping():
         jobs.learn_end(task_id, backend.get_task_meta(task_id).get(jobs.AT_END))

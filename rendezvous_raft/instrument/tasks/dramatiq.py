@@ -57,9 +57,11 @@ def _before(
         _end_task()
         if entered_session() is None:  # An eager broker runs a task within its caller.
             _task.set(task := ExitStack())
+            # The first argument of this signal is the message.
             fields = jobs.own_fields(rest[0].options)
             task.enter_context(jobs.running(incoming, fields, name=rest[0].actor_name))
     original(broker, signal, *rest, **options)
+    # The broker's ack or nack follows. It counts as bookkeeping until `_after` ends the task.
     if signal in _SETTLED and (settled := _task.get()) is not None:
         settled.enter_context(jobs.bookkeeping())
 

@@ -67,6 +67,7 @@ def _deserialize(_: object, original: Hook, serializer: object, data: Any) -> An
         fields: object = {}
         if data[-1:] != b"." and _SEPARATOR in (content := bytes(data)):
             fields = parse_json(content.rpartition(_SEPARATOR)[2])
+        # An unreadable value makes the receiver treat the context as damaged, not as missing.
         passed.append(fields if isinstance(fields, dict) else {jobs.CONTEXT: "damaged"})
     return value
 
@@ -129,6 +130,8 @@ def _get(_: object, original: Hook, huey: object, key: object, *rest: Any, **opt
     with _passing(_incoming) as found:
         value = original(huey, key, *rest, **options)
     end = found[-1].get(jobs.AT_END) if found else None
+    # The application's values have no end context. If a chord's result has none, `learn_end` gets
+    # None, which means that the task's writes are unknown.
     if end is not None or str(key).startswith("chord:"):
         jobs.learn_end(key, end)
     return value

@@ -46,6 +46,7 @@ def _dump_job(_: object, original: Hook, job: Any, *arguments: Any, **options: A
     if previous is not None and content.get("status") not in _WAITING:
         return content
     # RQ only ever adds to a hash, so empty values have to replace older ones.
+    # `ALL_MARKERS` needs one, because a job has it only if its markers do not fit into a context.
     fields = {jobs.ALL_MARKERS: "", **jobs.fields_to_send(previous)}
     fields[_CREATED] = content["created_at"]
     if previous is None:

@@ -55,6 +55,7 @@ _awaited_responses: WeakSet[Any] = WeakSet()
 def library_of(name: str, trusted: re.Pattern[str], held: Sequence[HeldPaths]) -> Library:
     """Returns the hooks of a client for the hosts that get the context, and those that are held."""
     hooks = {**SENDERS[name], **_HOLDS.get(name, {})} if held else SENDERS[name]
+    # The empty version stands for the library's entry in `versions.OLDEST`.
     return Library("", hooks).bind(_Hosts(trusted, held))
 
 
@@ -250,6 +251,8 @@ def _host_of_pool(hosts: _Hosts, pool: Any, url: str) -> str:
     # botocore calls datastores and queues. A hold would wait for the write that it is sending.
     if _is_handled.get() or type(pool).__module__.startswith("botocore."):
         return ""
+    # A full URL may mean that the pool leads to a proxy. The URL's host then decides if the pool
+    # has a proxy, or if the pool's own host would get the context.
     if url.startswith("/") or not (pool.proxy or hosts.trusted.match(pool.host)):
         return str(pool.host)
     return _host_of(url)

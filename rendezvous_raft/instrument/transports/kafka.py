@@ -145,7 +145,10 @@ def _call_with_header(
     arguments: Sequence[Any],
     options: Any,
 ) -> Any:
-    """Calls a function whose argument number `at` is `headers`, with the context among them."""
+    """Calls a function whose argument number `at` is `headers`, with the context among them.
+
+    `self` is number 0. If the call has no argument at that position, `headers` is a keyword.
+    """
     own = arguments[at] if len(arguments) > at else options.get("headers")
     if context is None or not isinstance(own, Mapping | list | tuple | None):
         return original(*arguments, **options)
