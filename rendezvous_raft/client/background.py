@@ -9,7 +9,8 @@ that blocks runs through `run_in_thread`.
 
 Python 3.12 starts no thread once the process has begun to exit, and no other thread runs beside a
 destructor at the exit. The work then uses the threads that still run, or that of its caller, and
-makes blocking calls.
+makes blocking calls. If `thread` cannot start then, it sets `lacks_thread`, and a caller that waits
+for the work *stands in*: it runs the scheduled functions itself.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ RUNNING_MAX = 1_000
 """The most threads that `run_in_thread` runs at once."""
 FINISH_S_MAX = 10.0
 """How long a client or the process waits for the last calls. The exit may then wait on for queued
-branches, up to `process.EXIT_S_MAX`."""
+branches, up to `process.EXIT_S_MAX`. `_has_long_failed` also uses this time to define a long
+outage."""
 END_S_MAX = 1.0
 """How long a stream may take to end: after its last call, before a fork, and at the exit."""
 SILENCE_S = 1.5
@@ -80,7 +82,7 @@ node_hurries: list[Callable[[], None]] = []
 pending: dict[object, object] = {}
 """The registrations and closes that have not ended, and the client of each."""
 backlogs: dict[Backlog, object] = {}
-"""The lanes of `batches.py` that have work, and the client of each."""
+"""The queues of registrations (*lanes*) that have work, and the client of each."""
 _threads: dict[object, object] = {}
 """The futures of the threads that run, and the client of each."""
 unreported: dict[object, object] = {}
@@ -194,8 +196,10 @@ def finish(client: object = None, timeout_s: float = FINISH_S_MAX) -> None:
 def _has_long_failed(client: object, now: float) -> bool:
     """Returns whether each shard for which a client has work is in a long outage.
 
-    Such a shard has failed a call within the last `FINISH_S_MAX`, and had by then been silent for
-    longer than `FINISH_S_MAX`.
+    The shard's last failed call must come after both moments in the `max`:
+
+    - `silent_since + FINISH_S_MAX`: the outage has already outlasted a whole wait.
+    - `now - FINISH_S_MAX`: the failure is recent, so the outage probably continues.
     """
     waiting = _backlogs_of(client)
     return bool(waiting) and all(
@@ -208,6 +212,7 @@ def _working_clients() -> set[Any]:
 
 
 def _finish(client: object, deadline_s: float, gives_up: Callable[[], bool]) -> None:
+    """Blocks until a client's work has ended, the deadline has passed, or `gives_up` says so."""
     for _ in range(2):  # the end of a registration may start the thread that closes its branch
         if unfinished := running(client):
             hurry()
@@ -215,6 +220,7 @@ def _finish(client: object, deadline_s: float, gives_up: Callable[[], bool]) -> 
             while work in pending or work in _threads or work in unreported:
                 if clock.monotonic() >= deadline_s or gives_up():
                     return
+                # Without a background thread, this runs the next due function, if any.
                 if not thread.stand_in():
                     time.sleep(POLL_S)
 
@@ -232,6 +238,7 @@ def _finish_for_exit() -> None:
 
 
 def _finish_unless_down(clients: Collection[Any], deadline_s: float) -> None:
+    """Waits for the work of clients. A client in an outage gets one more attempt at once."""
     began_s = clock.monotonic()
     for client in filter(is_down, clients):
         client.renew_connections()  # gRPC may pause before it connects again
@@ -270,9 +277,11 @@ def _give_up() -> None:
 def finish_if_late(client: object) -> None:
     """Waits for work that begins after the exit's own wait, in an exit handler or a destructor."""
     if not (process.the_exit.is_over or thread.lacks_thread):
-        return
+        return  # The background thread does the work, and the exit will wait for it.
     if thread.helper == threading.get_ident():
-        return  # the caller is waiting already
+        return  # The caller is standing in for the background thread, so it is waiting already.
+    # `is_over` means that no step of the exit will wait any more. The process ends with the main
+    # thread, so that thread waits here, within the time that the exit has left.
     if process.the_exit.is_over and threading.current_thread() is threading.main_thread():
         with process.the_exit.waiting() as limit_s:
             deadline_s = min(limit_s, clock.monotonic() + FINISH_S_MAX)
@@ -281,11 +290,15 @@ def finish_if_late(client: object) -> None:
         if _has_given_up or is_down(client) or clock.monotonic() >= deadline_s:
             _give_up()
     elif thread.lacks_thread and not is_down(client):
+        # No background thread could start, so the work only runs while a caller waits for it.
         _finish_unless_down([client], clock.monotonic() + FINISH_S_MAX)
 
 
 def _finish_imports() -> None:
-    """A child hangs in a module that another thread was importing during the fork."""
+    """Completes the client's lazy imports before a fork.
+
+    A child would hang in a module that another thread was importing during the fork.
+    """
     for name in ("_connection_failures", "_summary"):
         importlib.import_module(f"rendezvous_raft.client.{name}")
     with suppress(ImportError):  # A grpcio without this module does not import it later either.

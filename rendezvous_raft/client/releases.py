@@ -67,6 +67,7 @@ class Releases:
         usual, now = self._routes.retries_of_request(request_id), clock.monotonic()
         nearest = self._own_retries(usual).write_endpoints.in_service(now)[0]
         endpoints, rerouting = usual.write_endpoints, usual.rerouting
+        # Closes go elsewhere if writes have failed on that node, or if the node is cut off.
         if endpoints.in_service(now)[0] != nearest or endpoints.have_all_failed(now):
             return True
         return rerouting is not None and rerouting.around(nearest, now) != nearest
