@@ -1,5 +1,8 @@
 """The console in headless Chromium, against real nodes.
 
+`page.text(selector, *parts)` is the usual assertion. It waits until the visible text of the
+matching elements contains all parts, and returns that text. After `PATIENCE_S` it fails the test.
+
 With CONSOLE_SCREENSHOTS=DIRECTORY, the tests also save what the browser shows.
 """
 
@@ -38,7 +41,9 @@ SCREENSHOTS = os.environ.get("CONSOLE_SCREENSHOTS")
 REGIONS = ("eu", "us", "ap")
 MARKUP = "<img src=x onerror=alert(1)>"
 OF_S2 = "01J8ABCDEFGHJKMNPQRSTVWXYZ@shard.s2"
+"""The id of a request on the shard s2. An id without such a suffix belongs to the shard home."""
 ODD_ID = "a/../b:c@d"
+"""A request id with characters that have a meaning in a URL."""
 
 
 @pytest.fixture
@@ -97,7 +102,10 @@ async def proxy(target: str, tls: ssl.SSLContext | bool = True) -> AsyncIterator
 
 
 def assert_clean(page: Page, origin: str, *, but: str | None = None) -> None:
-    """The page has had no error, and has asked nobody else, since the last call."""
+    """Asserts that the page has had no error, and has asked only `origin`, since the last call.
+
+    Errors that contain `but` are allowed.
+    """
     assert [error for error in page.errors if not (but and but in error)] == []
     assert page.requested
     assert [url for url in page.requested if not url.startswith(origin)] == []
@@ -143,8 +151,10 @@ async def two_shards(stack: AsyncExitStack, tmp_path: Path) -> tuple[DevCluster,
 async def test_an_operator_sees_an_incident(
     page: Page, stack: AsyncExitStack, tmp_path: Path
 ) -> None:
+    # One incident worsens step by step. Each step builds on the failures before it.
     cluster, shard = await two_shards(stack, tmp_path)
     name = (await fetch_status(cluster.nodes[0].http_address))["leader"]
+    # The leader sorts last. The victim is the follower that the test freezes and kills.
     follower, victim, leader = sorted(cluster.nodes, key=lambda node: node.name == name)
     client = await stack.enter_async_context(AsyncClient(leader.grpc_address))
     (other,) = shard.nodes
@@ -162,7 +172,7 @@ async def test_an_operator_sees_an_incident(
     await page.text("#request", "1 of 2 branches open", "eu closed after", "ap open for")
     await page.text("#request", f"wait at {leader.name}", *advice)
 
-    # It also shows another shard, with its requests.
+    # The follower also shows another shard with its requests, and then the death of that shard.
     await page.text("#members .ok", other.name)
     await page.evaluate(f"location.hash = new URLSearchParams({{request: {OF_S2!r}}})")
     await page.text("#request", "shard s2", "1 of 1 branch open", "unmonitored")
@@ -178,7 +188,7 @@ async def test_an_operator_sees_an_incident(
     await save(page, "incident")
     assert_clean(page, origin, but="status of 503")
 
-    # A frozen member keeps its connections open.
+    # A frozen member counts as down, although it keeps its connections open.
     os.kill(cluster.process(victim.name).pid, signal.SIGSTOP)
     try:
         await page.text("#members .bad", victim.name, "DOWN")
@@ -192,6 +202,7 @@ async def test_an_operator_sees_an_incident(
     assert await page.evaluate("document.documentElement.scrollWidth") == 360
     await save(page, "narrow-dark")
 
+    # The missing close releases the reader.
     await client.close_branch("post-81", "ap", request_id="publish-4711")
     await waiting
     await page.text("#waits", "No wait is blocked")
@@ -203,6 +214,7 @@ async def test_an_operator_sees_an_incident(
 
 
 async def lose_the_rest(page: Page, cluster: DevCluster, leader: str, follower: str) -> None:
+    """Kills the leader, and then the follower that serves the page."""
     # Without a majority, nothing is green.
     cluster.process(leader).kill()
     await page.emulate(width=1200)
@@ -225,12 +237,14 @@ async def listed(page: Page, *ids: str) -> None:
 
 
 async def follow(page: Page, selector: str, text: str) -> None:
+    """Clicks the link that has this text."""
     await page.text(selector, text)
     found = f"[...document.querySelectorAll({selector!r})]"
     await page.evaluate(f"{found}.find(link => link.innerText === {text!r}).click()")
 
 
 async def choose(page: Page, *, service: str, state: str) -> None:
+    """Fills in the filter of the list, and submits it."""
     await page.evaluate(f"document.querySelector('#state').value = {state!r}")
     await page.evaluate("{const s = document.querySelector('#service'); s.value = ''; s.focus()}")
     await page.call("Input.insertText", text=service)
@@ -250,6 +264,8 @@ async def test_the_list_has_the_newest_requests_of_two_shards_and_filters_them(
     await page.visit(origin)
     await page.text("#requests", "The cluster has no request")
 
+    # The list shows 20 requests per page, the newest first, so 0 to 2 are on the second page.
+    # Odd numbers are on the shard s2. Only 1, 2 and 21 stay open.
     ids = [f"{OF_S2[:24]}{n:02}@shard.s2" if n % 2 else f"publish-{n}" for n in range(23)]
     for number, request_id in enumerate(ids):
         service = {0: MARKUP, 1: "mails", 2: "mails", 3: "mails"}.get(number, "post-storage")
@@ -257,13 +273,14 @@ async def test_the_list_has_the_newest_requests_of_two_shards_and_filters_them(
         if number not in {1, 2, 21}:
             await client.close_branch(made.branch_id, "eu")
         await asyncio.sleep(0.002)  # only the milliseconds order the requests of two shards
-    await listed(page, *ids[:2:-1])
+    await listed(page, *ids[:2:-1])  # 22 down to 3
     await save(page, "list")
     await follow(page, "#requests a", "Older")
-    await listed(page, *ids[2::-1])
+    await listed(page, *ids[2::-1])  # 2 down to 0
     await page.text("#requests", MARKUP, "open 1 of 1 branch", "shard s2", "settled")
     assert await page.evaluate("document.querySelectorAll('main img').length") == 0
 
+    # The filters select by service and state, and suggest a name for a misspelt service.
     await choose(page, service="", state="open")
     await listed(page, ids[21], ids[2], ids[1])
     await choose(page, service=MARKUP, state="settled")
@@ -289,6 +306,7 @@ async def test_the_list_has_the_newest_requests_of_two_shards_and_filters_them(
     await save(page, "list-narrow")
     assert_clean(page, origin)
 
+    # Without the shard s2, the list loses request 1, and warns of the gap.
     await shard.close()
     await listed(page, ids[2])
     await page.text("#requests", "Requests of the shard s2 may be missing")
@@ -312,6 +330,7 @@ async def test_names_stay_text_and_links_work_by_keyboard_behind_a_prefix(
     await page.visit(f"{prefix}/console")
     await page.text("#services", MARKUP, "<i>eu", "__proto__")
     await page.text("#waits", f"{MARKUP} in <i>eu", "late-1 is required, but not registered")
+    # Tabs through the page until the link of the request has the focus.
     for _ in range(20):
         await page.press("Tab")
         if await page.evaluate("document.activeElement.innerText") == ODD_ID:
