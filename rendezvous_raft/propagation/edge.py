@@ -90,6 +90,7 @@ def http_headers(
 @lru_cache(maxsize=256)  # parsing is slow, and most calls come from the same few addresses
 def _is_public(text: str) -> bool:
     try:
+        # A single colon separates an IPv4 address from its port.
         address = ip_address(text.partition(":")[0] if text.count(":") == 1 else text)
     except ValueError:  # a port, or part of a name
         return False

@@ -66,7 +66,7 @@ def _has_lifetime(directives: dict[str, str], expires: str) -> bool:
         return False
     seconds = directives.get("s-maxage") or directives.get("max-age")
     if seconds is not None:
-        return bool(seconds.strip("0"))
+        return bool(seconds.strip("0"))  # whether the lifetime is other than zero
     try:
         date = parsedate_tz(expires)
         return "public" in directives or (date is not None and mktime_tz(date) > time())

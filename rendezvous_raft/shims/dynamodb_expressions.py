@@ -34,6 +34,7 @@ _COMPARISONS = {
 }
 _SET = re.compile(r"(?<![#:.\w])SET(?!\w)", re.IGNORECASE)
 _ASSIGNMENT = re.compile(r"(?<![#:.\w])(#?\w+)\s*=\s*(:\w+)")
+"""Matches `name = :value`. The groups are the name or its placeholder, and the value's."""
 
 
 def enclose(condition: str) -> str:
@@ -41,6 +42,7 @@ def enclose(condition: str) -> str:
     text = condition.strip()
     # An expression has no string literals, so each parenthesis counts.
     depths = list(accumulate((letter == "(") - (letter == ")") for letter in text))
+    # The first parenthesis must stay open until the last letter, unlike in "(a) OR (b)".
     is_enclosed = text.startswith("(") and all(depths[:-1])
     return text if is_enclosed else f"({text})"
 
@@ -49,7 +51,8 @@ def assign(expression: str, options: Options, placeholders: Mapping[str, str]) -
     """Returns the options of an update that also sets attributes to the values of placeholders.
 
     An application that writes back all attributes that it has read sets them too. DynamoDB refuses
-    a second assignment, so the application's own assignments get the new values.
+    a second assignment, so the application's own assignments get the new values. `placeholders`
+    maps the name of each attribute to the placeholder of its new value.
     """
     names = options.get("ExpressionAttributeNames", {})
     missing = dict(placeholders)

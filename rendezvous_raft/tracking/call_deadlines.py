@@ -25,6 +25,7 @@ STEP_S_MIN = 0.05
 def allowance_s(session: Session, spent_s: float, *, proceeds: bool) -> float:
     """Returns how long a request's waits may take in total, if they have taken `spent_s` so far.
 
+    `proceeds` says that the waits fail open: the read goes ahead without evidence at their end.
     The result is infinite if no caller is known to wait.
     """
     return (OPEN_SHARE if proceeds else CLOSED_SHARE) * (seconds_to_deadline(session) + spent_s)

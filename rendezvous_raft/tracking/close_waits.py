@@ -78,7 +78,8 @@ class CloseWaiter:
         Raises:
             RendezvousError: A branch is still open, or its state is not known.
         """
-        # If the ids of some writes are lost, no description is known to be complete.
+        # `LOST` and `UNCONFIRMED` stand for writes whose ids the context does not have. If these
+        # may belong to any service, no description is known to be complete.
         if ANY_SERVICE in session.unnamed and {LOST, UNCONFIRMED} & set(session.unacknowledged):
             raise VisibilityUnknown("a context of this request was lost, or had no room")
         if self.outage.is_known(session):
@@ -105,6 +106,7 @@ class CloseWaiter:
         """Waits, and describes a branch that has missed the deadline. Returns "" if none has."""
         began_s = clock.monotonic()
         while True:
+            # A call takes a limited number of ids. `required` keeps those not yet seen registered.
             batch = required[:REQUIRED_BRANCHES_MAX]
             timeout_s = max(deadline_s - clock.monotonic(), ANSWER_S)
             branches, missing = await self._describe(session, batch, timeout_s)
@@ -160,7 +162,7 @@ class CloseWaiter:
                 # The verdict `HOLDS` means that the branch blocks a wait.
                 branches += (one for one in page.branches if one.verdict in (Verdict.HOLDS, None))
                 missing += page.missing_branches
-                session.fold(page.revision, page.cluster_identity)
+                session.fold(page.revision, page.cluster_identity)  # raises the session's revision
                 if not (token := page.next_page_token):
                     return branches, missing
         except (RequestExpired, RequestNotFound) as error:

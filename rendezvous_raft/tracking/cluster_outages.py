@@ -55,6 +55,7 @@ class ClusterOutages:
     """
 
     def __init__(self) -> None:
+        # Anonymous shared memory, with two floats of 8 bytes for each shard.
         times = memoryview(mmap.mmap(-1, 2 * 8 * SHARDS_MAX)).cast("d")
         self._until_s, self._thorough_s = times[:SHARDS_MAX], times[SHARDS_MAX:]
         """For each shard, until when requests skip it, and until when retries get `RETRY_S`."""

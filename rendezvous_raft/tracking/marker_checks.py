@@ -53,6 +53,7 @@ class MarkerChecks:
 
     def __init__(self, session: Session, rule: RuleSettings, source: Source) -> None:
         self._session, self.rule, self.source = session, rule, source
+        # A connection that remembers no markers of its own uses the request's for that server.
         self.seen = source.witness or session.reads.seen_by_server.setdefault(
             source.server, SeenMarkers(source.server)
         )
@@ -61,6 +62,7 @@ class MarkerChecks:
         self.in_snapshot = snapshot is not None and snapshot.is_taken
         """Whether the read's transaction already has a snapshot, and so sees no later commits."""
         self.found = self.seen.found if rule.trust_connection else set()
+        """The markers that this read need not check for again."""
         if snapshot is not None and self.in_snapshot:
             self.found = snapshot.covered
         self.failure: Exception | None = None
@@ -180,6 +182,7 @@ class MarkerChecks:
             absent = {one: _compare(text, here) for one, text in origins.items()} | absent
         expired = horizon.as_digits(int((clock.time() - MARKER_TTL_S_MIN) * 1_000))
         for branch_id, absence in list(absent.items()):
+            # This process may have committed the data on this server without its marker.
             has_data = recent_writes.lacks_marker(branch_id, self.seen.identity)
             if has_data or absence is AbsenceReason.DELETED:
                 self.found.add(branch_id)
@@ -188,7 +191,7 @@ class MarkerChecks:
                 self.found.add(branch_id)
                 self.seen.foreign.add(branch_id)
                 del absent[branch_id]
-            elif missing[branch_id] is None:
+            elif missing[branch_id] is None:  # The write may have no marker in this database.
                 absent[branch_id] = AbsenceReason.UNCHECKED
             elif absence is AbsenceReason.FOREIGN:
                 self.seen.foreign.add(branch_id)

@@ -76,6 +76,7 @@ class ReplicaProgress:
         Reads that skip their wait add their markers too. So a replica that moves, but lags by more
         than the time limit, stays stuck, and does not stall the pool again and again.
         """
+        # A period keeps the first marker that was noted for it, because the right side of `|` wins.
         period_s = max(1.0, 2 * rule.timeout / MISSED_MAX)
         missed = {int(since_s / period_s): _Missed(branch_id, since_s)} | self._recent()
         self._missed = dict(sorted(missed.items(), reverse=True)[:MISSED_MAX])
@@ -95,6 +96,7 @@ class ReplicaProgress:
     async def is_stuck(self, checks: MarkerChecks, limit_s: float) -> bool:
         """Returns whether the server of a read is stuck, given the read's time limit."""
         overdue = self.overdue(limit_s, checks.found)
+        # The marker check below is only worth its cost if the primary can confirm a marker.
         may_be_proven = self._may_ask() or any(map(self._trusted_answer().get, overdue))
         if not (overdue and may_be_proven):
             return False

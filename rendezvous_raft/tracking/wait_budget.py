@@ -36,7 +36,10 @@ class WaitBudget:
         return self._spent_s if now_s < self._renewal_s else 0.0
 
     def end_s(self, session: Session, limit_s: float, now_s: float, *, proceeds: bool) -> float:
-        """Returns when a wait that begins at `now_s` must end, by its limit or by the deadline."""
+        """Returns when a wait that begins at `now_s` must end, by its limit or by the deadline.
+
+        `proceeds` says that the wait fails open. It then gets less of the caller's remaining time.
+        """
         spent_s = self.spent_s(now_s)
         return now_s + min(limit_s, allowance_s(session, spent_s, proceeds=proceeds)) - spent_s
 
