@@ -39,4 +39,5 @@ class ApiWorkload:
 
     async def close(self) -> None:
         """Cancels the clients, if they still run."""
+        # Leaving the block with an exception cancels the clients. A normal exit would wait.
         await self._running.__aexit__(GeneratorExit, GeneratorExit(), None)

@@ -12,8 +12,12 @@
 - false alarm: a signal blames a member for `LIMIT_S`, while the member serves all writes and is not
   the target of a fault.
 
-All durations are net time (`starvation.py`). They begin anew after an idle period, and after a
-short fault: those overlap, so nobody knows whether a majority works during them.
+A *probe* is such a write through one member. A signal *blames* a member if it reports a problem
+with that member.
+
+All durations are *net time*, without the time that a busy machine has taken (`starvation.py`). They
+begin anew after an idle period, and after a short fault. Short faults overlap, so nobody knows
+whether a majority works during them. A *long* fault runs alone.
 """
 
 from __future__ import annotations
@@ -82,6 +86,7 @@ class Availability:
                 text = f"a {e.task} that prefers {e.node} was not served ({e.error or 'no error'})"
                 self._limit("no progress", text, [(e.called_s, e.at_s)], excused)
             elif isinstance(e, history.Read) and e.copies and not e.final:
+                # This read has found its data under load, so its wait should have been granted.
                 samples = reads[e.store]
                 if samples and samples[-1][1] < e.called_s:  # Nobody may have waited in between.
                     samples.append((e.called_s, e.called_s, True))
@@ -120,6 +125,7 @@ class Availability:
             ("whose disk had hung", ((e.began_s, e.at_s) for e in self._hung if e.node == node)),
         ):
             for from_s, said in during(unable, excused):
+                # Only the last signal without blame is judged, because its span is the longest.
                 spans = [(from_s, called_s) for called_s, _, is_blamed in said if not is_blamed]
                 text = f"{name} found no fault with {node}, {state}"
                 self._limit("false health", text, spans[-1:], excused)

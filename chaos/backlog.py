@@ -57,6 +57,7 @@ async def _queue_backlog(turn: Turn) -> str:
 
     While the queues drain, one caller in each region counts how many of its own calls fail.
     """
+    # `outcomes` counts the calls by whether they succeeded.
     nodes, outcomes = turn.stage.nodes, Counter[bool]()
     expected = await _open_branches(nodes) + QUEUED
     has_arrived = asyncio.Event()

@@ -1,6 +1,9 @@
 """Sums up the readings of `meter.py`, and says which costs are too high.
 
 The bounds are counts. CPU time is recorded, but never judged.
+
+A request's *own* statements are those that it sends to a database without Rendezvous. *Owed*
+statements are the most that the requests in flight at the start of a span may still send.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ GROWTH_MB_MAX = 32
 """How much a process may grow. It equals the default limit for the queues of a process."""
 KINDS = STATEMENTS, CONNECTIONS, MEMORY = ("added statements", "added connections", "added memory")
 RELAPSE = "second outage"
+"""The violation if calls fail, or the term rises, while clients send their backlog."""
 AROUND_S = 10.0
 """The length of the spans before and after a fault."""
 

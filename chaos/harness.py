@@ -2,6 +2,9 @@
 
 The phases are: start, faults with quiet times in between, draining the load, and the final reads.
 The harness judges nothing. It writes the history, from which `check.py` takes the verdict.
+
+Each fault belongs to a *lane*. The faults of one lane follow each other, and those of different
+lanes overlap. The lane `ALONE` has the *long* faults, which overlap with nothing.
 """
 
 from __future__ import annotations
@@ -188,6 +191,7 @@ class Run:
         while time.monotonic() < end_s and (lanes or scenario.repeat):
             for _ in range(scenario.long_faults):
                 if ALONE in lanes and time.monotonic() < end_s:
+                    # That time has passed already, so the lane causes one fault at most.
                     await self._run_lane(stage, lanes, ALONE, until_s=0)
             until_s = min(end_s, time.monotonic() + scenario.stretch_s)
             async with asyncio.TaskGroup() as group:
@@ -236,6 +240,7 @@ class Run:
             proof = await fault.cause(turn)
         except Void as void:
             note = str(void)
+        # A fault that has not called `begin` still needs a start in the history.
         if not targets:
             begin("")
         if fault.lane in {NODES, ALONE}:

@@ -121,6 +121,7 @@ def _hook_clock(hooks: Hooks) -> None:
 
 
 def _hook_memory(hooks: Hooks) -> None:
+    """Makes `corrupts` add a service to the state that no command has announced."""
     apply = StateMachine.apply
 
     def corrupting(self: StateMachine, command: Command) -> Applied:

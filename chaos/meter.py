@@ -2,6 +2,8 @@
 
 The chaos harness and the gate of real applications both use this meter. It asks the servers and the
 kernel, so it needs nothing inside the application. `costs.py` judges its readings.
+
+A *site* is the measured application together with its PostgreSQL primary and replica.
 """
 
 from __future__ import annotations

@@ -27,7 +27,9 @@ CLIENTS = "clients"
 DEVICE_MTU = 9001
 """Hosts have jumbo frames, as on EC2."""
 PACKETS_PER_TURN = 64
+"""The most packets that are read from one host before the event loop does other work."""
 _NEEDS = "real packets need Linux, root, /dev/net/tun, and the programs ip, nsenter and unshare"
+# From the headers of Linux. The last is `IFF_TUN | IFF_NO_PI`.
 _CLONE_NEWNET, _TUNSETIFF, _TUN_WITHOUT_HEADER = 0x40000000, 0x400454CA, 0x1001
 
 
@@ -84,6 +86,7 @@ class Network:
         """By source and target."""
         self._host_at = {ip.packed: host for host, ip in self.ips.items()}
         self._destination = slice(24, 40) if ipv6 else slice(16, 20)
+        """The bytes of an IP header that hold the destination address."""
         self._namespaces: dict[str, int] = {}
         self._devices: dict[str, int] = {}
         for host in self.ips:
@@ -106,6 +109,7 @@ class Network:
         """Gives a host a new network stack, which knows none of the host's connections."""
         _call_libc("unshare", _CLONE_NEWNET)
         namespace = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
+        # On a reboot, the new namespace takes over the old descriptor, whose number `on` names.
         if self._namespaces.setdefault(host, namespace) != namespace:
             os.dup2(namespace, self._namespaces[host], inheritable=False)
             os.close(namespace)
@@ -122,7 +126,9 @@ class Network:
             os.close(self._namespaces.pop(host))
 
     def _plug(self, host: str) -> None:
+        """Creates the TUN device of a host in the current namespace, and starts to read it."""
         device = self._devices[host] = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
+        # The argument is a `struct ifreq`: the name of the device, its flags, and padding.
         fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH22x", b"wan0", _TUN_WITHOUT_HEADER))
         own = self.ips[host]
         lines = [

@@ -22,14 +22,17 @@ from rendezvous_raft.devcluster.topology import DevNode
 from rendezvous_raft.errors import RendezvousError
 
 ONE_WAY_S = (0.01, 0.15)
+"""The range from which a fault draws the added delay in each direction."""
 LOSS = (0.01, 0.05)
+"""The range from which a fault draws the share of lost packets."""
 SMALL_MTU = 1280
 LARGE_CALL_BRANCHES, LOCATOR_BYTES = 20, 500
+"""Together they make a call, and the description of its request, larger than `SMALL_MTU`."""
 DISCARD_PORT = 9
 
 
 class PacketCluster(DevCluster):
-    """A cluster without proxies. See `Network` for what its constructor does to the process."""
+    """A cluster without proxies. Its constructor moves this process into a private network."""
 
     def __init__(
         self,
@@ -79,7 +82,10 @@ def _network(turn: Turn) -> Network:
 
 
 async def _hold(turn: Turn, routes: Collection[Route], counter: str) -> int:
-    """Waits for the time of the fault, and until a counter has grown. Returns by how much."""
+    """Lets the fault last for its time, and until a counter of the routes has grown.
+
+    `counter` is "carried" or "dropped". Returns by how many packets it has grown.
+    """
     before = sum(getattr(route, counter) for route in routes)
 
     async def growth() -> int:

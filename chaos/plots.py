@@ -89,6 +89,7 @@ class Chart:
         self, style: str, steps: Sequence[StepT], share: Callable[[StepT], float | None]
     ) -> None:
         """Draws a value of each step as a share of the height. A step without one is a gap."""
+        # In an SVG path, M moves to a point, L draws a line to it, and H draws horizontally.
         path, pen = [], "M"
         for step in steps:
             value = share(step)

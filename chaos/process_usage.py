@@ -16,7 +16,9 @@ def family(pid: int) -> Iterator[int]:
 
 def cpu_seconds(pid: int) -> float:
     """Returns the CPU time of a process with one thread, and of its children that have ended."""
+    # `schedstat` begins with the time on a CPU. The slices are empty if the process has ended.
     own_ns = sum(map(int, _proc(pid, "schedstat").split()[:1]))
+    # These are `cutime` and `cstime`, counted from the field after the name in parentheses.
     ended_ticks = sum(map(int, _proc(pid, "stat").rpartition(")")[2].split()[13:15]))
     return own_ns / 1e9 + ended_ticks / os.sysconf("SC_CLK_TCK")
 

@@ -1,4 +1,8 @@
-"""Defines what workloads and faults must provide, and what the harness gives them."""
+"""Defines what workloads and faults must provide, and what the harness gives them.
+
+Each fault belongs to a *lane*. The faults of one lane follow each other, and those of different
+lanes overlap. A fault must also *prove* that it took effect, for example with a dropped packet.
+"""
 
 from __future__ import annotations
 

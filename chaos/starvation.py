@@ -17,7 +17,7 @@ from chaos import history
 
 Span = tuple[float, float]
 TICK_S = 0.5
-"""The interval between two measurements."""
+"""The length of a *tick*, the interval between two measurements."""
 NEGLIGIBLE_S = 0.02
 LATE_S_MAX = 0.15
 """A tick that ends later than this is lost as a whole. The value is half the shortest election
@@ -60,6 +60,7 @@ def cpu_waits(pids: Iterable[int]) -> dict[str, float]:
     """Returns for each process how many seconds its main thread has waited for a CPU."""
     waits = {}
     for pid in pids:
+        # The second field of `schedstat` is that time in nanoseconds.
         with suppress(OSError):  # the process has ended
             waits[str(pid)] = int(Path(f"/proc/{pid}/schedstat").read_bytes().split()[1]) / 1e9
     return waits

@@ -14,6 +14,7 @@ from chaos.history import Event, Outcome
 OUTAGE_S = 1.0
 """A longer time with calls of one kind, none of which succeeds, is a window without service."""
 STEPS_MAX = 600
+"""The most steps of a series. A step lasts about a second, or longer in a long run."""
 COST_STEPS_MAX = 300
 
 
@@ -75,6 +76,7 @@ def cost_curves(events: Sequence[Event], start_s: float) -> dict[str, list[Level
         some = readings[index : index + stride + 1]
         cost, from_s, until_s = Cost.of(some), some[0].at_s - start_s, some[-1].at_s - start_s
         seconds = until_s - from_s
+        # Each title maps to its value, followed by its bound if it has one.
         values: dict[str, tuple[float, ...]] = {}
         if cost.users:
             rates = cost.statements / seconds, cost.statements_max / seconds
@@ -113,6 +115,7 @@ def _calls(events: Sequence[Event]) -> Iterator[tuple[str, float, float, bool]]:
                 called_s = sent_s.pop((event.branch_id, event.region), event.at_s)
                 yield "API writes", called_s, event.at_s, event.outcome is Outcome.ACKNOWLEDGED
             # A client with one node has no service while that node is down, whatever the others do.
+            # An answer without a deadline is that of a check. `nothing_open` is None if it failed.
             case history.Answer(deadline_s=None) if len(event.nodes) > 1:
                 yield "API checks", event.called_s, event.ended_s, event.nothing_open is not None
             case history.Written():
@@ -141,7 +144,10 @@ def _series(name: str, calls: list[_Call], seconds: float) -> Series:
 
 
 def _unserved(calls: list[_Call]) -> Iterator[tuple[float, float]]:
-    """Yields the times between two successes, from when a call was waiting. The last is first."""
+    """Yields the spans in which a call was waiting and none succeeded, the latest first.
+
+    It goes backwards in time. `waiting_s` is the earliest start of the calls that end later.
+    """
     until_s, waiting_s = max(calls).ended_s, math.inf
     for ended_s, called_s, succeeded in sorted(calls, reverse=True):
         if succeeded:

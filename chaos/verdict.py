@@ -4,7 +4,8 @@ A run *fails* if a check finds a violation or the cluster does not recover. Othe
 *invalid* if it proves too little: its history is incomplete, a check had nothing to judge, or most
 faults are void. Any other run *passes*.
 
-A fault is *void* if it cannot prove that it had an effect.
+A fault is *void* if it cannot prove that it had an effect. The harness *stalls* when its own event
+loop is slow, which also slows its proxies. *Gaps* are the reasons for which a run is invalid.
 """
 
 from __future__ import annotations
@@ -192,7 +193,9 @@ class _Replay:
         self._stalls = [(e.began_s, e.at_s) for e in events if isinstance(e, history.Stalled)]
         self._now_s = run.at_s
         self._application = "scaling" if "scaling" in run.workloads else "social"
+        """The workload that gets the credit for reads other than those of the website."""
         self.ledger = Ledger(clock=lambda: self._now_s)
+        # A stall excuses a late release, as a fault does.
         self.answers = Answers(self.ledger, sorted(spans + self._stalls), run.wall_s - run.at_s)
         self.reads = Reads(events, failovers, run.wall_s - run.at_s)
         self.pages = Reads(events, [], run.wall_s - run.at_s, of_website=True)

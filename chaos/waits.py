@@ -11,6 +11,15 @@ An answer is wrong in one of these ways:
 
 Operations with an unknown outcome may have happened or not, so they prove nothing either way. All
 times come from the monotonic clock.
+
+Three fields of an `Answer` tell its kind by being None:
+
+- `nothing_open`: the call failed.
+- `deadline_s`: the call was a check, and not a wait.
+- `min_revision`: the caller had no context, so the call was linearizable.
+
+An empty service or region in an answer means "any". An empty region in a branch's closes means that
+the branch is *global*: it has no regions, and one close ends it everywhere.
 """
 
 from __future__ import annotations
@@ -63,6 +72,7 @@ class Answers:
         have ended.
         """
         self.ledger.record(answer)
+        # The request's branches of the service that the call names, or all if it names none.
         branches = [
             branch
             for branch_id in self.ledger.by_request.get(answer.request_id, ())
@@ -70,20 +80,22 @@ class Answers:
         ]
         guarded = any(_certainly_open(branches, answer, until_s=answer.called_s))
         closed_s = _closed_since(branches, answer)
-        if answer.nothing_open is None:
+        if answer.nothing_open is None:  # a failed call
             self.unanswered += 1
-        elif answer.deadline_s is None:
+        elif answer.deadline_s is None:  # a check
             self.checks += 1
             self.guarded_checks += guarded
             linearizable = answer.min_revision is None
             if linearizable and not answer.nothing_open and closed_s <= answer.called_s:
                 self._add("stale answer", answer, f"last close: {self._utc(closed_s)}")
-        else:
+        else:  # a wait
             self.released += answer.nothing_open
             self.timed_out += not answer.nothing_open
             self.guarded_waits += guarded
             early = answer.deadline_s - answer.ended_s > LATE_S
             self.woken_waits += guarded and answer.nothing_open and early
+        # `free_s` is the first moment at which the call could have ended. For a wait, the branches
+        # must be closed by then, and one of its nodes must be up.
         free_s = answer.called_s
         if answer.deadline_s is not None:
             free_s = max(closed_s, answer.called_s, answer.up_since_s)
@@ -170,4 +182,5 @@ def _closed_since(branches: Iterable[BranchWrites], answer: Answer) -> float:
 
 def _regions(branch: BranchWrites, region: str) -> list[str]:
     """Returns the regions of a branch that a wait for `region` looks at."""
+    # A global branch has the one region "", which every wait includes. A wait for "" includes all.
     return [own for own in branch.regions or ("",) if not own or region in {"", own}]

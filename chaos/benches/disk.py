@@ -58,6 +58,7 @@ class Store:
         self.written = self.durable = disk
         self.commit_index = commit_index
         self.position = self.term_position = self.synced = 0
+        """Numbers of writes: the last one, the last of a term or vote, and the last durable one."""
         self.read_only: str | None = None
         self.syncs: tuple[tuple[int, Disk], ...] = ()
         """The position and the content that each unfinished sync will make durable."""

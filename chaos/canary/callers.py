@@ -27,7 +27,9 @@ REGION = REGIONS[0]
 PATIENCE_S = 200.0
 """Timeout of a measured call. It outlasts every fault, so that no timeout helps a stuck client."""
 ATTEMPT_S = 1.0
+"""Timeout of one question to a single node, within a measured step."""
 PROBE_S = 3.0
+"""Timeout of a write at a single node."""
 RETRY_S = 0.2
 PARKED_S = 1.5
 """Time between the start of a wait and the close of its branch."""

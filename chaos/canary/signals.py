@@ -33,6 +33,7 @@ def present_rules() -> list[dict[str, Any]]:
     """
     groups = yaml.safe_load(RULES.read_text("utf-8"))["groups"]
     rules = (rule for group in groups if group["name"] in GROUPS for rule in group["rules"])
+    # In PromQL, a bracket begins a range of time, such as `[5m]`.
     return [rule for rule in rules if "[" not in rule["expr"]]
 
 
@@ -99,6 +100,7 @@ class Signals:
         called_s = time.monotonic()
         answers = await asyncio.gather(*(fetch_readiness(one.http_address) for one in self._nodes))
         blamed = {
+            # `/readyz` begins the line of each passed check with "[+]".
             node.name: "; ".join(line for line in text.splitlines() if not line.startswith("[+]"))
             for node, (is_ready, text) in zip(self._nodes, answers, strict=True)
             if not is_ready

@@ -9,6 +9,8 @@ come to the same verdict without changing a file.
     drop    one sector of 512 bytes, or one block of 4096, reads as zeros
     zero    a random range reads as zeros
     lose    the file is missing
+
+A *life* is one run of a member's storage on files in memory. `next_life` is the following start.
 """
 
 from __future__ import annotations

@@ -17,6 +17,7 @@ from chaos.drill.evidence import TIMED_OUT, Call, Compared, Panel, Record
 from chaos.drill.prometheus import RATE_S, SCRAPE_S
 
 POINTS = 60 // SCRAPE_S
+"""The points of a panel that cover the last minute."""
 TOLERANCE = 0.25
 """The width of a histogram's bucket."""
 SLACK = {"s": (0.25, 0.05), "ops": (2 / RATE_S, 2 / RATE_S), "percentunit": (0.1, 0.1)}
@@ -42,6 +43,7 @@ class Comparison:
 def compare(record: Record, comparisons: Sequence[Comparison]) -> list[Compared]:
     """Returns the result of each comparison."""
     panels = {(one.dashboard, one.title): one for one in record.panels if one.kind == "timeseries"}
+    # For each point of the last minute, the calls that ended within the `RATE_S` before it.
     windows = [
         [call for call in record.calls if 0 <= record.ended_s - age_s - call.ended_s < RATE_S]
         for age_s in range(0, POINTS * SCRAPE_S, SCRAPE_S)
@@ -73,7 +75,10 @@ def _compare(comparison: Comparison, panel: Panel, windows: Sequence[Sequence[Ca
 
 
 def _rate(kind: str = ".*", error: str = ".*", *, region: str = ".*", each: int = 1) -> Measure:
-    """Measures the calls per second that match. Each call counts `each` times."""
+    """Measures the calls per second that match. Each call counts `each` times.
+
+    `kind`, `error` and `region` are regular expressions. The error "" selects the successful calls.
+    """
     pattern = re.compile(f"({kind}) ({error}) ({region})")
 
     def measure(calls: Sequence[Call]) -> Sequence[float]:
@@ -84,7 +89,10 @@ def _rate(kind: str = ".*", error: str = ".*", *, region: str = ".*", each: int 
 
 
 def _latency(kind: str, *shares: float, error: str = ".*") -> Measure:
-    """Measures the durations that these shares of the matching calls do not exceed."""
+    """Measures the durations that these shares of the matching calls do not exceed.
+
+    The share 0 gives the shortest call, and 1 the longest. The error "" selects successful calls.
+    """
 
     def measure(calls: Sequence[Call]) -> Sequence[float]:
         took_s = sorted(c.took_s for c in calls if c.kind == kind and re.fullmatch(error, c.error))

@@ -26,7 +26,7 @@ SCRAPE_S = 5
 RATE_S = 4 * SCRAPE_S
 """What Grafana inserts for `$__rate_interval`."""
 FOR_S = 20
-"""Replaces the `for` duration of a rule."""
+"""The shortened `for` duration of a rule. `rule_groups` may add a range of its expression."""
 ENDS_WITH_DRILL = ("setpriv", "--pdeathsig", "KILL", "--") if shutil.which("setpriv") else ()
 """The start of a command whose process must not outlive the drill."""
 NOT_INSTALLED = (

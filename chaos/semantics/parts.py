@@ -11,6 +11,7 @@ from rendezvous_raft.core.commands import RegisterBranches, RegisterMany
 
 def parts(command: RegisterMany) -> Iterator[RegisterBranches | None]:
     """Yields each registration as a command with the same id, or None if it was withdrawn."""
+    # The command stores each distinct shape, a branch apart from its id, only once.
     branches = (
         replace(command.shapes[number], branch_id=branch_id)
         for branch_id, number in zip(command.branch_ids, command.shape_numbers, strict=True)

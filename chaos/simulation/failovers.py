@@ -80,6 +80,7 @@ class Failover(World):
         """Runs the simulation and returns the report."""
         with self.session():
             self.begin()
+            # This leaves time for the first election.
             self.advance(3.0 + 25 * self._rtt_s)
             for host in self.hosts:
                 self._keep_writing(host)
@@ -107,6 +108,7 @@ class Failover(World):
         self.scheduler.after(pause_s, self._keep_writing, host)
 
     def _lose(self, leader: Host) -> None:
+        """Kills or freezes the leader, and checks the failover against its bounds."""
         term, self._lost_s = leader.running.raft.term, self.scheduler.now_s
         survivors = [host for host in self.hosts if host is not leader]
         if self._freezes:

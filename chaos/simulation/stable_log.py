@@ -1,7 +1,8 @@
 """Tracks which entries of a node's log would survive a power loss.
 
 It observes written frames, synced files and durable names. It does not rely on what the engine
-believes to be durable.
+believes to be durable. A *frame* is one record in a segment file: an entry, or a *cut*, which
+removes the entries from an index on.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from dataclasses import dataclass
 from rendezvous_raft.replication.raft.log.metadata import Epoch
 
 _HEAD = struct.Struct("<IBQQ")
+"""The start of a frame: the length of its payload, its kind, the index and the term."""
 _NEW_LOG, _ENTRY, _CUT = 0, 1, 2
 
 
@@ -136,6 +138,7 @@ class StableLog:
         """
         frames = self._frames
         dropped: list[tuple[int, int]] = []
+        # A frame is durable once its file has a durable name, and a sync has covered the frame.
         while frames and frames[0].file.named and frames[0].number <= frames[0].file.synced_to:
             frame = frames.popleft()
             offset = frame.index - self.base - 1

@@ -62,6 +62,7 @@ class Transfer(World):
         """Runs the simulation and returns the report."""
         with self.session():
             self.begin()
+            # This leaves time for the first election.
             self.advance(3.0 + 25 * self._rtt_s)
             leader = self.leader()
             successor = self._rng.choice([host for host in self.hosts if host is not leader])
@@ -110,9 +111,11 @@ class Transfer(World):
             self._freeze_before_request(self.leader(), successor)
 
     def _freeze_before_request(self, leader: Host, successor: Host) -> None:
+        """Polls until the successor of a transfer has the whole log, and then freezes it."""
         raft = leader.running.raft
         if raft.successor and raft.progress[successor.name].match_index == raft.log.last_index():
             successor.stop()
+            # The leader gives the transfer up after about one election timeout.
             thaws_s = self._timeout_s + self._rng.uniform(-0.7, 0.3) * self._rtt_s
             self.scheduler.after(thaws_s, successor.resume)
         else:

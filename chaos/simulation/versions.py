@@ -83,6 +83,7 @@ class Versions:
             host.start()
 
     def _operate(self) -> None:
+        """Proposes a burst of commands, mostly at a leader, and schedules the next burst."""
         if self._scheduler.now_s >= self._profile.heal_s + self._profile.quiet_s / 2:
             return
         self._scheduler.after(self._rng.expovariate(1 / PAUSE_S), self._operate)
@@ -135,6 +136,7 @@ class Versions:
             return
         judge, machine, reference = self._judge, StateMachine(), Reference()
         wrong = []
+        # Entry 1 is the common base of all logs, and has no commands.
         for index in range(2, judge.last_committed + 1):
             for command in judge.log[index].commands:
                 self.new_commands += machine.state.past is not None

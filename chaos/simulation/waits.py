@@ -3,6 +3,9 @@
 When a wait returns that nothing is open, this must be true at the revision of the answer. The only
 exceptions are branches for which the same node had already received the close. The answers are
 checked at the end of the simulation with a model that shares no code with the state machine.
+
+The clients run only if the profile has `use_cases`. They choose among the latest requests and
+branches in `Facts`. The judge's `floor` is the revision that a read which begins now must reach.
 """
 
 from __future__ import annotations
@@ -201,6 +204,7 @@ class Waiters:
         """Checks one answer against the model at the answer's revision."""
         blocking = {*model.blocking(claim.request_id, model_scope(claim.scope))}
         sent = self._closes[claim.node][: claim.closes_sent]
+        # A node may release a wait as soon as it receives a close, before the commit.
         covered = {branch_id for branch_id, region in sent if region == claim.scope.region}
         self._judge.check(
             "released waits are correct",

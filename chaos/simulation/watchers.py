@@ -56,6 +56,7 @@ class Watcher:
         node = None if self.process is None else self.process.node
         if node is None:
             return SubscriberId("")
+        # A feed holds the node's subscribers for one service and region.
         feeds = node._subscriptions._by_service.get(KEY.service, {})  # noqa: SLF001
         feed = feeds.get(KEY.region)
         for subscriber in feed.subscribers if feed else ():
@@ -161,6 +162,7 @@ class Watchers:
         self._scheduler.after(POLL_S, self._poll, watcher, host, process)
 
     def _over(self, watcher: Watcher, process: Process, task: asyncio.Task[Any]) -> None:
+        """Handles the end of a stream: reports an undocumented error, and subscribes again."""
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, errors.RendezvousError):
             self._judge.report("all errors are documented", repr(error))
