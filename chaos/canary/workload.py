@@ -1,4 +1,8 @@
-"""Runs the callers and the operator, and gives each long fault its idle period and its time."""
+"""Runs the callers and the operator, and gives each long fault its idle period and its time.
+
+A *long* fault runs alone, and lasts longer than a caller may wait. *Short* faults may overlap. *Net
+time* leaves out the time that a busy machine has taken from the run (`chaos/starvation.py`).
+"""
 
 from __future__ import annotations
 
@@ -108,7 +112,10 @@ class CanaryWorkload:
     def _repeat(
         self, pause_s: float, *steps: Callable[[], Awaitable[None]], always: bool = True
     ) -> None:
-        """Runs each step in a loop. Without `always`, it skips short faults, which excuse all."""
+        """Runs each step in a loop. Without `always`, the loops pause during short faults.
+
+        The checks would not judge what these loops observe during a short fault.
+        """
 
         async def loop(step: Callable[[], Awaitable[None]]) -> None:
             while not self._is_draining:
@@ -147,9 +154,10 @@ class CanaryWorkload:
     # Long faults
 
     async def _cause(self, name: str, turn: Turn) -> str:
+        # The fault calls this once it is in place. It resumes the load, and lets `HOLD_S` pass.
         async def hold() -> None:
             await asyncio.sleep(UNNOTICED_S)
-            idle.close()
+            idle.close()  # This ends the idle period, which begins below.
             began_s = time.monotonic()
 
             def passed_s() -> float:

@@ -2,6 +2,9 @@
 
 A node sends only on the connections that it has opened. So the link (a, b) carries all that a says
 to b, and cutting it alone is a one-way cut.
+
+Each fault returns a sentence that proves its effect. `evidence` polls a function until that returns
+a true value, and raises `Void` if none comes in time.
 """
 
 from __future__ import annotations
@@ -20,7 +23,9 @@ from rendezvous_raft.devcluster.delay_link import DelayLink
 FLAP_S = (0.1, 0.5)
 """Range of the time for which a flapping link is up, and down."""
 ONE_WAY_S = (0.01, 0.15)
+"""Range of the delay that a slow link adds in each direction."""
 BYTES_PER_S = (2_000, 8_000)
+"""Range of the bandwidth of a narrow link."""
 BACKLOG_S = 0.05
 """A narrow link has taken effect when it needs this time for what it holds."""
 CLIENT_DELAY_S = 0.1

@@ -1,4 +1,8 @@
-"""Kills, pauses and restarts the processes of nodes."""
+"""Kills, pauses and restarts the processes of nodes.
+
+Each fault returns a sentence that proves its effect, or raises `Void` if it had none. A *prober*
+writes through the nodes, to measure the time until they acknowledge a write again.
+"""
 
 from __future__ import annotations
 
@@ -113,6 +117,7 @@ async def _pause(turn: Turn, *, leader: bool) -> str:
 
 
 def _state(pid: int) -> str:
+    """Returns the letter for the state of a process in the kernel. "T" means stopped."""
     return Path(f"/proc/{pid}/stat").read_text(encoding="utf-8").rpartition(")")[2].split()[0]
 
 

@@ -4,6 +4,9 @@ A cluster has millions of states, but each member has only thousands. So the rea
 for each pair of a member's state and an event. A *site* is a member's state together with the
 messages on their way to that member. Sites have numbers, and a state of the cluster is a short
 tuple of numbers.
+
+An event is a tuple that begins with its name, such as `("receive", sender, message)`. `at` is the
+index of a member. The *budget* says how often each of the model's events may still happen.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from chaos.model_check.states import Numbering
 State = tuple[int, ...]
 """The site of each member, then the committed log, then the events that are left."""
 _COMMITTED, _BUDGET = -2, -1
+"""The positions of the last two parts of a `State`."""
 _CLOSES_CONNECTIONS = ("restart", "reconnect", "replace")
 
 

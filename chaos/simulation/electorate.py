@@ -66,6 +66,7 @@ class NodeRecord:
         """
         if not incarnation:
             return self.is_original
+        # An older copy has the right incarnation, but has forfeited it.
         return self.birth.incarnation == incarnation != self.forfeited
 
 

@@ -12,6 +12,7 @@ from rendezvous_raft.replication.raft.links.messages import FrameError, FrameRea
 
 _TIME = struct.Struct("<d")
 _LONG = 24
+"""A longer string of bytes is shown only by its length."""
 
 
 class Trace:

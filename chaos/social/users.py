@@ -1,4 +1,8 @@
-"""Sends posts to the social network, and records what its writers and readers did."""
+"""Sends posts to the social network, and records what its writers and readers did.
+
+The network is the demo in `lab/social`. Its services write each *step* of a post, such as its
+publication or its read, to a *trace*, from which this module learns what their reader has found.
+"""
 
 from __future__ import annotations
 

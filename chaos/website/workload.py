@@ -51,8 +51,9 @@ PATIENCE_S = Reception().cookie_timeout
 RESPONSE_TIMEOUT_S = 90.0
 FINAL_READS_AT_ONCE = 4
 PROOF_VISITS = 4
+"""How many visits a fault must affect, to prove that it took effect."""
 QUERIES = 8
-"""Of the page whose reads can fall back. One would hide a cost that comes with each query."""
+"""The queries of the page whose reads can fall back. A single one would hide a cost per query."""
 OWN_STATEMENTS = {"posts": 3, FALLS_BACK: QUERIES + 2, WAITS: 0}
 """What each page may send to the primary, with the start and the end of its transaction."""
 VISIT_STATEMENTS_MAX = sum(OWN_STATEMENTS.values()) + 2 * ADDED_STATEMENTS_MAX
@@ -120,7 +121,7 @@ class WebsiteWorkload:
                 raise_for_status=True,
             )
         )
-        users = BROWSERS + 1
+        users = BROWSERS + 1  # One more user sends the uploads.
         stage.meter.site = self._site = Site(
             store=self._store,
             pids=[self._processes[mode].pid for mode in MODES],
@@ -238,6 +239,7 @@ class WebsiteWorkload:
             return cookie
         cookie = self._cookies[visit.key] = answer[1]
         called_s = visit.began_s if visit.is_call else time.monotonic()
+        # With a call, the answer to the POST is already the page. Otherwise the browser gets it.
         if answer := answer if visit.is_call else await self._request("GET", page, cookie):
             self._record(visit, answer[0], called_s, final=False)
         return cookie

@@ -246,6 +246,7 @@ class WriteTracker(_Writes):
 
     def begin(self, *, branch_id: str | None = None, locator: bytes = b"") -> OpenWrite:
         """Begins what `track` does, and leaves the rest to the caller."""
+        # The caller decides whether the write was rejected, so any error that it notes counts.
         write = self._own_write(lambda _: True, branch_id, locator)
         return OpenWrite(
             write.registration.branch_id,

@@ -110,4 +110,5 @@ def _has_known_format(origin: str) -> bool:
 
 
 def _short(name: str) -> str:
+    """Returns a checksum of 8 hexadecimal digits for a name. An empty name stays empty."""
     return name and f"{zlib.crc32(name.encode(errors='replace')):08x}"
