@@ -11,8 +11,7 @@ import asyncio
 import gc
 import socket
 from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
-from importlib import import_module
+from contextlib import AsyncExitStack
 from typing import Any
 
 import structlog
@@ -37,13 +36,13 @@ from rendezvous_raft.settings.urls import hide_passwords
 from rendezvous_raft.system.host_names import HostNames
 from rendezvous_raft.system.installation import install_command
 from rendezvous_raft.system.signals import on_hangup, on_signals
+from rendezvous_raft.system.stream_polling import poll_rarely
 
 NAMES_MAX = 1_000
 """Host names of datastores."""
 Connect = Callable[[MonitorConfig, str], SdkClient]
 """Creates a client for a region. Tests replace it."""
 
-STREAM_POLL_S = 2.0
 OBJECTS_BETWEEN_COLLECTIONS = 10_000
 """With Python's default of 700, most batches of branches would start a garbage collection."""
 
@@ -68,9 +67,7 @@ def run_monitor(config: MonitorConfig) -> int:
     configure_logs(level=config.log_level, style=config.log_format)
     if config.overriding_variables:
         _log.warning("environment_overrides_file", variables=config.overriding_variables)
-    # gRPC polls every stream ten times a second for signals, but here the event loop handles them.
-    with suppress(ImportError):  # Without this private module, the monitor only wakes more often.
-        vars(import_module("grpc._common"))["MAXIMUM_WAIT_TIMEOUT"] = STREAM_POLL_S
+    poll_rarely()
     status = 0
     try:
         with asyncio.Runner(loop_factory=MonitorLoop) as runner:

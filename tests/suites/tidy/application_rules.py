@@ -27,9 +27,9 @@ GUARDED_IN_PLACE = {
     f"{PACKAGE}/instrument/mongodb/checkpoint_writer.py": {"_loop"},
     f"{PACKAGE}/instrument/patching/patcher.py": {"_self_wrapper"},
     f"{ADAPTERS}/mysqldb.py": {"_mysql"},  # Without it, the adapter does not load.
-    f"{PACKAGE}/monitor/runner.py": {"grpc._common"},
     f"{PACKAGE}/shims/sql_django.py": {"_commit"},
     f"{PACKAGE}/shims/sql_sessions.py": {"_connections"},
+    f"{PACKAGE}/system/stream_polling.py": {"grpc._common"},
 }
 """These files also work without these names."""
 
