@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import logging
+
 import pytest
 
 from rendezvous_raft.system import Logger, once
 
 
-def test_each_cause_is_logged_once(caplog):
+def test_each_cause_is_logged_once(caplog, monkeypatch):
+    # Other tests configure structlog, whose class of loggers finds the caller in its own way.
+    monkeypatch.setattr(logging.Logger.manager, "loggerClass", logging.Logger)
     for server in "abab":
-        Logger("rendezvous_raft.example").warn_once("%s lags", server)
+        Logger("rendezvous_raft.warns_once").warn_once("%s lags", server)
     assert caplog.messages == ["a lags", "b lags"]
     assert {one.pathname for one in caplog.records} == {__file__}
 

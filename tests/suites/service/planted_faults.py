@@ -160,18 +160,19 @@ def commands_take_effect_twice(patch: pytest.MonkeyPatch) -> None:
 
 def overflow_is_resumed_without_a_list(patch: pytest.MonkeyPatch) -> None:
     """Sends no list to those who subscribe again after an overflow (U3)."""
-    end_slow, read_part = Subscriptions._end_slow, Subscriptions._read_part
+    end, read_part = Subscriptions._end, Subscriptions._read_part
 
-    def end_and_remember(self: Any, subscriber: Any) -> None:
-        end_slow(self, subscriber)
-        self.overflowed = subscriber.key.service
+    def end_and_remember(self: Any, subscribers: Any, reason: str, error: Any) -> None:
+        end(self, subscribers, reason, error)
+        if reason == "overflow":
+            self.overflowed = subscribers[0].key.service
 
     def nothing_to_list(self: Any, subscriber: Any, after: Any) -> Any:
         if getattr(self, "overflowed", None) == subscriber.key.service:
             return [], None
         return read_part(self, subscriber, after)
 
-    patch.setattr(Subscriptions, "_end_slow", end_and_remember)
+    patch.setattr(Subscriptions, "_end", end_and_remember)
     patch.setattr(Subscriptions, "_read_part", nothing_to_list)
 
 
