@@ -10,7 +10,6 @@ The functions raise `ValueError` with a message that continues the name of the s
 from __future__ import annotations
 
 import codecs
-import difflib
 import functools
 import json
 import logging
@@ -19,7 +18,6 @@ import re
 import tomllib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from decimal import Decimal
 from enum import StrEnum
 from pathlib import Path
 from types import NoneType, UnionType
@@ -192,6 +190,8 @@ def parse_duration(text: str, *, unit: str) -> float:
     parts = _DURATION_PART.findall(typed)
     if not parts or _DURATION_PART.sub("", typed) or any(u not in _MS_BY_UNIT for _, u in parts):
         raise ValueError(f"{hide_passwords(text)!r} is not a duration such as 500ms, 5s or 1m30s")
+    from decimal import Decimal  # noqa: PLC0415 - loads slowly
+
     return float(sum(Decimal(count) * _MS_BY_UNIT[u] for count, u in parts) / _MS_BY_UNIT[unit])
 
 
@@ -288,6 +288,8 @@ def time_unit(name: str) -> str:
 
 def suggestion(typed: str, names: Iterable[str], prefix: str = "") -> str:
     """Returns the end of a message that offers the most similar name, if there is one."""
+    import difflib  # noqa: PLC0415 - every process would load it, and only mistakes need it
+
     similar = difflib.get_close_matches(typed, list(names), n=1, cutoff=0.7)
     return f"; did you mean {prefix}{similar[0]}?" if similar else ""
 

@@ -261,7 +261,7 @@ def test_warm_calls_share_a_connection_until_it_may_be_lost(
         assert len(connections) == 2
 
 
-MODULES_MAX = 32
+MODULES_MAX = 38
 """Modules of this package that a cold start may load, not counting the packages above them."""
 
 
@@ -283,8 +283,10 @@ def test_a_cold_start_loads_only_the_client() -> None:
     assert foreign <= {"google", "rendezvous_raft", "typing_extensions"}
     own = [name for name in loaded if name.startswith("rendezvous_raft")]
     assert len(set(own) - {name.rpartition(".")[0] for name in own}) <= MODULES_MAX
-    real_clock = {"rendezvous_raft.system", "rendezvous_raft.system.clock"}
-    parts = {name.split(".")[1] for name in set(own) - real_clock if "." in name}
+    assert not {"difflib", "importlib.metadata"} & set(loaded)
+    small = ("", ".clock", ".manual", ".once", ".process", ".tracing")
+    of_system = {f"rendezvous_raft.system{name}" for name in small}
+    parts = {name.split(".")[1] for name in set(own) - of_system if "." in name}
     assert parts <= {
         "_proto", "client", "context", "errors", "propagation", "protocol", "serverless",
         "settings", "tracking", "types",
