@@ -364,8 +364,7 @@ class IncomingCall:
         if not context.fits:
             context = _fitting(session, session.context)
         # A read that meets a lost marker finishes its request. See `tracking/lost_markers.py`.
-        earlier = session.earlier.sessions if session.earlier else ()
-        finished = {one.request_id for one in earlier if one.is_private}
+        finished = session.earlier.with_lost_markers if session.earlier else set()
         cookie = self._cookie.extend(
             self._cookies, context, is_secure=is_secure, is_finished=is_finished, finished=finished
         )

@@ -38,3 +38,4 @@ def replace_in_cookie(
         finished = Session.finished(owner.context_for_cookie())
         earlier.sessions = tuple(finished if one is owner else one for one in earlier.sessions)
         earlier.is_cut = True
+        earlier.with_lost_markers.add(owner.request_id)

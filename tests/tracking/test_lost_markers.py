@@ -95,6 +95,18 @@ def test_a_marker_that_only_lags_stays(server):
     assert (outcomes, server.checkpoints) == (["cookie"] * 3, [])
 
 
+def test_a_request_whose_jobs_have_ended_does_not_make_later_pages_fresh(server):
+    def learn_end_and_write(session):
+        (request,) = session.earlier.sessions
+        session.earlier.sessions = (Session.finished(request.context_for_cookie()),)
+        session.name_marker(server.write(), HERE, is_registered=False)
+
+    browser = after_writing(server.write(), is_shared=True)
+    browser.visit(learn_end_and_write)
+    assert browser.visit(lambda one: server.read(one, FALLBACK))[0] == "read"
+    assert server.checkpoints == []
+
+
 def test_a_called_service_takes_the_marker_out_of_the_cookie_of_its_caller(server):
     def page(session):
         details = CallDetails(session.context.to_headers())
