@@ -53,10 +53,11 @@ def browser():
     The second and third response answer parallel requests. Counters stand in for randomness.
     """
     numbers, jar, headers = itertools.count(), {}, [""]
-    choices = (stamps._choices(0)[0], itertools.count(step=600))
+    process_id = [0] if signature(stamps._choices).parameters else []  # up to 0.8.0
+    choices = (stamps._choices(*process_id)[0], itertools.count(step=600))
     with (
         patch("os.urandom", lambda size: next(numbers).to_bytes(size)),
-        patch.object(stamps, "_choices", lambda _process_id: choices),
+        patch.object(stamps, "_choices", lambda *_: choices),
     ):
         for now_s, sent in enumerate([0, 1, 1, 3]):
             pairs = new_stamps(headers[sent], now_s)
