@@ -150,7 +150,7 @@ BUGS = {
     ),
     "outage-fails-request": Bug(
         summary="a read that no node answers fails, although it has found its markers",
-        file="tracking/reads.py",
+        file="tracking/read_wait.py",
         right="        for required, gap, error in self.problems:\n",
         wrong="        for required, gap, error in self.problems:\n"
         "            if error is required.error:\n"

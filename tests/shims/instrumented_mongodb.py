@@ -152,6 +152,7 @@ class Members:
 
     def __init__(self, servers, kind):
         self._loop = asyncio.get_running_loop() if kind is AsyncMongoClient else None
+        self.connect_to_primary = partial(kind, servers.uri("eu"), directConnection=True)
         self.clients = [kind(servers.uri(one), directConnection=True) for one in ("eu", "us")]
         self.primary, self.secondary = (client.blog.items for client in self.clients)
         self.admins = [kind(servers.admin_url(one), directConnection=True) for one in ("eu", "us")]
@@ -680,12 +681,14 @@ class InstrumentationContract:
         rule = replace(POSTS, timeout=0.5, on_timeout="proceed")
         request.addfinalizer(MongoDbInstrumentor([rule], standalone=True).instrument().uninstrument)
         costs = Costs(monkeypatch, caplog)
+        writer = members.connect_to_primary()  # The instrumentor knows only later clients.
         with members.paused():
             for key in (5, 6):
                 with use_session(new_request()):
-                    members.run(members.primary.insert_one({"_id": key}))
+                    members.run(writer.blog.items.insert_one({"_id": key}))
                     before = costs.pauses
                     assert members.run(members.secondary.find_one(key)) is None
+        members.run(writer.close())
         assert (costs.pauses - before, costs.counted) == (0, {"timeout": 2})
 
     @in_thread
