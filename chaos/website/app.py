@@ -19,9 +19,16 @@ from sqlalchemy import create_engine, text
 from werkzeug.serving import make_server
 
 from rendezvous_raft.client import evidence
+from rendezvous_raft.instrument import suppress
 
 CALL_TIMEOUT_S = 60.0
 PARENT_POLL_S = 0.5
+
+_AGE_OF_LAST_COMMIT = (
+    "SELECT extract(epoch FROM clock_timestamp()"
+    " - coalesce(pg_last_xact_replay_timestamp(), pg_postmaster_start_time()))::float"
+)
+"""How long ago the primary committed the last transaction that the replica has."""
 
 
 def create_app(primary_url: str, replica_url: str, queries: int) -> Flask:
@@ -53,9 +60,12 @@ def create_app(primary_url: str, replica_url: str, queries: int) -> Flask:
     def read_with_psycopg(key: str) -> dict[str, object]:
         with psycopg.connect(replica_url) as connection:
             began_s = time.monotonic()
+            with suppress():
+                ((behind_s,),) = connection.execute(_AGE_OF_LAST_COMMIT).fetchall()
+                connection.rollback()
             found = connection.execute("SELECT id FROM posts WHERE id = %s", [key]).fetchall()
-            waited_s = time.monotonic() - began_s
-        return {"copies": len(found), "waited_s": waited_s, "is_counted": "is_counted" in g}
+            behind_s += time.monotonic() - began_s
+        return {"copies": len(found), "behind_s": behind_s, "is_counted": "is_counted" in g}
 
     @app.get("/readyz")
     @app.get("/statusz")

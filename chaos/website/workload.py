@@ -37,6 +37,7 @@ from rendezvous_raft.devcluster.directories import temporary_directory
 from rendezvous_raft.devcluster.node_process import NodeProcess
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports, monitor_toml
 from rendezvous_raft.instrument.receive import Reception
+from rendezvous_raft.tracking.read_limits import FREE_S
 
 STANDALONE, CLUSTER = MODES = ("standalone", "cluster")
 FALLS_BACK, WAITS = LIBRARIES = ("sqlalchemy", "psycopg")
@@ -46,8 +47,9 @@ LAG_S = 0.3
 BROWSERS = 3
 PAUSE_S = 0.5
 """The mean time between two visits of a browser."""
-PATIENCE_S = Reception().cookie_timeout
-"""The shortest time after which the rules let a read give up."""
+PATIENCE_S = Reception().cookie_timeout - FREE_S
+"""How far the replica must be behind before the rules let a read give up. A time limit can begin
+`FREE_S` before the commit of a checkpoint."""
 RESPONSE_TIMEOUT_S = 90.0
 FINAL_READS_AT_ONCE = 4
 PROOF_VISITS = 4
@@ -259,8 +261,9 @@ class WebsiteWorkload:
             return None
 
     def _record(self, visit: Visit, page: Any, called_s: float, *, final: bool) -> None:
-        # An outage of the cluster is counted too, but excuses no stale read.
-        has_given_up = page.get("is_counted") and page["waited_s"] >= PATIENCE_S
+        # A read may give up once the replica is a whole time limit behind, even if other reads have
+        # done the waiting. An outage of the cluster is counted too, but excuses no stale read.
+        has_given_up = page.get("is_counted") and page["behind_s"] >= PATIENCE_S
         carrier = "a call" if visit.is_call and not final else "the cookie"
         self._history.record(
             Read(
