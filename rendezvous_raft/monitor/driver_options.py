@@ -1,4 +1,4 @@
-"""Turns the URL of a SQL database into the arguments of a driver's `connect`.
+"""Turns the URL of a datastore into the arguments of a driver's `connect`.
 
 Providers print URLs for other clients than ours, such as `mysql` or Prisma. An option that only
 tunes such a client is left out. An option that demands security is translated or refused, and is
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 import ssl
+from inspect import signature
 from pkgutil import resolve_name
 from typing import Any
 from urllib.parse import parse_qsl, unquote
@@ -81,6 +82,19 @@ def postgres_url(url: str, *, for_asyncpg: bool = False) -> str:
         and not (one.startswith("ssl=") and re.search("(^|&)sslmode=", query))
     ]
     return f"{place}?{'&'.join(options)}" if options else place
+
+
+def redis_tls_arguments(url: str) -> dict[str, Any]:
+    """Returns what redis-py needs to accept the same certificates with every version of Python.
+
+    From 3.13 on, Python refuses a CA without a key usage, as `openssl req -x509` creates it. The
+    drivers of the other datastores accept such a CA. A URL with its own flags keeps them.
+    """
+    option = "ssl_exclude_verify_flags"
+    if not url.lower().startswith("rediss:") or "_verify_flags=" in url:
+        return {}
+    is_known = option in signature(resolve_name("redis:SSLConnection")).parameters
+    return {option: [ssl.VERIFY_X509_STRICT]} if is_known else {}
 
 
 def _asyncpg_arguments(server: Server, timeout_s: float) -> dict[str, Any]:

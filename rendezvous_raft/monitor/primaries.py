@@ -21,7 +21,7 @@ from pkgutil import resolve_name
 from typing import Any, ClassVar
 
 from rendezvous_raft.monitor import publications, standbys
-from rendezvous_raft.monitor.driver_options import connect_arguments
+from rendezvous_raft.monitor.driver_options import connect_arguments, redis_tls_arguments
 from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.protocol import markers
 from rendezvous_raft.protocol.markers import MARKER_TABLE, Layout
@@ -338,7 +338,8 @@ def redis_client(redis: Any, server: Server, timeout_s: float) -> Any:
                 connection.read_response()
 
     timeouts = dict.fromkeys(("socket_timeout", "socket_connect_timeout"), timeout_s)
-    return redis.Redis.from_url(server.url, redis_connect_func=log_in, **timeouts)
+    tls = redis_tls_arguments(server.url)
+    return redis.Redis.from_url(server.url, redis_connect_func=log_in, **timeouts, **tls)
 
 
 class _Redis(Database):

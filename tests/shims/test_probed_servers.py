@@ -9,21 +9,29 @@ import asyncio
 import socket
 import ssl
 from contextlib import AsyncExitStack, aclosing, closing, suppress
+from datetime import UTC, datetime, timedelta
 from itertools import cycle
 from urllib.parse import urlsplit
 
 import pytest
 import pytest_asyncio
+import redis
 import trustme
 from contract import SERVICE, find, run_store, wait_until_found
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from support.ordinary_stores import MongoDbStore, MysqlStore, PostgresStore, RedisStore
 from support.waiting import until
 
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError, ProbeMisconfigured
+from rendezvous_raft.monitor.primaries import redis_client
 from rendezvous_raft.monitor.probes.mysql import MysqlServer
 from rendezvous_raft.monitor.probes.postgres import PostgresServer
 from rendezvous_raft.monitor.probes.sql import create_marker_table
 from rendezvous_raft.monitor.settings import WatchConfig
+from rendezvous_raft.settings.datastores import Server
 
 pytestmark = [
     pytest.mark.slow,
@@ -128,6 +136,27 @@ class EndpointContract:
         assert (await probe.find_many([PendingBranch("b")])).failed
 
 
+def hand_made_certificate(ca_file):
+    """Writes a CA with as few extensions as possible. Returns a server's context for db.test."""
+    key, now, day = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC), timedelta(days=1)
+
+    def issue(name, extension):
+        names = (x509.Name.from_rfc4514_string(f"CN={one}") for one in ("ca", name))
+        builder = x509.CertificateBuilder(*names, key.public_key(), len(name), now - day, now + day)
+        signed = builder.add_extension(extension, critical=True).sign(key, SHA256())
+        return signed.public_bytes(Encoding.PEM)
+
+    ca_file.write_bytes(issue("ca", x509.BasicConstraints(ca=True, path_length=None)))
+    own = ca_file.with_name("server.pem")
+    own.write_bytes(
+        issue("db.test", x509.SubjectAlternativeName([x509.DNSName("db.test")]))
+        + key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    )
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(own)
+    return context
+
+
 class TlsContract:
     async def test_tls_verifies_the_name_and_not_the_address(self, bench, tmp_path):
         authority, context = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -143,6 +172,26 @@ class TlsContract:
 class TestRedis(EndpointContract, TlsContract):
     kind = RedisStore
     verify = "ssl_check_hostname=true&ssl_ca_certs"
+
+    async def test_a_hand_made_ca_works_with_every_python(self, bench, tmp_path, monkeypatch):
+        """The CA of `openssl req -x509` has no key usage, which Python demands from 3.13 on."""
+        create = ssl.create_default_context
+
+        def create_as_in_new_pythons(*arguments, **options):
+            context = create(*arguments, **options)
+            context.verify_flags |= ssl.VERIFY_X509_STRICT
+            return context
+
+        monkeypatch.setattr(ssl, "create_default_context", create_as_in_new_pythons)
+        port = await bench.relay("us", tls=hand_made_certificate(tmp_path / "ca.pem"))
+        unverified = bench.url("us", f"db.test:{port}").replace("redis:", "rediss:")
+        url = f"{unverified}?ssl_ca_certs={tmp_path / 'ca.pem'}"
+        assert await bench.probe(url).check() == ()
+        with redis_client(redis, Server(kind="redis", url=url), 60) as client:
+            assert await asyncio.to_thread(client.info, "server")
+        for refused in (unverified, f"{url}&ssl_include_verify_flags=VERIFY_X509_STRICT"):
+            with pytest.raises(ProbeError, match="certificate verify failed"):
+                await bench.probe(refused).check()
 
 
 class TestPostgres(EndpointContract, TlsContract):

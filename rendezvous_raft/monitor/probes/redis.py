@@ -19,6 +19,7 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import RedisError, ResponseError
 
+from rendezvous_raft.monitor.driver_options import redis_tls_arguments
 from rendezvous_raft.monitor.ports import (
     Marker,
     PendingBranch,
@@ -248,6 +249,7 @@ class _Server:
                 # The monitor has its own back-off and must see every failure.
                 retry=Retry(NoBackoff(), 0),
                 max_connections=4,
+                **redis_tls_arguments(url),
             )
         except ValueError as error:
             raise ProbeMisconfigured(f"not a Redis URL: {error}") from error
