@@ -1,7 +1,8 @@
 # A node, a monitor and the command line in one image: docker build -t rendezvous-raft .
 
-# For a release, name the base image by its digest: --build-arg PYTHON=python:3.11-slim@sha256:...
-ARG PYTHON=python:3.11-slim
+# For a release, name the base image by its digest: --build-arg PYTHON=python:3.14-slim@sha256:...
+# Python 3.14.0 to 3.14.4 pause a node for garbage collection. --pull replaces such a cached image.
+ARG PYTHON=python:3.14-slim
 
 FROM ${PYTHON} AS build
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1

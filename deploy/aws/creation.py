@@ -321,6 +321,7 @@ def installation(account: Account, machine: Machine) -> str:
             "parameters": f"{account.path}{machine.name}",
             "secrets": " ".join(secret_names(account, machine)),
             "wheel": account.cluster.wheel.name,
+            "python": python_for(account.cluster.wheel),
         }
     here = Path(__file__).parent
     parts = [(here / name).read_text(encoding="utf-8") for name in ("install.sh", own)]
@@ -331,6 +332,11 @@ def installation(account: Account, machine: Machine) -> str:
         port = str(account.cluster.http_port)
         values |= {"group": account.cluster.gateway_group, "hook": HOOK, "http_port": port}
     return shell_script(parts, values)
+
+
+def python_for(wheel: Path) -> str:
+    """Returns the interpreter that a wheel was released with, so that a downgrade restores both."""
+    return "python3.11" if re.match(r"rendezvous_raft-0\.[1-8]\.", wheel.name) else "python3.14"
 
 
 def release_tags(account: Account, machine: Machine, script: str) -> dict[str, str]:

@@ -1,6 +1,17 @@
 # Continues install.sh on a machine with a node, a monitor or a gateway. It fetches what only this
 # machine may read. rendezvous_raft/admin/files/install_service.sh follows.
-dnf install --quiet --assumeyes python3.11 python3.11-pip
+pythons=("$python")
+install_python() {
+  dnf install --quiet --assumeyes "$@" "$python" "$python-pip" &&
+    "$python" -c 'import sys; sys.exit((3, 14) <= sys.version_info < (3, 14, 5))' # long GC pauses
+}
+# dnf is locked to the release of the machine's image, which may lack a suitable Python. A newer
+# Python may need a newer expat without declaring that.
+if ! install_python && ! install_python --releasever=2023.12.20261026 --best expat; then
+  echo "error: dnf cannot install $python, and the service was not changed." \
+    "Repeat the command, or run 'scripts/ec2 replace' for this machine." >&2
+  exit 1
+fi
 mkdir -p "$work/files"
 for file in $secrets; do
   (umask 077 && aws ssm get-parameter --region "$region" --name "$parameters/$file" \

@@ -55,13 +55,8 @@ NO_REFRESH = (
     b"<ErrorResponse><Error><Code>Simulated</Code><Message>The simulation cannot replace "
     b"gateways.</Message></Error></ErrorResponse>"
 )
-PROGRAMS = {
-    "aws": """#!/bin/sh
-printf '%s\\n' "$MACHINE" "$@" |
-  curl -sS --fail-with-body --data-binary @- "$AWS_ENDPOINT_URL/program"
-""",
-    # Packages that are installed here need not be downloaded for each machine.
-    "python3.11": f"""#!/bin/sh
+PYTHON = f"""#!/bin/sh
+[ "$2" = venv ] || exit 0
 "{sys.executable}" -m venv --without-pip "$3"
 echo "{site.getsitepackages()[0]}" >"$(echo "$3"/lib/*/site-packages)/here.pth"
 cat >"$3/bin/pip" <<END
@@ -69,7 +64,14 @@ cat >"$3/bin/pip" <<END
 exec "{sys.executable}" -m pip --python "$3/bin/python" "\\$@"
 END
 chmod +x "$3/bin/pip"
+"""
+"""Creates an environment with this Python and its packages, so that no machine downloads them."""
+PROGRAMS = {
+    "aws": """#!/bin/sh
+printf '%s\\n' "$MACHINE" "$@" |
+  curl -sS --fail-with-body --data-binary @- "$AWS_ENDPOINT_URL/program"
 """,
+    **dict.fromkeys(("python3.11", "python3.14"), PYTHON),
     # Only root can change the owner of a file.
     "install": """#!/bin/sh
 for word; do

@@ -1,7 +1,8 @@
 """The instances of `scripts/ec2` are hosts that run their unchanged user data.
 
 systemd and the program `aws` are real. The mock of deploy/aws/simulation.py answers for AWS, Debian
-stands in for Amazon Linux, and `dnf` does nothing. No instance has or asks a metadata service.
+and its Python stand in for those of Amazon, and `dnf` does nothing. No instance has or asks a
+metadata service.
 """
 
 from __future__ import annotations
@@ -47,6 +48,7 @@ class Instance(SimulatedMachine):
             host = self.site.boot(self._name, self._environment["ADDRESS"])
             host.write("/usr/local/bin/aws", AWS.format(**self._environment), mode="755")
             host.write("/usr/local/bin/dnf", "#!/bin/sh\n", mode="755")
+            host.write("/usr/local/bin/python3.14", '#!/bin/sh\nexec python3 "$@"\n', mode="755")
             host.write("/var/lib/cloud/data/instance-id", self._id)
             host.write(BOOT_LOG, "")
         finally:
