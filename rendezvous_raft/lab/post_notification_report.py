@@ -25,6 +25,7 @@ from typing import Any, TypeVar
 
 from rendezvous_raft.admin.figures import Distribution
 from rendezvous_raft.devcluster.cluster import NodeChange, NodeEvent
+from rendezvous_raft.lab.interpreter import describe_interpreter
 from rendezvous_raft.lab.post_notification import (
     BenchmarkSettings,
     CombinationReport,
@@ -118,6 +119,7 @@ class BenchmarkDirectory:
             "versions": dict(versions),
             "machine": {
                 "system": platform.platform(),
+                "interpreter": describe_interpreter(),
                 "cores": os.cpu_count(),
                 "load_average": list(os.getloadavg()),
                 "clocks": "all regions are on one machine and share its clock",

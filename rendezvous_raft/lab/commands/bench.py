@@ -37,6 +37,7 @@ from rendezvous_raft.lab.commands.trials import (
     run_in_directory,
 )
 from rendezvous_raft.lab.demo_report import find_warnings
+from rendezvous_raft.lab.interpreter import describe_interpreter
 from rendezvous_raft.lab.post_notification import (
     BenchmarkSettings,
     CombinationReport,
@@ -503,6 +504,7 @@ def _measure(
 
     next_step = "free disk space, or choose another --output-dir"
     run_in_directory(session, measure_all, next_step=next_step, saved=saved)
+    session.note(f"Measured on {describe_interpreter()}.")
     return reports
 
 

@@ -25,6 +25,7 @@ from rendezvous_raft.lab.ceilings import measure_ceilings, measure_gateway
 from rendezvous_raft.lab.commands.trials import latencies_of, region_options, run_in_directory
 from rendezvous_raft.lab.etcd import sending_delays_ms
 from rendezvous_raft.lab.idle import measure_idle
+from rendezvous_raft.lab.interpreter import describe_interpreter
 from rendezvous_raft.lab.local_cluster import NO_DISTANCE, NODE_REGIONS
 from rendezvous_raft.lab.path import CONNECTIONS, WITHOUT_CLUSTER, measure_path
 from rendezvous_raft.lab.placement import LAYOUTS, REGIONS, measure_placement
@@ -572,6 +573,7 @@ def _run(
     ctx = click.get_current_context()
     session, name = session_of(ctx), str(ctx.command.name)
     machine = {"system": platform.platform(), "cores": os.cpu_count(), "load": os.getloadavg()[0]}
+    machine["interpreter"] = describe_interpreter()
     began_at = datetime.now(UTC).isoformat(timespec="seconds")
     about = {"command": same_command(ctx), "began_at": began_at, "machine": machine}
 
@@ -602,6 +604,7 @@ def _run(
         tables.append(Table(("comparison", "ratio"), ratios, "Above 1, the first one is better"))
     session.print_answer(fields, *tables)
     session.note(report.setup)
+    session.note(f"Measured on {describe_interpreter()}.")
     session.note(f"All results: {directory}")
     for problem in report.problems:
         click.echo(f"failed: {problem}", err=True)

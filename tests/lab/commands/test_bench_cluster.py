@@ -26,6 +26,7 @@ def bench(invoke: Invoke, tmp_path: Path) -> Bench:
     def run(line: str) -> dict[str, Any]:
         outcome = invoke(f"bench {line} -o json --output-dir {tmp_path}")
         assert outcome.exit_code == ExitCode.OK, outcome.output
+        assert "profile-guided optimisation" in outcome.stderr
         name, answer = line.split(maxsplit=1)[0], json.loads(outcome.stdout)
         assert json.loads((tmp_path / name / "1/results.json").read_text()) == answer
         assert (tmp_path / name / f"1/{name}.png").read_bytes().startswith(b"\x89PNG")

@@ -3,6 +3,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import platform
 import signal
 from pathlib import Path
 
@@ -95,6 +96,7 @@ def test_a_stale_read_fails_the_command_but_not_the_other_combinations(
     assert "failed: redis with queue: standalone: 1 reads were inconsistent" in outcome.stderr
     assert [settings.channel for settings in measured] == ["queue", "redis-stream"]
     assert Mode.CALLS_ONLY in measured[0].modes
+    assert f"Measured on Python {platform.python_version()}, built with" in outcome.stderr
 
 
 def test_the_default_is_what_the_original_measures(

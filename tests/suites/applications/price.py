@@ -16,6 +16,7 @@ from visits import APPLICATIONS
 
 from chaos.counting_postgres import CountingPostgres
 from rendezvous_raft.devcluster.directories import temporary_directory
+from rendezvous_raft.lab.interpreter import describe_interpreter
 
 PARTS = ("default", "fresh", "outage")
 PAUSE_S = 1.5
@@ -83,6 +84,7 @@ async def main(options):
             postgres.configure(PRIMARY, autovacuum="off")  # It would run during only some lines.
             crowd = Crowd(application, postgres, directory, users=options.users)
             await measure(crowd, postgres, options)
+    print(f"Measured on {describe_interpreter()}. The application runs on 3.11.")  # noqa: T201
 
 
 if __name__ == "__main__":
