@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import platform
 import re
@@ -14,11 +15,35 @@ import pytest
 import yaml
 
 from rendezvous_raft.lab.commands.demo import demo
+from rendezvous_raft.propagation import context_fields
 
 ROOT = Path(__file__).parents[3]
 SUPPORTED = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
 TOOLS = ("bash", "cat", "cksum", "dirname", "head", "sed")
 """The programs that the scripts use before they have a Python."""
+FUNCTION = """
+import importlib, importlib.metadata, json, pkgutil, sys, types
+sys.path.append("python")
+import rendezvous_raft
+from rendezvous_raft.serverless import rendezvous_handler
+
+@rendezvous_handler(wait_for=["posts"])
+def handle(event, invocation):
+    return f"read {event['post']}"
+
+invocation = types.SimpleNamespace(get_remaining_time_in_millis=lambda: 120_000)
+print(handle(json.loads(sys.argv[1]), invocation))
+
+names = [one.name for one in pkgutil.walk_packages(rendezvous_raft.__path__, "rendezvous_raft.")]
+assert "rendezvous_raft.instrument.automatic" in names
+names += [one.module for one in importlib.metadata.distribution("rendezvous-raft").entry_points]
+for name in names:
+    try:
+        importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        assert not error.name.startswith("rendezvous_raft"), f"{name} needs {error.name}"
+"""
+"""Handles an event, and then imports every module of the layer. Only a driver may be missing."""
 
 
 @pytest.fixture
@@ -90,7 +115,7 @@ def test_a_python_that_cannot_install_packages_is_named(checkout: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.long
-def test_a_function_can_import_the_client_from_the_layer(tmp_path: Path) -> None:
+def test_a_function_works_from_a_layer_without_the_tools(tmp_path: Path, rendezvous_server) -> None:
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
     machine = "arm64" if platform.machine() == "aarch64" else "x86_64"
     done = subprocess.run(
@@ -103,8 +128,20 @@ def test_a_function_can_import_the_client_from_the_layer(tmp_path: Path) -> None
     )
     assert done.returncode == 0, done.stderr
     shutil.unpack_archive(ROOT / done.stdout.strip(), tmp_path)
-    program = "import sys; sys.path.append('python'); import rendezvous_raft.serverless, grpc"
-    subprocess.run([sys.executable, "-I", "-S", "-c", program], cwd=tmp_path, check=True)
+    packed = {path.name for path in (tmp_path / "python/rendezvous_raft").iterdir()}
+    assert not packed & {"server", "monitor", "cli", "lab", "manual"}
+    rendezvous = rendezvous_server.client(region="us")
+    with rendezvous.request():
+        rendezvous.register_branch("posts", regions=["us"])
+        event = json.dumps({"post": 1, **context_fields()})
+    rendezvous_server.when_blocked(lambda: rendezvous_server.become_visible("posts"))
+    answer = subprocess.check_output(
+        [sys.executable, "-I", "-S", "-c", FUNCTION, event],
+        cwd=tmp_path,
+        env={"RENDEZVOUS_ENDPOINTS": rendezvous_server.address, "RENDEZVOUS_REGION": "us"},
+        text=True,
+    )
+    assert answer == "read 1\n"
     (bytecode,) = tmp_path.glob("python/rendezvous_raft/__pycache__/serverless.*.pyc")
     assert bytecode.read_bytes()[4] == 1, "it must be valid whatever the time of its source is"
 
