@@ -4,6 +4,10 @@ A load balancer or a firewall may forget a connection without closing it. gRPC n
 and looks only while a call waits. So when a call times out, and the connection has not answered any
 other call either, the next attempt uses a new connection.
 
+A blocking call is cheapest as a *direct call*: a unary call in its caller's thread. But a signal
+handler may raise there while gRPC holds the channel's lock, which then stays locked for all other
+threads. So the shared stream never uses a connection on which a direct call has not returned.
+
 A channel keeps its credentials for life. So when the client's TLS files change, later calls use new
 connections too. A thread looks at the files, so that a call does not have to.
 """
@@ -153,8 +157,14 @@ class Connection:
             if self.uses:
                 return
             self._owner.open.discard(self)
-        # Closing waits for gRPC's threads, and this may be one of them: the garbage collector ends
-        # an abandoned stream in any thread.
+        self.close_soon()
+
+    def close_soon(self) -> None:
+        """Closes the channel in another thread.
+
+        Closing waits for the channel's calls, and the current thread may be within one. The garbage
+        collector ends an abandoned stream in any thread, and a signal handler may close the client.
+        """
         with suppress(RuntimeError):  # the process is about to exit
             process.start_thread("close", self.channel.close)
 
@@ -186,8 +196,16 @@ class Connection:
         if (is_first or response.HasField("shard_map")) and self._owner.router is not None:
             self._owner.router.reported(self.key[0], response.shard_map.SerializeToString())
 
+    def failed(self, error: grpc.RpcError, started_at: float) -> None:
+        """Notes the error of a call that began at this time."""
+        if cast("FailedCall", error).code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+            self.timed_out(started_at)
+        else:
+            self.answered()
+
     def timed_out(self, started_at: float) -> None:
         """Notes that a call begun at this time got no answer. Replaces a dead connection."""
+        self._owner.sharing.add(self.key[0])  # A wait on the stream leaves a silent node sooner.
         if self._answered_at == -math.inf:
             return  # gRPC may still be connecting, and another channel would start over
         self._silent_since = max(self._answered_at, min(self._silent_since, started_at))
@@ -222,9 +240,18 @@ class Connections:
         Connections 1, 2, … carry up to `LONG_CALLS_PER_CONNECTION` long calls each."""
         self.open: set[Connection] = set()
         """The newest connections, and replaced ones until their last call ends."""
+        self.sharing: set[str] = set()
+        """The endpoints that get no more direct calls, because they have needed the stream."""
+        self.direct: Connection | None = None
+        """The connection of the direct call that is in progress, or that was interrupted."""
         self.closed = threading.Event()
         self.node_delay_s = 0.0
         """How long the node that has answered last delays the writes that nobody waits for."""
+
+    def pipeline_for(self, method: Method[AnswerT, ResultT], endpoint: str) -> Pipeline | None:
+        """Returns the shared stream to an endpoint, or None if it cannot serve the method."""
+        pipeline = self.pipeline(endpoint)
+        return pipeline if pipeline and (pipeline.serves_reads or method.is_write) else None
 
     def pipeline(self, endpoint: str) -> Pipeline | None:
         """Returns the shared stream to an endpoint. None: an interceptor wants to see each call.
@@ -236,7 +263,10 @@ class Connections:
         if connection is not None and connection.pipeline is not None:
             return connection.pipeline
         with self.lock:
-            connection = self._acquire(endpoint, is_long=False)
+            self.sharing.add(endpoint)
+            if self.direct is not None and self.direct.key[0] == endpoint:
+                self.forget(self.direct)
+            connection = self.acquire(endpoint, is_long=False)
             connection.release()
             if (
                 connection.pipeline is None
@@ -245,29 +275,23 @@ class Connections:
                 connection.pipeline = Pipeline(endpoint, connection)
             return connection.pipeline
 
-    @contextmanager
-    def connection(self, endpoint: str, *, is_long: bool) -> Generator[Connection]:
-        """Yields the connection for one call, and replaces it if the call shows that it is dead.
+    def acquire_for_direct_call(self, endpoint: str) -> Connection | None:
+        """Does what `acquire` does, if the endpoint's calls have come one at a time so far.
+
+        Returns None if the call belongs on the stream. Reset `direct` when the call has returned.
+        """
+        with self.lock:
+            if endpoint in self.sharing or self.direct is not None:
+                return None
+            self.direct = self.acquire(endpoint, is_long=False)
+            return self.direct
+
+    def acquire(self, endpoint: str, *, is_long: bool) -> Connection:
+        """Returns the connection for one call. Call its `release` afterwards.
 
         Raises:
             Unavailable: The client was closed.
         """
-        started_at = clock.monotonic()
-        connection = self._acquire(endpoint, is_long=is_long)
-        try:
-            yield connection
-        except grpc.RpcError as error:
-            if cast("FailedCall", error).code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
-                connection.answered()
-            else:
-                connection.timed_out(started_at)
-            raise
-        else:
-            connection.answered()
-        finally:
-            connection.release()
-
-    def _acquire(self, endpoint: str, *, is_long: bool) -> Connection:
         with self.lock:
             if self.closed.is_set():
                 raise not_sent()
@@ -348,7 +372,10 @@ class Connections:
             self._newest.clear()
             connections = list(self.open)
         for connection in connections:
-            connection.channel.close()
+            if connection is self.direct:
+                connection.close_soon()
+            else:
+                connection.channel.close()
 
 
 def _call_if_alive(method: weakref.WeakMethod[Callable[[], None]]) -> None:

@@ -50,7 +50,7 @@ PATIENCE_S_MAX = 2.0
 """A wait that cannot be rerouted stays on its node for a time. With each attempt, that time doubles
 from `PATIENCE_S_MIN` up to this value."""
 MAP_KEY = "rendezvous-shard-map-bin"
-"""The trailing metadata in which a unary write returns the shard map. A stream has the map in its
+"""The trailing metadata in which a unary call returns the shard map. A stream has the map in its
 responses."""
 ANY = ""
 """Stands for a shard in a call that concerns several. Every node passes it on to the others."""

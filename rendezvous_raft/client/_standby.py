@@ -113,7 +113,10 @@ class Standby:
         self._connect(wait, now)
         own = self._endpoints[wait.attempt.endpoint]
         if own.answered_at < _begin_at(wait):
-            self._ping(wait, wait.attempt.endpoint, now, PING_INTERVAL_S)
+            if item is None:  # A unary wait cannot leave early, so it needs no proof of silence.
+                own.unanswered_since = min(own.unanswered_since, now)
+            else:
+                self._ping(wait, wait.attempt.endpoint, now, PING_INTERVAL_S)
         silent_s = now - max(own.unanswered_since, wait.sent_at)
         if silent_s < PROMPT_S:
             return

@@ -27,7 +27,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import OrderedDict, deque
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
@@ -43,7 +43,7 @@ from rendezvous_raft.client._messages import (
     draft_of,
     fields_of,
 )
-from rendezvous_raft.client._policy import Retries
+from rendezvous_raft.client._policy import OUTAGE_ROUNDS, Retries
 from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.client.queue_budget import FULL, WeakSession, budget
 from rendezvous_raft.context import Session, variables_of
@@ -475,16 +475,7 @@ class _Sending(Generic[BranchT]):
     A call whose writer waits has no lane, and runs with the context variables of that writer.
     """
 
-    __slots__ = (
-        "_attempts",
-        "_branches",
-        "_call",
-        "_client",
-        "_lane",
-        "_queue",
-        "_sent",
-        "_variables",
-    )
+    __slots__ = ("_branches", "_call", "_client", "_lane", "_queue", "_sent", "_variables")
 
     def __init__(
         self,
@@ -508,8 +499,6 @@ class _Sending(Generic[BranchT]):
         timeout_s = self._client._default_timeout_s if is_urgent else _call_timeout_s()
         self._call = Call(method, draft, timeout_s, may_delay=not is_urgent)
         self._call.start(self._client._routes)
-        self._attempts: Generator[float] | None = None
-        """The retry loop. Without hooks, a call needs it only after a failure."""
 
     def resume(self) -> None:
         """Continues the call: at its start, when an attempt has ended, and after a pause."""
@@ -520,18 +509,10 @@ class _Sending(Generic[BranchT]):
         except Exception as error:  # noqa: BLE001 - the branches get it
             if isinstance(error, RendezvousError):
                 call.fail(error)
-            if self._attempts is not None:
-                variables.run(self._attempts.close)
+            variables.run(call.end_attempt)
             variables.run(self._queue._answered, self._lane, self._branches, error, call.sent_at)
         else:
             self._queue._answered(self._lane, self._branches, None, call.sent_at)
-
-    def _begin_attempt(self) -> Generator[float]:
-        if self._attempts is None:
-            transport, hooks = self._client._transport, self._client._hooks
-            self._attempts = self._call.attempts(transport, hooks, has_lane=self._lane is not None)
-        next(self._attempts)
-        return self._attempts
 
     def _advance(self) -> bool:
         """Starts an attempt, or handles its outcome. Returns whether the branches are registered.
@@ -540,10 +521,8 @@ class _Sending(Generic[BranchT]):
         """
         client, call, transport = self._client, self._call, self._client._transport
         sent, self._sent = self._sent, None
-        # With nothing in flight, a new attempt begins. Only a retry, or a client with hooks, needs
-        # the retry loop for that. Other first attempts skip the loop, which saves time.
-        if sent is None and (self._attempts or client._hooks is not None):
-            self._begin_attempt()
+        if sent is None:
+            call.begin_attempt(transport, client._hooks)
         try:
             if sent is None or (answer := sent.answer()) is None:
                 self._sent = transport.start(
@@ -551,15 +530,14 @@ class _Sending(Generic[BranchT]):
                 )
                 return False
         except RendezvousError as error:
-            attempts = self._attempts or self._begin_attempt()
-            pause_s = attempts.throw(error)
+            # A call with a lane needs no retry budget, and leaves an outage to its lane.
+            pause_s = call.retry(error, transport, is_free=self._lane is not None)
+            if self._lane is not None and call.attempt.pauses >= OUTAGE_ROUNDS:
+                raise
             if self._lane is None or self._lane.may_retry(self._branches):
                 background.thread.call_at(clock.monotonic() + pause_s, self.resume)
-            else:
-                attempts.close()
             return False
-        if self._attempts is not None:
-            self._attempts.close()
+        call.end_attempt()
         # The call gets its session only now, because a call that fails would withdraw its branches
         # from the session.
         call.session = self._branches[0].request.alive()

@@ -4,8 +4,10 @@
 sends them through `SyncTransport`, which has the same methods. They differ only in how they wait.
 
 Writes, waits and checks travel on the shared stream of their endpoint (`_pipeline.py`). Other calls
-are unary, and so are all calls where that stream cannot work. A connection opens when a call first
-needs it. All threads and event loops of a process share it. After a fork, the child opens its own.
+are unary, and so are all calls where that stream cannot work. A `Client` also sends unary calls as
+long as they come one at a time: the stream would have nothing to batch, and its threads cost more
+than the call. A connection opens when a call first needs it. All threads and event loops of a
+process share it. After a fork, the child opens its own.
 
 gRPC also has an interface for asyncio, `grpc.aio`. The SDK does not use it: a process that has used
 it cannot fork, and each of its channels belongs to one event loop. Web servers and task queues fork
@@ -37,6 +39,7 @@ from rendezvous_raft.client._calls import Call, HealthCheck, Routes
 from rendezvous_raft.client._connections import (
     LONG_CALLS_PER_CONNECTION,
     STREAM_S_MAX,
+    Connection,
     Connections,
     Metadata,
     RealTimeout,
@@ -63,6 +66,7 @@ from rendezvous_raft.client.checks import check_text
 from rendezvous_raft.errors import (
     DeadlineExceeded,
     InvalidArgument,
+    Overloaded,
     PermissionDenied,
     RendezvousError,
     Unauthenticated,
@@ -201,8 +205,8 @@ class Transport:
                 connections.follow_files()
         return connections
 
-    def _pipeline_for(self, method: Method[AnswerT, ResultT], endpoint: str) -> Pipeline | None:
-        """Returns the shared stream. None: the call must travel alone.
+    def _sharing_for(self, method: Method[AnswerT, ResultT]) -> Connections | None:
+        """Prepares an attempt. Returns the connections if it may use the shared stream, else None.
 
         Raises:
             Unavailable: The client was closed.
@@ -214,37 +218,44 @@ class Transport:
         if not (method.execute_field and self._shares_streams) or sys.is_finalizing():
             return None
         connections = self._here()
-        pipeline = None if connections.is_green else connections.pipeline(endpoint)
-        is_served = pipeline is not None and (pipeline.serves_reads or method.is_write)
-        return pipeline if is_served else None
+        return None if connections.is_green else connections
+
+    def _pipeline_for(self, method: Method[AnswerT, ResultT], endpoint: str) -> Pipeline | None:
+        """Returns the shared stream. None: the call must travel alone."""
+        connections = self._sharing_for(method)
+        return None if connections is None else connections.pipeline_for(method, endpoint)
 
     @contextmanager
     def _alone(
-        self, call: Call[AnswerT, ResultT], attempt: Attempt
+        self, call: Call[AnswerT, ResultT], attempt: Attempt, direct: Connection | None = None
     ) -> Generator[tuple[grpc.UnaryUnaryMultiCallable[Message, AnswerT], float]]:
         """Yields the stub and the timeout of a unary call, and translates its errors."""
-        method, endpoint = call.method, attempt.endpoint
-        timeout_s = call.prepare(attempt, clock.monotonic())
-        is_long = call.blocking_s is not None or call.is_health_check
+        method, endpoint, started_at = call.method, attempt.endpoint, clock.monotonic()
+        timeout_s = call.prepare(attempt, started_at)
+        connection = direct or self._here().acquire(endpoint, is_long=call.is_long)
         try:
-            with (
-                self._explaining_close(),
-                self._here().connection(endpoint, is_long=is_long) as connection,
-            ):
-                if call.wait_s is not None:
-                    calls = max(LONG_CALLS_PER_CONNECTION * connection.key[1], len(self._crowd))
-                    timeout_s += call.join_crowd(UNARY_COST * crowd_s(calls))
-                yield connection.stub(method), RealTimeout(timeout_s)
-            if call.extra_s:
-                self._crowd_answered_at = clock.monotonic()
+            if call.wait_s is not None and direct is None:
+                calls = max(LONG_CALLS_PER_CONNECTION * connection.key[1], len(self._crowd))
+                timeout_s += call.join_crowd(UNARY_COST * crowd_s(calls))
+            yield connection.stub(method), RealTimeout(timeout_s)
         except grpc.RpcError as error:
-            failed = cast("FailedCall", error)  # the error is the call, but its type hides that
+            connection.failed(error, started_at)
             if call.wait_s is not None:  # a crowd may have come after this wait, so allow a retry
                 calls = sum(one.uses for one in tuple(self._here().open))
                 call.extra_s = max(call.extra_s, UNARY_COST * crowd_s(calls))
                 if call.extra_s and clock.monotonic() - self._crowd_answered_at < call.extra_s:
                     call.extra_s = max(call.extra_s, EXTRA_S_MAX)  # the node is only busy
+            failed = cast("FailedCall", error)  # the error is the call, but its type hides that
             raise error_from_call(failed, method.kind, endpoint, timeout_s) from error
+        except ValueError:
+            self._refuse_if_closed()
+            raise
+        else:
+            connection.answered()
+            if call.extra_s:
+                self._crowd_answered_at = clock.monotonic()
+        finally:
+            connection.release()
 
     def start(
         self,
@@ -256,7 +267,18 @@ class Transport:
         is_alone: bool = False,
     ) -> Sent[AnswerT]:
         """Starts an attempt, if possible on the shared stream. At its end, `loop` runs `wake`."""
-        if not is_alone and (pipeline := self._pipeline_for(call.method, attempt.endpoint)):
+        pipeline = None if is_alone else self._pipeline_for(call.method, attempt.endpoint)
+        return self._start_on(pipeline, call, attempt, wake, loop)
+
+    def _start_on(
+        self,
+        pipeline: Pipeline | None,
+        call: Call[AnswerT, ResultT],
+        attempt: Attempt,
+        wake: Callable[[], object],
+        loop: Loop,
+    ) -> Sent[AnswerT]:
+        if pipeline is not None:
             item = Item(call, attempt, wake, loop)
             pipeline.submit(item)
             pipeline.flush_soon(loop)
@@ -338,11 +360,14 @@ class Transport:
         return self._here().node_delay_s
 
     def _note_shards(self, call: Call[AnswerT, ResultT], attempt: Attempt, ended: object) -> None:
-        """Gives the router the map from the answer to a unary write."""
-        if call.method.is_write and self.router is not None:
-            found = dict(cast("FailedCall", ended).trailing_metadata() or ()).get(MAP_KEY, b"")
-            if isinstance(found, bytes):
-                self.router.reported(attempt.endpoint, found)
+        """Gives the router the map from the answer to a unary call.
+
+        A write without a map means that there are no shards. A read has one only if it has reached
+        the wrong shard.
+        """
+        found = dict(cast("FailedCall", ended).trailing_metadata() or ()).get(MAP_KEY, b"")
+        if self.router and isinstance(found, bytes) and (found or call.method.is_write):
+            self.router.reported(attempt.endpoint, found)
 
     @contextmanager
     def _streaming(
@@ -354,9 +379,14 @@ class Transport:
         """
         started_at, is_endless = clock.monotonic(), method.name != "SaveSnapshot"
         connections = self._here()
-        with connections.connection(endpoint, is_long=True) as connection:
-            with self._explaining_close():
+        connection = connections.acquire(endpoint, is_long=True)
+        with ExitStack() as stack:
+            stack.callback(connection.release)
+            try:
                 call = connection.open_stream(method, request)
+            except ValueError:
+                self._refuse_if_closed()
+                raise
             try:
                 with connection.while_current(call) if is_endless else nullcontext():
                     yield call
@@ -378,6 +408,7 @@ class Transport:
             finally:
                 if not sys.is_finalizing():  # a stopped thread of gRPC may have the call's lock
                     call.cancel()
+            connection.answered()
 
     def excuse_refusal(self, error: RendezvousError, sent_at: float) -> None:
         """Makes an error retryable if it refuses a certificate that the client has replaced."""
@@ -391,15 +422,10 @@ class Transport:
         """Makes later calls open new connections. Calls in progress stay on the old ones."""
         self._here().renew()
 
-    @contextmanager
-    def _explaining_close(self) -> Generator[None]:
+    def _refuse_if_closed(self) -> None:
         """Explains a `ValueError`: gRPC raises it if another thread has just closed the channel."""
-        try:
-            yield
-        except ValueError:
-            if self.closed:
-                raise not_sent() from None
-            raise
+        if self.closed:
+            raise not_sent() from None
 
     def yield_to_exit(self) -> None:
         """Delays the error of a daemon thread briefly if the main thread has closed the client.
@@ -435,17 +461,17 @@ class AsyncTransport(Transport):
         Raises:
             RendezvousError: The node refused the call, or did not answer.
         """
-        loop, is_alone = asyncio.get_running_loop(), False
+        loop = asyncio.get_running_loop()
+        pipeline = self._pipeline_for(call.method, attempt.endpoint)
         standby = answer = None
         try:
-            if call.wait_s is not None and not self._pipeline_for(call.method, attempt.endpoint):
+            if pipeline is None and call.wait_s is not None:
                 # gRPC cannot extend a deadline, so first count the waits that begin in this turn.
                 self._crowd.add(id(call))
                 await asyncio.sleep(0)
             while True:
                 ended: asyncio.Future[None] = loop.create_future()
-                wake = MethodType(_finish, ended)
-                sent = self.start(call, attempt, wake, loop, is_alone=is_alone)
+                sent = self._start_on(pipeline, call, attempt, MethodType(_finish, ended), loop)
                 try:
                     standby = self._watch(call, sent)
                     await ended
@@ -454,7 +480,7 @@ class AsyncTransport(Transport):
                     raise
                 if (answer := sent.answer()) is not None:
                     return answer
-                is_alone = True
+                pipeline = None
         finally:
             if standby is not None:
                 standby.forget(call, is_answered=answer is not None)
@@ -508,45 +534,65 @@ class SyncTransport(Transport):
         Raises:
             RendezvousError: The node refused the call, or did not answer.
         """
-        if pipeline := self._pipeline_for(call.method, attempt.endpoint):
-            ended = threading.Lock()
-            ended.acquire()
-            item, standby = Item(call, attempt, ended.release, None), None
-            try:
-                pipeline.submit(item)
-                pipeline.flush()
-                standby = self._watch(call, item)
-                # This thread checks the deadline too. The timer may be blocked, because a signal
-                # handler may make this call while its thread holds a lock.
-                while not ended.acquire(timeout=max(0.0, item.deadline - clock.monotonic())):
-                    pipeline.expire([item])
-                    if item.is_over:
-                        break
-            except BaseException:
-                item.cancel()
-                raise
-            finally:
-                if standby is not None:
-                    standby.forget(call, is_answered=item.result is not None)
-            if (answer := item.answer()) is not None:
+        if connections := self._sharing_for(call.method):
+            # A node has room for more waits on the stream than for unary ones.
+            needs_stream = call.may_delay or isinstance(attempt.error, Overloaded)
+            direct = None if needs_stream else connections.acquire_for_direct_call(attempt.endpoint)
+            if direct is not None:
+                try:
+                    response = self._send_alone(call, attempt, direct)
+                except RendezvousError:
+                    connections.direct = None
+                    raise
+                connections.direct = None  # After any other exception, gRPC's lock may be taken.
+                return response
+            pipeline = connections.pipeline_for(call.method, attempt.endpoint)
+            if pipeline and (answer := self._send_on(pipeline, call, attempt)) is not None:
                 return answer
-        standby, answer = self._watch(call, None), None
+        return self._send_alone(call, attempt)
+
+    def _send_on(
+        self, pipeline: Pipeline, call: Call[AnswerT, ResultT], attempt: Attempt
+    ) -> AnswerT | Registered | None:
+        """Sends a call on the shared stream. Returns None if it must travel alone after all."""
+        ended = threading.Lock()
+        ended.acquire()
+        item, standby = Item(call, attempt, ended.release, None), None
         try:
-            return (answer := self._send_alone(call, attempt))
+            pipeline.submit(item)
+            pipeline.flush()
+            standby = self._watch(call, item)
+            # This thread checks the deadline too. The timer may be blocked, because a signal
+            # handler may make this call while its thread holds a lock.
+            while not ended.acquire(timeout=max(0.0, item.deadline - clock.monotonic())):
+                pipeline.expire([item])
+                if item.is_over:
+                    break
+        except BaseException:
+            item.cancel()
+            raise
         finally:
             if standby is not None:
-                standby.forget(call, is_answered=answer is not None)
+                standby.forget(call, is_answered=item.result is not None)
+        return item.answer()
 
-    def _send_alone(self, call: Call[AnswerT, ResultT], attempt: Attempt) -> AnswerT:
-        with self._alone(call, attempt) as (stub, timeout_s):
-            response: AnswerT
-            sent: object
-            if has_green_threads():
-                response, sent = _green().call(stub, call.request, timeout_s)
-            else:
-                response, sent = stub.with_call(call.request, timeout=timeout_s)
+    def _send_alone(
+        self, call: Call[AnswerT, ResultT], attempt: Attempt, direct: Connection | None = None
+    ) -> AnswerT:
+        standby = self._watch(call, None)
+        response: AnswerT | None = None
+        try:
+            with self._alone(call, attempt, direct) as (stub, timeout_s):
+                sent: object
+                if direct is None and has_green_threads():
+                    response, sent = _green().call(stub, call.request, timeout_s)
+                else:
+                    response, sent = stub.with_call(call.request, timeout=timeout_s)
+        finally:
+            if standby is not None:
+                standby.forget(call, is_answered=response is not None)
         self._note_shards(call, attempt, sent)
-        return response
+        return cast("AnswerT", response)
 
     def stream(
         self, endpoint: str, method: Method[AnswerT, ResultT], request: Message

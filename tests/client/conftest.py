@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from balancer import Balancer
-from either_client import EitherClient, OpenClient, close
+from either_client import EitherClient, OpenClient, close, sharing
 from fake_node import FakeNode
 
 from rendezvous_raft.client import AsyncClient, Client, RetryPolicy
@@ -40,10 +40,13 @@ def brisk() -> RetryPolicy:
 
 @pytest.fixture(
     params=[
-        pytest.param((AsyncClient, True), id="async"),
-        pytest.param((Client, True), id="sync"),
-        pytest.param((AsyncClient, False), id="async-unary", marks=pytest.mark.slow),
-        pytest.param((Client, False), id="sync-unary", marks=pytest.mark.slow),
+        pytest.param((AsyncClient, "stream"), id="async"),
+        pytest.param((Client, "default"), id="sync"),
+        pytest.param((Client, "stream"), id="sync-stream", marks=pytest.mark.slow),
+        pytest.param((AsyncClient, "unary"), id="async-unary", marks=pytest.mark.slow),
+        pytest.param(
+            (Client, "unary"), id="sync-unary", marks=[pytest.mark.slow, pytest.mark.long]
+        ),
     ]
 )
 async def open_client(
@@ -53,11 +56,11 @@ async def open_client(
 
         def open_one(*nodes: FakeNode, **options: Any) -> EitherClient:
             options.setdefault("retry", brisk)
-            kind, pipeline = request.param
-            options.setdefault("pipeline", pipeline)
+            kind, way = request.param
+            options.setdefault("pipeline", way != "unary")
             client: EitherClient = kind([node.address for node in nodes], **options)
             stack.push_async_callback(close, client)
-            return client
+            return sharing(client) if way == "stream" and kind is Client else client
 
         yield open_one
 

@@ -36,3 +36,9 @@ async def close(client: EitherClient) -> None:
         await client.close()
     else:
         await asyncio.to_thread(client.close)
+
+
+def sharing(client: EitherClient) -> EitherClient:
+    """Returns the client in the state after calls that overlapped: all calls use the stream."""
+    client._transport._here().sharing.update(client.endpoints)
+    return client

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 import pytest
 from fake_node import FakeNode, Hang
@@ -11,13 +11,16 @@ from fake_node import FakeNode, Hang
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client._connections import LONG_CALLS_PER_CONNECTION, Connections
+from rendezvous_raft.errors import RequestNotFound
 
 
 def test_long_calls_fill_one_connection_after_another() -> None:
     connections = Connections(lambda endpoint: endpoint)
 
     def enter(stack, endpoint="a:1"):
-        return stack.enter_context(connections.connection(endpoint, is_long=True)).key[1]
+        connection = connections.acquire(endpoint, is_long=True)
+        stack.callback(connection.release)
+        return connection.key[1]
 
     with ExitStack() as first, ExitStack() as others:
         taken = [enter(first), *(enter(others) for _ in range(2 * LONG_CALLS_PER_CONNECTION))]
@@ -27,15 +30,16 @@ def test_long_calls_fill_one_connection_after_another() -> None:
         assert enter(others) == 1
 
 
-def test_a_failed_call_makes_room_on_its_connection() -> None:
-    opened: list[str] = []
-    connections = Connections(opened.append)
-    for _ in range(LONG_CALLS_PER_CONNECTION + 1):
-        with suppress(ZeroDivisionError), connections.connection("a:1", is_long=True):
-            raise ZeroDivisionError
-    assert opened == ["a:1"]
-    with connections.connection("a:1", is_long=False):
-        assert opened == ["a:1", "a:1"]
+async def test_a_failed_call_makes_room_on_its_connection(node, balancer) -> None:
+    count = LONG_CALLS_PER_CONNECTION + 1
+    node.script["WaitRequest"].extend([RequestNotFound("unknown")] * count)
+    async with AsyncClient(balancer.address, pipeline=False) as client:
+        for _ in range(count):
+            with pytest.raises(RequestNotFound):
+                await client.wait_request("r")
+        assert balancer.opened == 1
+        await client.register_request("r")
+        assert balancer.opened == 2
 
 
 @pytest.mark.parametrize("pipeline", [True, False])
@@ -58,8 +62,7 @@ async def test_more_waits_than_a_connection_allows_are_all_served(pipeline) -> N
 
 def test_a_stream_that_the_garbage_collector_ends_does_not_wait_for_its_own_thread() -> None:
     connections = Connections(lambda endpoint: endpoint)
-    with ExitStack() as stream:
-        connection = stream.enter_context(connections.connection("a:1", is_long=True))
-        with connections.lock:  # as when the collector runs while a call begins
-            stream.close()
+    connection = connections.acquire("a:1", is_long=True)
+    with connections.lock:  # as when the collector runs while a call begins
+        connection.release()
     assert connection.uses == 1

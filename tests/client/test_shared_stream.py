@@ -13,7 +13,7 @@ from dataclasses import replace
 
 import grpc
 import pytest
-from either_client import call, close
+from either_client import call, close, sharing
 from fake_node import Hang
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
@@ -37,7 +37,7 @@ from rendezvous_raft.tracking import registrar
 async def client(request, node, brisk):
     # On a busy machine, an attempt that timed out would be sent again, and counted twice.
     client = request.param(node.address, retry=replace(brisk, attempt_s_max=60), timeout=60)
-    yield client
+    yield sharing(client)
     await close(client)
 
 
@@ -96,7 +96,7 @@ async def test_an_interceptor_sees_each_call(node, client, monkeypatch):
 @pytest.mark.parametrize("kind", [AsyncClient, Client])
 async def test_a_dropped_client_ends_its_stream(node, kind, monkeypatch):
     monkeypatch.setattr(_pipeline, "IDLE_S", 600)
-    client = kind(node.address)
+    client = sharing(kind(node.address))
     await call(client, "register_request", "r")
     (stream,) = client._transport._here().pipeline(node.address)._streams
     del client

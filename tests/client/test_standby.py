@@ -6,7 +6,7 @@ import asyncio
 import sys
 
 import pytest
-from either_client import OpenClient, StartNode, call
+from either_client import OpenClient, StartNode, call, sharing
 from fake_node import FakeNode, Hang
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
@@ -41,7 +41,7 @@ def endless_margin(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_wait_leaves_at_its_timeout_for_an_endpoint_that_answers(start_node, kind) -> None:
     near, beside, far = nodes = [await start_node() for _ in range(3)]
     silence(near, beside)
-    client = kind([node.address for node in nodes], retry=PATIENT)
+    client = sharing(kind([node.address for node in nodes], retry=PATIENT))
     try:
         async with asyncio.timeout(SECONDS):
             await call(client, "wait_request", "r", timeout=0.6)

@@ -197,9 +197,17 @@ def accept_batches(request: pb.SubscribeRequest, call: Call) -> None:
     request.batches |= any(name in agent for name in SINGLE_ENCODING_AGENTS)
 
 
-def send_map(name: str, call: Call, shard_map: ShardMap, *, with_endpoints: bool = True) -> None:
-    """Adds the map to the answer of a unary call, if that is a write."""
-    if shard_map.version and name.startswith(("Register", "Close")):
+def send_map(
+    name: str,
+    call: Call,
+    shard_map: ShardMap,
+    *,
+    with_endpoints: bool = True,
+    is_misrouted: bool = False,
+) -> None:
+    """Adds the map to the answer of a unary write, or of a wait or check for another shard."""
+    is_misrouted_read = is_misrouted and name in {"WaitRequest", "CheckRequest"}
+    if shard_map.version and (name.startswith(("Register", "Close")) or is_misrouted_read):
         message = map_message(shard_map, with_endpoints=with_endpoints)
         if message.ByteSize() > TRAILER_BYTES_MAX:
             message = map_message(shard_map, with_endpoints=False)

@@ -149,7 +149,7 @@ class Routing:
             await self._subscribe(request, call)
             return None
         if not is_item:
-            send_map(name, call, self.shards.map)
+            send_map(name, call, self.shards.map, is_misrouted=not self._serves(shard))
         return response
 
     def _check_known(self, shard: str) -> None:
