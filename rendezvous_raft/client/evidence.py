@@ -1,7 +1,11 @@
 """Decides what happens to a read without evidence that its data is visible, and counts it.
 
 Such a read fails, unless the application has chosen to proceed. Every part of the SDK that lets one
-proceed reports it here. `docs/guarantees.md` lists the reasons and their policies.
+proceed reports it here. `docs/guarantees.md` lists the reasons and their policies. This module also
+counts the branches that background work has given up, because their readers get no evidence.
+
+The process keeps each count in a dictionary. If the application has imported `prometheus_client`,
+the count also goes into a metric.
 """
 
 from __future__ import annotations
@@ -58,7 +62,10 @@ _lock = process.fork_lock
 
 
 class _Totals:
-    """Logs the totals, because most applications export no metrics."""
+    """Logs how many reads had no evidence, because most applications export no metrics.
+
+    `tracking/reads.py` sets `is_on` in an instrumented process.
+    """
 
     def __init__(self) -> None:
         self.is_on = False
@@ -171,7 +178,13 @@ def count_dropped(reason: str, branches: int) -> None:
     """Counts branches whose registration or close this process gives up."""
     with _lock:
         _dropped[reason] = _dropped.get(reason, 0) + branches
-        counter = _dropped_counter() if "prometheus_client" in sys.modules else None
+        if "prometheus_client" not in sys.modules:
+            return
+        counter = _cached_optional_counter(
+            "rendezvous_dropped_branches",
+            "Branches whose registration or close in the background was given up.",
+            "reason",
+        )
     if counter is not None:
         counter.labels(reason).inc(branches)
 
@@ -181,15 +194,6 @@ def _late_job_counter() -> Counter | None:
     return optional_counter(
         "rendezvous_late_job_reads",
         "Reads without evidence whose cause is a background job that had not finished.",
-        "reason",
-    )
-
-
-@cache
-def _dropped_counter() -> Counter | None:
-    return optional_counter(
-        "rendezvous_dropped_branches",
-        "Branches whose registration or close in the background was given up.",
         "reason",
     )
 
@@ -214,6 +218,10 @@ def optional_counter(name: str, description: str, label: str) -> Counter | None:
     except (KeyError, AttributeError, ValueError):
         return None
     return counter
+
+
+_cached_optional_counter = cache(optional_counter)
+"""Returns the same counter in every call, because Prometheus refuses a second one of its name."""
 
 
 def reason_of(error: RendezvousError) -> Reason | None:

@@ -19,10 +19,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from enum import StrEnum
-from functools import cache
-from typing import Any
 
-from rendezvous_raft.client.evidence import optional_counter
+from rendezvous_raft.client.evidence import _cached_optional_counter
 from rendezvous_raft.context import current_session
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.system import Logger, process
@@ -74,7 +72,7 @@ _TITLES = {
 _ID_IN_PATH = re.compile(r"(?<=/)(?!v\d(?:/|$))(?:[^/]*[\d@][^/]*|[^/]{32,})")
 """Matches a path segment that looks like an id or an email address, but no version such as `v2`."""
 _data: ContextVar[str] = ContextVar("rendezvous_observed_data", default="")
-_routes: dict[tuple[str, str], set[str]] = {}
+_routes: dict[tuple[str, str], set[str]] = {}  # by the place and the data that it reads
 _log = Logger(__name__)
 _counts: Counter[Key] = Counter()
 _unsent: Counter[Key] = Counter()
@@ -98,23 +96,24 @@ def place_for_later() -> str:
 
 def note(finding: Finding, service: str, place: str = "", cause: str = "") -> None:
     """Counts a finding. Logs the 1st, the 10th, the 100th and so on at each place. Never blocks."""
+    is_read = finding not in {Finding.REFUSED, Finding.UNTRACKED, Finding.UNCOVERED}
     with _lock:
-        is_read = finding not in {Finding.REFUSED, Finding.UNTRACKED, Finding.UNCOVERED}
         place = place and _described(place, _data.get() if is_read else "")
         key = finding.value, service, place
         if key not in _counts and len(_counts) >= PLACES_MAX:
             key = finding.value, service, "other places"
-        _counts[key] += 1
+        _counts[key] = count = _counts[key] + 1
         _unsent[key] += 1
-        count, counter = _counts[key], _counter()
+        counter = _cached_optional_counter(
+            "rendezvous_observed", "Calls that --observe has seen.", "finding"
+        )
         _send()
     if counter is not None:
         counter.labels(finding.value).inc()
-    is_logged = finding not in {Finding.FRESH, Finding.UNCOVERED}
-    if is_logged and str(count).rstrip("0") == "1":  # The count is a power of ten.
-        what = f"{'read' if is_read else 'write'} is {finding}"
-        what = f"write would be {finding}" if finding is Finding.REFUSED else what
-        detail = cause and f": {cause}"
+    is_power_of_ten = str(count).rstrip("0") == "1"
+    if is_power_of_ten and finding not in {Finding.FRESH, Finding.UNCOVERED}:
+        verb = "would be" if finding is Finding.REFUSED else "is"
+        what, detail = f"{'read' if is_read else 'write'} {verb} {finding}", cause and f": {cause}"
         _log.warning("Rendezvous observes: a %s at %s (%d so far)%s", what, place, count, detail)
 
 
@@ -179,11 +178,6 @@ def _send() -> None:
                 del _unsent[key]
         finally:
             os.close(pipe)
-
-
-@cache
-def _counter() -> Any:
-    return optional_counter("rendezvous_observed", "Calls that --observe has seen.", "finding")
 
 
 def _print_unsent() -> None:

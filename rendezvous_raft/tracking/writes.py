@@ -37,7 +37,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import ref
 
 from rendezvous_raft.client.arguments import BranchSpec
-from rendezvous_raft.client.evidence import optional_counter
+from rendezvous_raft.client.evidence import _cached_optional_counter
 from rendezvous_raft.context import Session
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
@@ -292,10 +292,9 @@ class Write:
         self.is_awaited = False
         if not (is_due and self.markers):
             return
-        for rule, _ in self.markers if error else ():
-            _failures[rule.service] += 1
-            if (counter := _counter()) is not None:
-                counter.labels(rule.service).inc()
+        if error:
+            for rule, _ in self.markers:
+                _count_failure(rule.service)
         loop = None
         with ignore(RuntimeError):  # Without a loop, the attempts fail, and are logged.
             loop = asyncio.get_running_loop() if self.is_async else None
@@ -306,16 +305,17 @@ class Write:
 
     def confirm(self) -> None:
         """Within `confirm_writes`, blocks until the branches are registered, or raises."""
-        for branch in self._branches if self._is_confirmed else ():
-            _registrar().confirm(branch)
+        if self._is_confirmed:
+            for branch in self._branches:
+                _registrar().confirm(branch)
 
     async def confirm_async(self) -> None:
         """Does what `confirm` does. For a synchronous driver, it blocks and never suspends."""
         if not self.is_async:
             self.confirm()
-            return
-        for branch in self._branches if self._is_confirmed else ():
-            await _registrar().confirm_async(branch)
+        elif self._is_confirmed:
+            for branch in self._branches:
+                await _registrar().confirm_async(branch)
 
     @property
     def _identity(self) -> str:
@@ -416,11 +416,12 @@ def _registrar() -> Any:
     return registrar
 
 
-@cache
-def _counter() -> Any:
-    return optional_counter(
+def _count_failure(service: str) -> None:
+    _failures[service] += 1
+    if counter := _cached_optional_counter(
         "rendezvous_failed_markers", "Markers that could not be written with their call.", "service"
-    )
+    ):
+        counter.labels(service).inc()
 
 
 _EVERYWHERE = "*"
@@ -498,14 +499,14 @@ class RecentWrites:
 
     def server_of(self, branch_id: str) -> str:
         """Returns the identity of the server that has a write, also an open one. Empty: unknown."""
-        write = self._open_write(branch_id)
-        if write:
+        if write := self._open_write(branch_id):
             return write._identity  # noqa: SLF001
-        return (self._outcome(branch_id) or (_NOWHERE,))[0]
+        return ended[0] if (ended := self._outcome(branch_id)) else _NOWHERE
 
     def is_committed(self, branch_id: str, identity: str | None) -> bool:
         """Returns whether a server has committed a write for this process."""
-        return bool(identity) and (self._outcome(branch_id) or (_NOWHERE,))[0] == identity
+        ended = self._outcome(branch_id) if identity else None
+        return ended is not None and ended[0] == identity
 
     def lacks_marker(self, branch_id: str, identity: str | None) -> bool:
         """Returns whether a server has committed a write, but not yet its marker."""
