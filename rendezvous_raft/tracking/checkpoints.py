@@ -118,20 +118,15 @@ class CheckpointQueue:
         """
         usual_s = ANSWER_S + rule.primary_after if proceeds else max(ANSWER_S, rule.timeout)
         while True:
-            timeout_s = within_deadline(usual_s) if proceeds else usual_s
-            latest, now_s = self._latest, clock.monotonic()
-            # Reuse the latest attempt if it began late enough, even if it has failed. A read that
-            # fails open also accepts an older failure during the back-off.
-            if latest.failure is None:
-                if latest.serves(since_s) and latest.is_recent(now_s):
-                    return latest
-            elif latest.serves(since_s) or (proceeds and self._backs_off(latest)):
-                return Checkpoint(now_s, now_s, failure=latest.failure)
+            now_s = clock.monotonic()
+            if (reused := self._reuse(since_s, now_s, proceeds=proceeds)) is not None:
+                return reused
             own: list[Future[None]] = []
             # `setdefault` is atomic, so exactly one read writes the checkpoint. The others wait.
             if (waiting := self._in_flight.setdefault(is_async, own)) is own:
                 token = _committing.set(self)
                 try:
+                    timeout_s = within_deadline(usual_s) if proceeds else usual_s
                     return await self._commit(writer, rule, timeout_s, usual_s)
                 finally:
                     del self._in_flight[is_async]
@@ -139,23 +134,13 @@ class CheckpointQueue:
                         one.set_result(None)
                     with ignore(ValueError):  # The garbage collector ends an abandoned task.
                         _committing.reset(token)
-            other: Future[None] = Future()
-            other.set_running_or_notify_cancel()  # A cancelled task must not cancel this future.
-            waiting.append(other)
-            if self._in_flight.get(is_async) is not waiting:  # The checkpoint has just ended.
-                continue
-            patience_s = _STEPS_MAX * usual_s
-            patience_s = within_deadline(patience_s) if proceeds else patience_s
+            patience_s = within_deadline(_STEPS_MAX * usual_s) if proceeds else _STEPS_MAX * usual_s
             try:
-                if is_async:
-                    await asyncio.wait_for(asyncio.wrap_future(other), patience_s)
-                else:
-                    other.result(patience_s)
+                await self._wait_for_end(waiting, patience_s, is_async=is_async)
             except TimeoutError:
-                if self.answered_s > now_s:  # The primary has answered meanwhile, so keep waiting.
-                    continue
-                failure = NoCheckpoint("the primary has not answered in time", is_silent=True)
-                return Checkpoint(now_s, clock.monotonic(), failure=failure)
+                if self.answered_s <= now_s:  # Keep waiting only if the primary has answered since.
+                    failure = NoCheckpoint("the primary has not answered in time", is_silent=True)
+                    return Checkpoint(now_s, clock.monotonic(), failure=failure)
 
     def is_lagging(self) -> bool:
         """Returns whether a read would probably fall back in spite of a new checkpoint."""
@@ -164,13 +149,25 @@ class CheckpointQueue:
     def note_use(self, *, has_fallen_back: bool) -> None:
         """Notes whether a read has fallen back in spite of its new checkpoint.
 
-        If all such reads have fallen back for 0.2 s, the replica counts as lagging for another 0.2
-        s, and so on up to `SKIP_S_MAX`. One slow checkpoint therefore sends no other request to the
-        primary.
+        The replica counts as lagging for as long as all such reads have been falling back, up to
+        `SKIP_S_MAX`. One slow checkpoint therefore sends no other request to the primary.
         """
         now_s = clock.monotonic()
         self._lagging_since_s = min(self._lagging_since_s, now_s) if has_fallen_back else math.inf
         self._lagging_until_s = now_s + min(now_s - self._lagging_since_s, SKIP_S_MAX)
+
+    def _reuse(self, since_s: float, now_s: float, *, proceeds: bool) -> Checkpoint | None:
+        """Returns the outcome of the latest attempt, or None if the read needs a new attempt."""
+        latest = self._latest
+        if latest.failure is None:
+            return latest if latest.serves(since_s) and latest.is_recent(now_s) else None
+        # A read that fails open also accepts an older failure: during the back-off, and while
+        # another read retries a primary that is still silent.
+        is_still_silent = latest.failure.is_silent and self.answered_s <= latest.ended_s
+        backs_off = self.backoff.is_active or (is_still_silent and self._in_flight)
+        if latest.serves(since_s) or (proceeds and backs_off):
+            return Checkpoint(now_s, now_s, failure=latest.failure)
+        return None
 
     async def _commit(
         self, writer: CheckpointWriter, rule: RuleSettings, timeout_s: float, usual_s: float
@@ -185,7 +182,7 @@ class CheckpointQueue:
             failure = NoCheckpoint(str(error), is_silent=getattr(error, "is_silent", False))
             failed = Checkpoint(began_s, clock.monotonic(), failure=failure)
             # A timeout that a caller's deadline has shortened says nothing about the primary.
-            if not (failure.is_silent and timeout_s < usual_s):
+            if not failure.is_silent or timeout_s >= usual_s:
                 self.backoff.note_failure(failed.ended_s - began_s)
                 self._latest = failed
             return failed
@@ -193,9 +190,16 @@ class CheckpointQueue:
         self._latest = committed = Checkpoint(began_s, clock.monotonic(), branch_id)
         return committed
 
-    def _backs_off(self, failed: Checkpoint) -> bool:
-        """Returns whether to skip the checkpoint. Only one read retries an unresponsive primary."""
-        is_silent = failed.failure and failed.failure.is_silent
-        # Another read is already retrying the silent primary, which has not answered since.
-        is_tried = is_silent and self._in_flight and self.answered_s <= failed.ended_s
-        return bool(is_tried) or self.backoff.is_active
+    async def _wait_for_end(
+        self, waiting: list[Future[None]], timeout_s: float, *, is_async: bool
+    ) -> None:
+        """Joins the reads that wait for the checkpoint in flight. Raises `TimeoutError`."""
+        end: Future[None] = Future()
+        end.set_running_or_notify_cancel()  # A cancelled task must not cancel this future.
+        waiting.append(end)
+        if self._in_flight.get(is_async) is not waiting:  # The checkpoint has just ended.
+            return
+        if is_async:
+            await asyncio.wait_for(asyncio.wrap_future(end), timeout_s)
+        else:
+            end.result(timeout_s)

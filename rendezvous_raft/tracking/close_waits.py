@@ -83,27 +83,24 @@ class CloseWaiter:
         if ANY_SERVICE in session.unnamed and {LOST, UNCONFIRMED} & set(session.unacknowledged):
             raise VisibilityUnknown("a context of this request was lost, or had no room")
         if self.outage.is_known(session):
-            details = {"evidence": Reason.UNAVAILABLE.value}
-            raise VisibilityUnknown(NO_ANSWER, details=details)
+            raise VisibilityUnknown(NO_ANSWER, details={"evidence": Reason.UNAVAILABLE.value})
         began_s = clock.monotonic()
         try:
             with use_session(session):
                 required = sorted(set(named) - {UNCONFIRMED})
-                text = await self._first_open(session, required, selects, began_s + timeout_s)
+                await self._wait_until_closed(session, required, selects, began_s + timeout_s)
         except RendezvousError as error:
             await self.outage.note_failure(self.client, session, error, began_s)
             raise
-        if text:
-            raise DeadlineExceeded(f"the branch {text}", details={"evidence": Reason.TIMEOUT.value})
 
-    async def _first_open(
+    async def _wait_until_closed(
         self,
         session: Session,
         required: list[str],
         selects: Callable[[BranchDescription], bool],
         deadline_s: float,
-    ) -> str:
-        """Waits, and describes a branch that has missed the deadline. Returns "" if none has."""
+    ) -> None:
+        """Describes the request and pauses in turn. `required` must be registered by the end."""
         began_s = clock.monotonic()
         while True:
             # A call takes a limited number of ids. `required` keeps those not yet seen registered.
@@ -115,9 +112,9 @@ class CloseWaiter:
             if not (selected or missing):
                 if required:
                     continue
-                return ""
+                return
             if (left_s := deadline_s - clock.monotonic()) <= 0:
-                return _still_open(selected[0]) if selected else f"{missing[0]} is not registered"
+                raise _timed_out(selected, missing)
             services = {one.service for one in selected}
             # If all open branches of these services are selected, their close ends the pause.
             is_exact = not missing and len(selected) == sum(b.service in services for b in branches)
@@ -175,6 +172,12 @@ class CloseWaiter:
             raise VisibilityUnknown(f"{error}, so its branches are not known") from error
 
 
-def _still_open(branch: BranchDescription) -> str:
-    regions = [one.region for one in branch.regions if one.region and one.status is Status.OPEN]
-    return f"{branch.branch_id} is still open" + (f" in {', '.join(regions)}" if regions else "")
+def _timed_out(selected: list[BranchDescription], missing: list[str]) -> DeadlineExceeded:
+    """Returns an error that names the first open branch, or else the first unregistered one."""
+    if selected:
+        branch = selected[0]
+        regions = [one.region for one in branch.regions if one.region and one.status is Status.OPEN]
+        text = f"{branch.branch_id} is still open{' in ' if regions else ''}{', '.join(regions)}"
+    else:
+        text = f"{missing[0]} is not registered"
+    return DeadlineExceeded(f"the branch {text}", details={"evidence": Reason.TIMEOUT.value})

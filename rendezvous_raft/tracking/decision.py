@@ -157,10 +157,11 @@ def decide(evidence: Evidence, policy: Policy, timing: Timing) -> Action:
         action = Action.PROCEED if _is_accepted(evidence, policy) else Action.FAIL
     if not (evidence.can_fall_back and policy.prefers_primary) or evidence.gap in _HARMLESS:
         return action
-    is_due = action is not Action.WAIT or timing.waited_s >= policy.primary_after_s
+    has_waited_enough = action is not Action.WAIT or timing.waited_s >= policy.primary_after_s
+    is_due = evidence.gap in _MISSING and has_waited_enough
     # The primary is better than a read that may be stale, but a transaction cannot change servers.
     is_last_resort = action is Action.PROCEED and evidence.gap is not EvidenceGap.OLD_SNAPSHOT
-    return Action.FALL_BACK if (evidence.gap in _MISSING and is_due) or is_last_resort else action
+    return Action.FALL_BACK if is_due or is_last_resort else action
 
 
 def _is_accepted(evidence: Evidence, policy: Policy) -> bool:

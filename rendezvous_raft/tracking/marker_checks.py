@@ -61,10 +61,9 @@ class MarkerChecks:
         snapshot = source.snapshot
         self.in_snapshot = snapshot is not None and snapshot.is_taken
         """Whether the read's transaction already has a snapshot, and so sees no later commits."""
-        self.found = self.seen.found if rule.trust_connection else set()
+        found_earlier = self.seen.found if rule.trust_connection else set()
+        self.found = snapshot.covered if snapshot and self.in_snapshot else found_earlier
         """The markers that this read need not check for again."""
-        if snapshot is not None and self.in_snapshot:
-            self.found = snapshot.covered
         self.failure: Exception | None = None
         """Why the last check has failed."""
         self.may_recover = False
@@ -91,7 +90,8 @@ class MarkerChecks:
         missing = self.unknown(wanted)
         if not missing or not (self.rule.trust_connection or self.in_snapshot):
             return dict.fromkeys(missing, AbsenceReason.UNCHECKED)
-        had_failed, token, self.failure = bool(self.failure), suppressed.set(True), None
+        had_failed, self.failure = bool(self.failure), None
+        token = suppressed.set(True)  # This is `with suppress()`, but faster.
         try:
             for first in range(0, len(missing), MARKERS_PER_CHECK_MAX):
                 some = missing[first : first + MARKERS_PER_CHECK_MAX]
@@ -181,28 +181,28 @@ class MarkerChecks:
             here = await resolved(source.origin()) if source.origin else ""
             absent = {one: _compare(text, here) for one, text in origins.items()} | absent
         expired = horizon.as_digits(int((clock.time() - MARKER_TTL_S_MIN) * 1_000))
-        for branch_id, absence in list(absent.items()):
+        blocking: dict[str, AbsenceReason] = {}
+        for branch_id, absence in absent.items():
             # This process may have committed the data on this server without its marker.
             has_data = recent_writes.lacks_marker(branch_id, self.seen.identity)
             if has_data or absence is AbsenceReason.DELETED:
                 self.found.add(branch_id)
-                del absent[branch_id]
             elif absence is AbsenceReason.DELETED_OR_FOREIGN:
                 self.found.add(branch_id)
                 self.seen.foreign.add(branch_id)
-                del absent[branch_id]
             elif missing[branch_id] is None:  # The write may have no marker in this database.
-                absent[branch_id] = AbsenceReason.UNCHECKED
+                blocking[branch_id] = AbsenceReason.UNCHECKED
             elif absence is AbsenceReason.FOREIGN:
                 self.seen.foreign.add(branch_id)
-                del absent[branch_id]
             elif absence is AbsenceReason.PROBABLY_FOREIGN:
-                continue
+                blocking[branch_id] = absence
             elif horizon.covered([branch_id], expired):  # It may have expired without a horizon.
-                absent[branch_id] = AbsenceReason.UNCLEAR
-            elif absence is AbsenceReason.LAGGING:
-                self._lagging_until_s[branch_id] = clock.monotonic() + EXPLAINED_S
-        return absent
+                blocking[branch_id] = AbsenceReason.UNCLEAR
+            else:
+                blocking[branch_id] = absence
+                if absence is AbsenceReason.LAGGING:
+                    self._lagging_until_s[branch_id] = clock.monotonic() + EXPLAINED_S
+        return blocking
 
 
 def _compare(origin: str, here: str) -> AbsenceReason:

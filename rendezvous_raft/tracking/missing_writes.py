@@ -4,7 +4,11 @@
 cause from what the read's own server says. Most often that cause is lag, and the read falls back to
 the primary. If the read stays, `examine_lag` also considers a stuck replica and a lost marker.
 
-A cause is only a guess. It can shorten the wait of a read that fails open, and is never evidence.
+A cause is only a guess, and never proves that the server has a write. It can shorten the wait of a
+read that *fails open*, which would go ahead at the end of its time limit anyway.
+
+In the methods, `required` has the writes of one request, and `lacking` has those of its markers
+that the last check has not found.
 """
 
 from __future__ import annotations
@@ -40,15 +44,15 @@ class MissingWrites:
     ) -> None:
         self._checks, self._limits = checks, limits
         self.progress, self._is_async = progress, is_async
-        self._on_primary: dict[RequiredWrites, bool] = {}
-        """Whether the primary has any of a request's missing markers. A read asks only once."""
+        self._on_primary: dict[RequiredWrites, bool | None] = {}
+        """Whether the primary has any of a request's missing markers. None: it has not answered."""
 
     async def gap(self, required: RequiredWrites, lacking: Lacking) -> EvidenceGap:
         """Returns why these branches block the read."""
         if required.is_refused:
             return EvidenceGap.REFUSED
         awaited = [one for one in lacking if not self._stays_uncommitted(required, one)]
-        if awaited == [UNCONFIRMED]:
+        if awaited == [UNCONFIRMED]:  # This placeholder stands for ids that did not fit.
             return EvidenceGap.OVERFLOW
         if lacking and isinstance(self._checks.failure, MissingTable) and required.names(lacking):
             return EvidenceGap.NO_TABLE
@@ -73,21 +77,21 @@ class MissingWrites:
         """
         limits, progress = self._limits, self.progress
         is_cookie, limit_s = limits.is_cookie(required), limits.limit_s(required)
-        if not (limits.proceeds or is_cookie) or not _checked(lacking):
+        may_go_ahead = limits.proceeds or is_cookie  # Other reads wait for their whole limit.
+        if not (may_go_ahead and _checked(lacking)):
             return EvidenceGap.LAGGING
         if limits.proceeds and await progress.is_stuck(self._checks, limit_s):
             return EvidenceGap.OVERDUE
         if isinstance(required, CheckpointWrites) or not self._is_late(required, lacking):
             return EvidenceGap.LAGGING
-        if required not in self._on_primary:
-            answer = await progress.has_primary(self._checks, lacking)
-            if answer is not None:
-                self._on_primary[required] = answer
-        if self._on_primary.get(required) is False and required.has_committed(lacking):
+        if self._on_primary.get(required) is None:
+            self._on_primary[required] = await progress.is_on_primary(self._checks, lacking)
+        if self._on_primary[required] is False and required.has_committed(lacking):
             return EvidenceGap.LOST
         # Without the primary, nothing proves that the replica is stuck. But once a read has timed
         # out, a user's pages must not keep stalling for a write that is older than their limit.
-        if is_cookie and progress.failure and progress.overdue(limit_s, self._checks.found):
+        is_unprovable = is_cookie and progress.primary.failure
+        if is_unprovable and progress.overdue(limit_s, self._checks.found):
             return EvidenceGap.OVERDUE
         return EvidenceGap.LAGGING
 
@@ -117,8 +121,8 @@ class MissingWrites:
             detail += f". {missing_evidence.UNWATCHED}"
         if gap is EvidenceGap.LOST and self._checks.source.loss_advice:
             detail += f". {self._checks.source.loss_advice}"
-        if gap is EvidenceGap.LAGGING and self.progress.failure:
-            detail += f". {missing_evidence.NOT_PROVEN_STUCK}: {self.progress.failure}"
+        if gap is EvidenceGap.LAGGING and (failure := self.progress.primary.failure):
+            detail += f". {missing_evidence.NOT_PROVEN_STUCK}: {failure}"
         return missing_evidence.missing(server, first, detail)
 
     def _is_late(self, required: RequiredWrites, lacking: Lacking) -> bool:

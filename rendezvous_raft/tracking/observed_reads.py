@@ -13,14 +13,8 @@ from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import missing_evidence, observations
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.observations import Finding
-from rendezvous_raft.tracking.read_source import (
-    AbsenceReason,
-    RuleSettings,
-    Source,
-)
-from rendezvous_raft.tracking.required_checkpoints import (
-    fresh_since_s,
-)
+from rendezvous_raft.tracking.read_source import AbsenceReason, RuleSettings, Source
+from rendezvous_raft.tracking.required_checkpoints import fresh_since_s
 from rendezvous_raft.tracking.required_writes import (
     ClusterAccess,
     NodeAnswers,

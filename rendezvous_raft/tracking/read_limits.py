@@ -21,16 +21,9 @@ from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import startup_reads
 from rendezvous_raft.tracking.checkpoints import GRACE_S
 from rendezvous_raft.tracking.decision import Timing
-from rendezvous_raft.tracking.read_source import (
-    RuleSettings,
-)
-from rendezvous_raft.tracking.required_checkpoints import (
-    CheckpointCause,
-)
-from rendezvous_raft.tracking.required_writes import (
-    CheckpointWrites,
-    RequiredWrites,
-)
+from rendezvous_raft.tracking.read_source import RuleSettings
+from rendezvous_raft.tracking.required_checkpoints import CheckpointCause
+from rendezvous_raft.tracking.required_writes import CheckpointWrites, RequiredWrites
 from rendezvous_raft.tracking.wait_budget import SharedReadState, WaitBudget
 
 FREE_S = 0.1

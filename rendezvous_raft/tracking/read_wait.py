@@ -14,11 +14,11 @@ import time
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from functools import cache, cached_property
-from typing import Any, NamedTuple
+from functools import cached_property
+from typing import NamedTuple
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.client.evidence import Reason
+from rendezvous_raft.client.evidence import Reason, _cached_optional_counter
 from rendezvous_raft.context import Session
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.system import clock, once
@@ -30,12 +30,7 @@ from rendezvous_raft.tracking.decision import Action, Evidence, EvidenceGap, Pol
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.missing_writes import Lacking, MissingWrites
 from rendezvous_raft.tracking.read_limits import FREE_S, ReadLimits, age_s, is_optional
-from rendezvous_raft.tracking.read_source import (
-    AbsenceReason,
-    RuleSettings,
-    Source,
-    policy_of,
-)
+from rendezvous_raft.tracking.read_source import AbsenceReason, RuleSettings, Source, policy_of
 from rendezvous_raft.tracking.required_checkpoints import (
     CheckpointCause,
     CheckpointChoice,
@@ -117,6 +112,7 @@ class ReadWait:
         self._has_paused = self._has_tried_fallback = self._is_last_chance = False
         """`_is_last_chance` means that the read pauses only to ask the monitors once."""
         self._asks_monitors = False
+        self._checkpoint: CheckpointWrites | None = None
         self._earlier = session.earlier
         answers = self._shared.node_answers
         self._required = [
@@ -131,63 +127,32 @@ class ReadWait:
         """Runs steps 1 to 4 of `reads.py`. Returns whether the read falls back to the primary."""
         checks = MarkerChecks(self._session, self._rule, source)
         self._source, self._checks, self._memory = source, checks, memory
-        pending: Collection[RequiredWrites] = self._required
-        changes, has_asked = self._session.changes, False
-        added = None
-        misses_own = await checks.misses_own_transaction()
+        changes, has_fallen_back = self._session.changes, False
+        misses_own_transaction = await checks.misses_own_transaction()
         try:
-            if (requirement := self._required_checkpoint()) is not None:
-                added = await self._add_checkpoint(requirement)
-            for required in pending:
-                if required.has_node:
-                    is_on_primary = checks.is_on_primary(required.session.markers)
-                    if required.may_have_more(is_on_primary=is_on_primary):
-                        has_asked = True
-                        await required.ask(self._limits.left_s(required), is_blocked=False)
-            if added is not None and (failure := added.checkpoint.failure):
-                if not failure.is_silent:  # A fallback to an unresponsive primary would stall.
-                    await self._decide(added, EvidenceGap.NO_CHECKPOINT)
-                self._note_no_checkpoint(source.server, added)
-            while blocked := await self._check_once(pending):
-                await self._pause(blocked)
-                pending = blocked
-            if source.snapshot is not None:
-                lacking = {one.required for one in self.problems}
-                for required in (one for one in self._required if one not in lacking):
-                    source.snapshot.covered.update(required.wanted(in_snapshot=True))
-            for required in self._required:
-                if uncertainty := required.uncertainty():
-                    gap = required.gap_of(uncertainty)
-                    # A node's failure alone causes no fallback if the context names all writes.
-                    only_node_failed = uncertainty is required.error and required.is_complete
-                    if not only_node_failed:
-                        await self._decide(required, gap)
-                    self.problems.append(_Problem(required, gap, uncertainty))
+            are_markers_enough = await self._seek_evidence()
+            if are_markers_enough and not misses_own_transaction:
+                # Later reads on this connection can skip their wait.
+                checks.seen.settle(self._session, self._rule.service, (), changes)
         except _FellBack:
+            has_fallen_back = True
             _count_fallback(self._rule.service)
-            self._note_use(added, has_fallen_back=True)
-            if misses_own:  # A fallback connection is outside of that transaction too.
-                unprotected.count(
-                    Reason.OWN_TRANSACTION, self._rule.service, missing_evidence.OWN_TRANSACTION
-                )
-            return True
         finally:
             self._charge()
-        self._note_use(added, has_fallen_back=False)
-        if misses_own and self._decides and not self.problems:
+        if self._checkpoint is not None:
+            self._note_use(self._checkpoint, has_fallen_back=has_fallen_back)
+        # A fallback connection is outside of that transaction too. On the replica, `conclude` or
+        # the read's next wait may count the read instead.
+        if misses_own_transaction and (has_fallen_back or (self._decides and not self.problems)):
             unprotected.count(
                 Reason.OWN_TRANSACTION, self._rule.service, missing_evidence.OWN_TRANSACTION
             )
-        # If the markers alone were enough, later reads on this connection can skip their wait.
-        can_settle = self._rule.trust_connection and not (checks.seen.is_pooled or source.snapshot)
-        has_asked |= self._has_paused and any(one.has_node for one in self._required)
-        if can_settle and not (self.problems or has_asked or misses_own):
-            checks.seen.settle(self._session, self._rule.service, (), changes)
-        return False
+        return has_fallen_back
 
     async def wait_for_monitors(self) -> None:
         """Waits at the node until the branches are closed."""
-        session, earlier, self._asks_monitors = self._session, self._earlier, True
+        session, earlier = self._session, self._earlier
+        self._asks_monitors = True
         for required in (one for one in self._required if not self._is_passed_on(one.session)):
             key = required.session, self._rule.service, ""
             # `awaited` lists the failed waits for a cookie's writes, which are not repeated.
@@ -236,10 +201,53 @@ class ReadWait:
 
     def has_delayed(self) -> bool:
         """Returns whether the read has waited for longer than a healthy replica needs."""
-        has_checkpoint = any(isinstance(one, CheckpointWrites) for one in self._required)
-        if has_checkpoint or self._asks_monitors:
-            return self.elapsed_s() >= GRACE_S
-        return self._has_paused
+        always_takes_time = self._checkpoint is not None or self._asks_monitors
+        return self.elapsed_s() >= GRACE_S if always_takes_time else self._has_paused
+
+    async def _seek_evidence(self) -> bool:
+        """Waits on the read's own server, and fills `problems`. Raises `_FellBack`.
+
+        Returns whether markers alone were the evidence, and stay valid for the connection.
+        """
+        checks, snapshot, has_asked_node = self._checks, self._source.snapshot, False
+        # Find out which writes the read needs besides those that the context names.
+        if (requirement := self._required_checkpoint()) is not None:
+            await self._add_checkpoint(requirement)
+        for required in self._required:
+            if required.has_node and required.may_have_more(
+                is_on_primary=checks.is_on_primary(required.session.markers)
+            ):
+                has_asked_node = True
+                await required.ask(self._limits.left_s(required), is_blocked=False)
+        if self._checkpoint is not None and (failure := self._checkpoint.checkpoint.failure):
+            if not failure.is_silent:  # A fallback to an unresponsive primary would stall.
+                await self._decide(self._checkpoint, EvidenceGap.NO_CHECKPOINT)
+            self._note_no_checkpoint(self._source.server, self._checkpoint)
+
+        # Wait for their markers.
+        pending: Collection[RequiredWrites] = self._required
+        while blocked := await self._check_once(pending):
+            await self._pause(blocked)
+            pending = blocked
+        if snapshot is not None:
+            lacking = {one.required for one in self.problems}
+            for required in (one for one in self._required if one not in lacking):
+                snapshot.covered.update(required.wanted(in_snapshot=True))
+
+        # The read may need further writes, which nobody could name.
+        for required in self._required:
+            if uncertainty := required.uncertainty():
+                gap = required.gap_of(uncertainty)
+                # A node's failure alone causes no fallback if the context names all writes.
+                only_node_failed = uncertainty is required.error and required.is_complete
+                if not only_node_failed:
+                    await self._decide(required, gap)
+                self.problems.append(_Problem(required, gap, uncertainty))
+        has_asked_node |= self._has_paused and any(one.has_node for one in self._required)
+        keeps_markers = self._rule.trust_connection and not (checks.seen.is_pooled or snapshot)
+        return keeps_markers and not (self.problems or has_asked_node)
+
+    # The checkpoint
 
     def _required_checkpoint(self) -> RequiredCheckpoint | None:
         """Returns why the read needs a checkpoint and how recent it must be, or None.
@@ -261,7 +269,7 @@ class ReadWait:
                 self._repairs.append(required)
         return strictest_of(requirements) if requirements else None
 
-    async def _add_checkpoint(self, requirement: RequiredCheckpoint) -> CheckpointWrites | None:
+    async def _add_checkpoint(self, requirement: RequiredCheckpoint) -> None:
         """Adds a checkpoint to the required writes, unless the read's server is the primary.
 
         Raises:
@@ -279,11 +287,9 @@ class ReadWait:
             if choice is CheckpointChoice.NONE:
                 for required in self._repairs:
                     required.note_repair()
-                return None
-            if choice is CheckpointChoice.FALL_BACK and await self._fall_back([added]):
-                if not state.has_fallen_back:
-                    self._checks.seen.lagging_until_s = clock.monotonic() + LAGGING_S
-                raise _FellBack
+                return
+            if choice is CheckpointChoice.FALL_BACK:
+                await self._try_fallback([added], is_new_lag=not state.has_fallen_back)
             if choice is CheckpointChoice.KNOWN and state.known:
                 checkpoint = state.known
             else:
@@ -299,9 +305,9 @@ class ReadWait:
             for required in self._repairs:
                 required.note_repair()
         elif self._repairs and requirement.cause is not CheckpointCause.FRESH:
-            return None  # `RequiredWrites.uncertainty` names the cause better.
+            return  # `RequiredWrites.uncertainty` names the cause better.
         self._required.append(added)
-        return added
+        self._checkpoint = added
 
     def _server_state(self, queue: CheckpointQueue) -> ServerState:
         now_s = clock.monotonic()
@@ -314,15 +320,17 @@ class ReadWait:
             falls_back_at_once=self._rule.when_late == "primary" and not self._rule.primary_after,
         )
 
-    def _note_use(self, added: CheckpointWrites | None, *, has_fallen_back: bool) -> None:
+    def _note_use(self, added: CheckpointWrites, *, has_fallen_back: bool) -> None:
         """Tells the queue whether the request's first read with a checkpoint has fallen back."""
-        if added and added.queue and added.checkpoint is not self._shared.last_used:
+        if added.queue and added.checkpoint is not self._shared.last_used:
             self._shared.last_used = added.checkpoint
             added.queue.note_use(has_fallen_back=has_fallen_back)
 
     def _note_no_checkpoint(self, server: str, required: CheckpointWrites) -> None:
         error = missing_evidence.no_checkpoint(server, required.checkpoint.failure)
         self.problems.append(_Problem(required, EvidenceGap.NO_CHECKPOINT, error))
+
+    # Marker checks, the fallback, and the pauses
 
     async def _check_once(
         self, pending: Collection[RequiredWrites]
@@ -332,8 +340,8 @@ class ReadWait:
         wanted = {branch: origin for one in by_request.values() for branch, origin in one.items()}
         until_s = self._checks.seen.lagging_until_s
         was_lagging = until_s and clock.monotonic() < until_s and self._rule.when_late == "primary"
-        if was_lagging and self._checks.unknown(wanted) and await self._fall_back(pending):
-            raise _FellBack
+        if was_lagging and self._checks.unknown(wanted):
+            await self._try_fallback(pending, is_new_lag=False)
         absent = await self._checks.absent(wanted)
         if not absent and self._source.hold is not None:
             absent = await self._checks.hold(wanted)
@@ -350,9 +358,8 @@ class ReadWait:
             else:
                 self._note_unclear_server(required, lacking)
         for required in list(blocked):
-            if _grace_s(required) > 0 and self._checks.failure is None:
-                continue
-            if not await self._keeps_waiting(required, blocked[required]):
+            is_in_grace = _grace_s(required) > 0 and self._checks.failure is None
+            if not (is_in_grace or await self._keeps_waiting(required, blocked[required])):
                 del blocked[required]
         return blocked
 
@@ -363,7 +370,7 @@ class ReadWait:
         # Only a read that has not fallen back needs to know more, which can cost queries.
         if gap is EvidenceGap.LAGGING:
             if self._shared.primary_backoff.is_active:
-                self._missing.progress.note_silent_primary()
+                self._missing.progress.primary.note_silence()
             gap = await self._missing.examine_lag(required, lacking)
             if gap is not EvidenceGap.LAGGING:
                 action = await self._decide(required, gap, lacking)
@@ -391,36 +398,37 @@ class ReadWait:
         known = Evidence(
             gap=gap, is_cookie=self._limits.is_cookie(required), has_monitors=has_monitors
         )
-        policy, timing = (
-            self._policy(),
-            self._limits.timing(required, lacking or (), has_paused=self._has_paused),
-        )
+        policy = self._policy()
+        timing = self._limits.timing(required, lacking or (), has_paused=self._has_paused)
         # `staying` is the action without a fallback. It also applies if the fallback fails.
         staying = decide(known, policy, timing)
         # A read that waits only to ask the monitors once keeps its pause short.
         after_pause = decide(known, policy, replace(timing, has_paused=True))
         self._is_last_chance = staying is not after_pause
         action = decide(replace(known, can_fall_back=self._can_fall_back()), policy, timing)
-        if action is Action.FALL_BACK and await self._fall_back([required]):
-            self._checks.seen.lagging_until_s = clock.monotonic() + LAGGING_S
-            raise _FellBack
+        if action is Action.FALL_BACK:
+            await self._try_fallback([required], is_new_lag=True)
         return staying
 
     def _can_fall_back(self) -> bool:
         return bool(self._source.move) and not self._source.snapshot and self._rule.trust_connection
 
-    async def _fall_back(self, blockers: Collection[RequiredWrites]) -> bool:
-        """Tries to send the read to the primary, and returns whether that has worked."""
+    async def _try_fallback(
+        self, blockers: Collection[RequiredWrites], *, is_new_lag: bool
+    ) -> None:
+        """Raises `_FellBack` if the read can go to the primary.
+
+        With `is_new_lag`, the request's next reads fall back without a marker check.
+        """
         choose_primary = self._source.move
-        if not (choose_primary and self._can_fall_back()):
-            return False
-        if all(map(is_optional, blockers)):
-            return False
+        if not (choose_primary and self._can_fall_back()) or all(map(is_optional, blockers)):
+            return
         self._has_tried_fallback, began_s = True, clock.monotonic()
         if await choose_primary(self._rule, max(map(self._limits.left_s, blockers))):
-            return True
+            if is_new_lag:
+                self._checks.seen.lagging_until_s = clock.monotonic() + LAGGING_S
+            raise _FellBack
         self._shared.note_failed_fallback(clock.monotonic() - began_s)
-        return False
 
     async def _pause(self, blocked: Mapping[RequiredWrites, Lacking]) -> None:
         """Waits at the node if a monitor's report can unblock the read, and sleeps otherwise."""
@@ -441,6 +449,8 @@ class ReadWait:
         for required in blocked:
             if required.may_have_more(is_on_primary=False):
                 await required.ask(left_s, is_blocked=True)
+
+    # Writes that stay without evidence
 
     def _give_up(self, required: RequiredWrites, gap: EvidenceGap, lacking: Lacking) -> None:
         """Notes the problem of a request for whose writes the read does not wait any longer."""
@@ -511,14 +521,9 @@ def _grace_s(required: RequiredWrites) -> float:
 
 def _count_fallback(service: str) -> None:
     fallbacks[service] += 1
-    if (counter := _fallback_counter()) is not None:
-        counter.labels(service).inc()
-
-
-@cache
-def _fallback_counter() -> Any:
-    return evidence.optional_counter(
+    if counter := _cached_optional_counter(
         "rendezvous_moved_reads",
         "Reads that fell back to the primary because a replica lagged.",
         "service",
-    )
+    ):
+        counter.labels(service).inc()

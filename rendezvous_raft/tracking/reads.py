@@ -44,18 +44,10 @@ from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.tracking import observations, startup_reads
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.observed_reads import observe
-from rendezvous_raft.tracking.read_source import (
-    RuleSettings,
-    SeenMarkers,
-    Source,
-)
+from rendezvous_raft.tracking.read_source import RuleSettings, SeenMarkers, Source
 from rendezvous_raft.tracking.read_wait import ReadWait, fallbacks
-from rendezvous_raft.tracking.required_checkpoints import (
-    fresh_since_s,
-)
-from rendezvous_raft.tracking.required_writes import (
-    ClusterAccess,
-)
+from rendezvous_raft.tracking.required_checkpoints import fresh_since_s
+from rendezvous_raft.tracking.required_writes import ClusterAccess
 from rendezvous_raft.tracking.script_session import ScriptSession
 from rendezvous_raft.tracking.server_memory import ServerMemory
 from rendezvous_raft.tracking.sync_async import resolved

@@ -80,7 +80,7 @@ class NodeAnswer:
     """What a node has said about the branches of one service in one request."""
 
     revision: int = 0
-    required: frozenset[str] = frozenset()
+    unacknowledged: frozenset[str] = frozenset()
     """The unacknowledged branches of the context at that time, other than its markers."""
     markers: dict[str, str] = field(default_factory=dict)
     """The origin of each write whose marker is in the same database as its data, by branch id."""
@@ -137,7 +137,7 @@ class RequiredWrites:
     ) -> None:
         self.session, self._rule, self._node_answers = session, rule, node_answers
         # No cluster knows the session of code outside of requests (`is_lasting`).
-        self._cluster = cluster = None if session.is_lasting else cluster
+        self._cluster = None if session.is_lasting else cluster
         self._prefix = prefix = branch_prefix(rule.service)
         named = session.markers
         self._named = {one: named[one] for one in named if one[: one.rfind("-") + 1] == prefix}
@@ -149,19 +149,24 @@ class RequiredWrites:
         """The earliest time at which `ask` calls the node again."""
         unnamed = session.unnamed
         self._has_unnamed = bool(unnamed) and not {prefix, *_ANY}.isdisjoint(unnamed)
-        self._required = frozenset(session.unacknowledged).difference(named) if unnamed else _NONE
-        """The context's unacknowledged branches, other than its markers."""
-        # Until a registration is acknowledged, the context lists the id of every write.
-        is_listed = (
-            session.min_revision <= FIRST_REVISION
-            and _ANY.isdisjoint(unnamed)
-            and not any(map(is_placeholder, self._required))
+        self._unacknowledged = (
+            frozenset(session.unacknowledged).difference(named) if unnamed else _NONE
         )
-        self.is_complete = not self._has_unnamed or is_listed
+        """The context's unacknowledged branches, other than its markers."""
+        self.is_complete = not self._has_unnamed or self._lists_all_writes(unnamed)
         """Whether the context names all writes that it knows of."""
+
+    def _lists_all_writes(self, unnamed: Sequence[str]) -> bool:
+        """Returns whether the context has the id of each write, although some have no marker."""
         # A standalone reader ignores `UNREPORTED`, which only says that somebody may have written.
-        if cluster is None and unnamed and not self.is_complete:
-            self.is_complete = {prefix, ANY_SERVICE, CUT_OFF}.isdisjoint(unnamed)
+        if self._cluster is None and {self._prefix, ANY_SERVICE, CUT_OFF}.isdisjoint(unnamed):
+            return True
+        # Until a registration is acknowledged, the context lists the id of every write.
+        return (
+            self.session.min_revision <= FIRST_REVISION
+            and _ANY.isdisjoint(unnamed)
+            and not any(map(is_placeholder, self._unacknowledged))
+        )
 
     def repair_since_s(self) -> float | None:
         """Returns after which moment a checkpoint covers the writes that the context has lost.
@@ -169,12 +174,14 @@ class RequiredWrites:
         Returns None if the context has lost no writes, if a node can name the lost writes, or if
         they may be uncommitted.
         """
-        has_node = self._cluster is not None and self._required.isdisjoint((LOST, UNCONFIRMED))
-        return None if has_node else self.session.repair_since_s(self._prefix)
+        if self._cluster is not None and self._unacknowledged.isdisjoint((LOST, UNCONFIRMED)):
+            return None
+        return self.session.repair_since_s(self._prefix)
 
     def note_repair(self) -> None:
         """Notes that a checkpoint or the primary itself covers the writes without a name."""
-        self._cluster, self._required, self.is_complete = None, self._required - {LOST}, True
+        self._cluster, self.is_complete = None, True
+        self._unacknowledged -= {LOST}
 
     def wanted(self, *, in_snapshot: bool) -> dict[str, str | None]:
         """Returns the origin of each branch to check for. None: the write may have no marker.
@@ -190,7 +197,7 @@ class RequiredWrites:
                     wanted[branch_id] = None
             wanted.update(answer.markers)
         elif self._has_unnamed:
-            wanted = {one: "" for one in self._required if one.startswith(self._prefix)}
+            wanted = {one: "" for one in self._unacknowledged if one.startswith(self._prefix)}
         wanted.update(self._named)
         withdrawn = answer.withdrawn if answer else _NONE
         return {
@@ -247,7 +254,7 @@ class RequiredWrites:
 
     def uncertainty(self) -> RendezvousError | None:
         """Returns why a read has no evidence, even if its server has all that is `wanted`."""
-        if LOST in self._required:
+        if LOST in self._unacknowledged:
             return VisibilityUnknown(
                 "the writes of this request are not known: a call, a message or a response arrived"
                 " without a readable rendezvous-context. Check its sender, and the proxies in"
@@ -293,12 +300,16 @@ class RequiredWrites:
         already waiting for a write, and so does not reuse the answer that an earlier read got.
         """
         session, key = self.session, (self.session.identity, self._rule.service)
-        if not self.has_node or LOST in self._required or clock.monotonic() < self._again_s:
+        if not self.has_node or LOST in self._unacknowledged or clock.monotonic() < self._again_s:
             return
         known = self._answer = self._node_answers.answers.get(key)
-        is_current = known and session.min_revision and session.others_revision <= known.revision
-        covers_context = known and is_current and self._required <= known.required
-        if covers_context and not is_blocked:
+        is_current = (
+            known
+            and session.min_revision
+            and session.others_revision <= known.revision
+            and self._unacknowledged <= known.unacknowledged
+        )
+        if is_current and not is_blocked:
             return
         self._again_s = clock.monotonic() + ASK_AGAIN_S
         assert self._cluster is not None  # noqa: S101 - for the type checker
@@ -336,13 +347,13 @@ class RequiredWrites:
         session, key = self.session, (self.session.identity, f"closed {self._rule.service}")
         if not (self._named or self.may_have_more(is_on_primary=False)):
             return None
-        known, required = self._node_answers.answers.get(key), frozenset(session.unacknowledged)
-        if known and 0 < session.min_revision <= known.revision and required <= known.required:
+        known, listed = self._node_answers.answers.get(key), frozenset(session.unacknowledged)
+        if known and 0 < session.min_revision <= known.revision and listed <= known.unacknowledged:
             return None  # An earlier wait has covered these writes, and they stay visible.
         self.is_complete = False
         timeout_s = max(left_s, min(self._rule.timeout, POLL_TIMEOUT_S))
         if (revision := await self._call(self._granted, timeout_s, continues=False)) is not None:
-            self._node_answers.answers[key] = NodeAnswer(revision, required)
+            self._node_answers.answers[key] = NodeAnswer(revision, listed)
         return self.error
 
     async def _call(self, function: Any, timeout_s: float, **options: Any) -> Any:
@@ -395,8 +406,8 @@ class RequiredWrites:
 
         client, service = cluster.client, self._rule.service
         region = self._rule.gate(client.region).region or ""
-        required = sorted(self._required) if self._has_unnamed else []
-        answer = NodeAnswer(self.session.min_revision, self._required)
+        required = sorted(self._unacknowledged) if self._has_unnamed else []
+        answer = NodeAnswer(self.session.min_revision, self._unacknowledged)
         branches: list[BranchDescription] = []
         unregistered, token = required[REQUIRED_BRANCHES_MAX:], ""
         try:
@@ -438,7 +449,7 @@ class CheckpointWrites(RequiredWrites):
     def __init__(self, session: Session, rule: RuleSettings, cause: CheckpointCause) -> None:
         super().__init__(session, rule, None, NodeAnswers())
         self.cause, self._named = cause, {}
-        self._has_unnamed, self._required, self.is_complete = False, _NONE, True
+        self._has_unnamed, self._unacknowledged, self.is_complete = False, _NONE, True
 
     def use(self, checkpoint: Checkpoint, queue: CheckpointQueue) -> None:
         """Sets the checkpoint, which may have failed, and the queue that it came from."""

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextvars import ContextVar
+from typing import NamedTuple
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
@@ -54,9 +55,17 @@ _BUSY = (
 )
 
 _log = Logger(__name__)
-_chosen = ContextVar("rendezvous_start", default=("", 0.0, 0.0))
-"""What a read's first wait leaves for its second wait: the chosen server, the time at which the
-first wait began, and the time until which its checkpoint may be reused (`overdue_s`)."""
+
+
+class _FirstWait(NamedTuple):
+    """What a read's first wait leaves for its second wait. See `SAME_READ_S`."""
+
+    server: str
+    began_s: float
+    reusable_until_s: float
+
+
+_first_wait: ContextVar[_FirstWait | None] = ContextVar("rendezvous_start", default=None)
 
 
 class StartupRead:
@@ -80,12 +89,12 @@ class StartupRead:
         """The moment after which the read's checkpoint must begin. None: the read gets none."""
         if self._is_covered or not is_replica:
             return
-        server, since_s, overdue_s = _chosen.get()
+        first = _first_wait.get()
         # A transaction that already has its snapshot could never see a new checkpoint.
         if source.snapshot and source.snapshot.is_taken:
             self._refusal = Reason.NO_REQUEST
-        elif server == source.server and self._began_s < overdue_s:  # This is the second wait.
-            self.since_s = since_s
+        elif first and first.server == source.server and self._began_s < first.reusable_until_s:
+            self.since_s = first.began_s
         else:
             self._refusal = self._budget().refusal(self._began_s, is_script=session.is_script)
             self.since_s = None if self._refusal else self._began_s
@@ -116,9 +125,9 @@ class StartupRead:
             latest = list(read_state_of(session).checkpoints.values())
             failed = any(one.failure and one.ended_s >= began_s for one in latest)
             self._budget().charge(began_s, now_s, is_script=session.is_script, has_failed=failed)
-            _chosen.set((source.server, self._began_s, now_s + SAME_READ_S))
+            _first_wait.set(_FirstWait(source.server, began_s, now_s + SAME_READ_S))
         if self.since_s is not None and (is_final or has_fallen_back):
-            _chosen.set(("", 0.0, 0.0))
+            _first_wait.set(None)
         if is_final and not (has_fallen_back or self.is_counted):
             if self._refusal and rules:
                 self._count(self._refusal, rules[0].service)

@@ -63,13 +63,14 @@ def note_read(rules: Sequence[RuleSettings], *, is_replica: bool, has_source: bo
     if not (name and rules and (claim_missing_context() or is_replica)):
         return
     reason, service = Reason(name), rules[0].service
-    script = session if isinstance(session, ScriptSession) and session.is_starting else None
-    if not observations.is_on():
-        if not (has_source and script):
-            count(reason, service)
-    elif not (script and script.is_script and script.markers):  # `reads.py` judges such a script.
-        finding = observations.Finding.UNPROTECTED
-        observations.note(finding, service, place_in_application(), f"it runs {_CAUSES[reason]}")
+    starting = session if isinstance(session, ScriptSession) and session.is_starting else None
+    if observations.is_on():
+        # `observed_reads.py` judges the reads of a script that has written.
+        if not (starting and starting.is_script and starting.markers):
+            finding, cause = observations.Finding.UNPROTECTED, f"it runs {_CAUSES[reason]}"
+            observations.note(finding, service, place_in_application(), cause)
+    elif not (starting and has_source):
+        count(reason, service)
 
 
 def count(reason: Reason, service: str, detail: str = "") -> None:
