@@ -3,7 +3,8 @@
 A *marker* is written together with a write's data, so a reader can check for the write. Its
 *origin* identifies the database that took the write. A *lineage* lists the markers of a context.
 
-In a context's text, the lineage adds these fields to format 1. Released SDKs ignore them:
+`value.py` calls this module when it encodes or decodes a context. In a context's text, the lineage
+adds these fields to format 1. Released SDKs ignore them:
 
 | field | contents |
 |---|---|
@@ -77,6 +78,7 @@ class Lineage:
         if len(text := _text(self)) <= space:
             return text
         uncommitted = self.uncommitted and self.uncommitted[-UNCOMMITTED_MAX:]
+        # Without `x` and the ids in `b`. A sign in `b` says what is missing.
         own = Lineage(self.markers, self.unnamed, uncommitted=uncommitted)
         if self.earlier or self.earlier_requests:
             sign = CUT_OFF if CUT_OFF in self.earlier_requests else UNREPORTED
@@ -84,8 +86,10 @@ class Lineage:
             if len(text) <= space:
                 return text
             own = replace(own, earlier_requests=(CUT_OFF,))
+        # With only the newest markers in `e`.
         if (left := space - len(_text(own))) >= 0:
             return _text(replace(own, earlier=_newest(self.earlier, left - len(";e="))))
+        # Without `e`, and with only the newest markers in `m`.
         cut = replace(own, markers=(), unnamed=tuple(dict.fromkeys((*self.unnamed, CUT_OFF))))
         if (left := space - len(_text(cut))) >= 0:
             return _text(replace(cut, markers=_newest(self.markers, left)))
@@ -104,12 +108,12 @@ class Lineage:
             return None
         try:
             return cls(
-                _markers(fields["m"]),
-                _ids(fields["u"], ANY_SERVICE, CUT_OFF, UNREPORTED) if "u" in fields else (),
-                _markers(fields["e"]) if "e" in fields else (),
-                _ids(fields["x"]) if "x" in fields else (),
-                _ids(fields["o"]) if "o" in fields else None,
-                _requests(fields["b"]) if "b" in fields else (),
+                _parse_markers(fields["m"]),
+                _parse_ids(fields["u"], ANY_SERVICE, CUT_OFF, UNREPORTED) if "u" in fields else (),
+                _parse_markers(fields["e"]) if "e" in fields else (),
+                _parse_ids(fields["x"]) if "x" in fields else (),
+                _parse_ids(fields["o"]) if "o" in fields else None,
+                _parse_requests(fields["b"]) if "b" in fields else (),
             )
         except ValueError:
             return cls(unnamed=(ANY_SERVICE,), is_damaged=True)
@@ -137,11 +141,11 @@ def service_of(branch_id: str) -> str:
 
 
 def _text(lineage: Lineage) -> str:
-    text = f";m={_list(lineage.markers)}"
+    text = f";m={_format_markers(lineage.markers)}"
     if lineage.unnamed:
         text += ";u=" + ",".join(lineage.unnamed)
     if lineage.earlier:
-        text += f";e={_list(lineage.earlier)}"
+        text += f";e={_format_markers(lineage.earlier)}"
     if lineage.earlier_requests:
         text += ";b=" + ",".join(lineage.earlier_requests)
     if lineage.replaced:
@@ -152,7 +156,7 @@ def _text(lineage: Lineage) -> str:
 
 
 def _newest(markers: tuple[Marker, ...], space: int) -> tuple[Marker, ...]:
-    """Returns as many of the last markers as `_list` can write in `space` characters."""
+    """Returns as many of the last markers as `_format_markers` can write in `space` characters."""
     origins: set[str] = set()
     for count, (branch_id, origin) in enumerate(reversed(markers)):
         if origin not in origins:
@@ -164,7 +168,7 @@ def _newest(markers: tuple[Marker, ...], space: int) -> tuple[Marker, ...]:
     return markers
 
 
-def _list(markers: Iterable[Marker]) -> str:
+def _format_markers(markers: Iterable[Marker]) -> str:
     by_origin: dict[str, list[str]] = {}
     for branch_id, origin in markers:
         if origin in by_origin:
@@ -184,7 +188,7 @@ def _unquoted(origin: str) -> str:
     return unquote(origin, errors="strict")
 
 
-def _markers(text: str) -> tuple[Marker, ...]:
+def _parse_markers(text: str) -> tuple[Marker, ...]:
     markers: list[Marker] = []
     for group in text.split(",") if text else ():
         origin, *branch_ids = group.split("!")
@@ -194,7 +198,7 @@ def _markers(text: str) -> tuple[Marker, ...]:
     return tuple(markers)
 
 
-def _requests(text: str) -> tuple[str, ...]:
+def _parse_requests(text: str) -> tuple[str, ...]:
     requests = tuple(text.split(",")) if text else ()
     for request in requests:
         if request not in (CUT_OFF, UNREPORTED) and not all(map(_is_id, request.split("!"))):
@@ -202,7 +206,7 @@ def _requests(text: str) -> tuple[str, ...]:
     return requests
 
 
-def _ids(text: str, *others: str) -> tuple[str, ...]:
+def _parse_ids(text: str, *others: str) -> tuple[str, ...]:
     found = tuple(text.split(",")) if text else ()
     if not all(one in others or _is_id(one) for one in found):
         raise ValueError("not a list of ids")

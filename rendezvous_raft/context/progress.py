@@ -1,8 +1,21 @@
-"""The fields of a request in this process, and how they correspond to those of a context.
+"""Holds the state of one request in this process: above all, which writes the request has.
 
-A request has one `Session` for each of its zones and fresh blocks, and all of them share one
-`Progress`. `learn_markers` and `fold` fill the fields from a context, and `lineage` does the
-reverse. A dictionary whose values are None serves as a set that keeps its order.
+Other code reaches this state through `Session` (`session.py`), which has the operations. A request
+can have several sessions, one for each parallel part or `fresh()` block, and they share one
+`Progress`. `learn_markers` and `fold` fill it from a received context. `lineage` does the reverse,
+for a context that leaves.
+
+The state knows of a write in one or more of these ways:
+
+- `markers`: a reader can check for the write's marker in its own datastore.
+- `registrations`: the write has a branch, which the cluster has not acknowledged yet.
+- `min_revision`: the cluster has the branch. A *revision* is a version of the cluster's state.
+- `unnamed`: the write has no known marker, so a reader must ask the cluster about it.
+
+For example, a request with a cluster saves an order. The order's id joins `markers` and
+`registrations`. When the cluster answers, the id leaves `registrations`, and `min_revision` grows.
+
+A dictionary whose values are None serves as a set that keeps its order.
 """
 
 from __future__ import annotations
@@ -35,51 +48,16 @@ _NO_BRANCHES: frozenset[str] = frozenset()
 
 
 class Progress:
-    """What this process knows about a request. The lock protects the fields.
-
-    If a field has no description here, see the property of the same name in `Session`.
-    """
+    """What this process knows about a request. The lock protects the fields."""
 
     __slots__ = (
-        "__weakref__",
-        "began_s",
-        "begun",
-        "callers_open",
-        "changes",
-        "cluster_identity",
-        "deadline_s",
-        "deferred",
-        "earlier",
-        "exports",
-        "has_ended",
-        "has_writes",
-        "is_damaged",
-        "is_down",
-        "is_new",
-        "is_private",
-        "lock",
-        "lost_s",
-        "markers",
-        "min_revision",
-        "open",
-        "others_open",
-        "others_revision",
-        "own",
-        "owner",
-        "paths",
-        "proceeds",
-        "reads",
-        "registrations",
-        "replaced",
-        "summarise",
-        "summarised",
-        "summary",
-        "task",
-        "unnamed",
-        "unneeded",
-        "unsent",
-        "weak_sessions",
-    )
+        "__weakref__", "began_s", "begun", "callers_open", "changes", "cluster_identity",
+        "deadline_s", "deferred", "earlier", "exports", "has_ended", "has_writes", "is_damaged",
+        "is_down", "is_new", "is_private", "lock", "lost_s", "markers", "min_revision", "open",
+        "others_open", "others_revision", "own", "owner", "paths", "proceeds", "reads",
+        "registrations", "replaced", "summarise", "summarised", "summary", "task", "unnamed",
+        "unneeded", "unsent", "weak_sessions",
+    )  # fmt: skip
 
     def __init__(self, *, is_new: bool) -> None:
         # The garbage collector may end an abandoned block while this thread holds the lock.
@@ -90,21 +68,22 @@ class Progress:
         """Whether the request begins here, so that the context names all of its writes."""
         self.is_private = False
         """Whether nobody else can know the id of the request."""
-        self.began_s, self.deadline_s = clock.monotonic(), math.inf  # See `deadline.py`.
-        self.has_writes = self.has_ended = False
-        self.paths: tuple[str, ...] = ()
-        self.task = ""
+        self.began_s, self.deadline_s = clock.monotonic(), math.inf  # Its caller sets the deadline.
+        self.has_writes = self.has_ended = False  # It ends when this process has answered it.
+        self.paths: tuple[str, ...] = ()  # its URL path or gRPC method, for the rules
+        self.task = ""  # the name of its background task, for the rules
         self.owner: Callable[[], Any] | None = None
         """A weak reference to the `CallOwner` of its HTTP request, for nested applications."""
         self.weak_sessions: dict[str | None, Any] | None = None
         """The `WeakSession` of each zone. See `client/queue_budget.py`."""
 
         # What its reads need
-        self.proceeds = False
-        self.reads: Any = None
+        self.proceeds = False  # whether all its reads go ahead even without evidence
+        self.reads: Any = None  # the `SharedReadState` of `tracking/wait_budget.py`
+        # `exports` counts the contexts that have left. `changes` grows when reads may need more.
         self.exports = self.changes = 0
         self.earlier: Any = None
-        """The `EarlierRequests` that the request follows, or None."""
+        """The `EarlierRequests`, such as those in a cookie, whose writes the request needs too."""
         self.lost_s: float | None = None
         """When the request last received a context that was full or unreadable."""
         self.is_damaged = False
@@ -112,17 +91,17 @@ class Progress:
 
         # Markers
         self.markers: dict[str, str] = {}
-        """The origin of each marker that the request names. See `Lineage`."""
-        self.unnamed: dict[str, None] = {}
-        self.replaced: tuple[str, ...] = ()
+        """For the id of each marker, its *origin*: the database that took the write."""
+        self.unnamed: dict[str, None] = {}  # `<service>-`, or a sign such as `ANY_SERVICE`
+        self.replaced: tuple[str, ...] = ()  # markers that a later marker covers
         self.unneeded: dict[str, None] = {}
         """Markers that the request has dropped while their registration is still in flight."""
         self.unsent: dict[str, None] = {}
         """The markers that the request has named since its context was last taken."""
         self.open: dict[str, None] = {}
         """The markers of the request's open transactions in this process."""
-        self.callers_open: tuple[str, ...] = ()
-        self.others_open = False
+        self.callers_open: tuple[str, ...] = ()  # markers that a waiting caller has not committed
+        self.others_open = False  # whether a received marker may be uncommitted
 
         # Branches
         self.registrations: dict[str, int] = {}
@@ -133,17 +112,19 @@ class Progress:
         self.begun: dict[str, None] | None = {}
         """All branches that this process has begun, in order. None: the request knows of more."""
         self.deferred: dict[str, Callable[[], None]] | None = None
-        """The function that registers each deferred marker. None: `Session.defer` is off."""
-        self.is_down: Callable[[], bool] | None = None  # See `Session.watch_cluster`.
-        self.summarise: Callable[[Any, Sequence[str]], str] | None = None
+        """The function that registers each marker whose registration is put off until somebody may
+        ask the cluster. None: markers are registered at once."""
+        self.is_down: Callable[[], bool] | None = None  # says whether the cluster is silent
+        self.summarise: Callable[[Any, Sequence[str]], str] | None = None  # makes a `summary`
         self.summary = ""
-        """The latest branch that stands for others. See `client/_summary.py`."""
+        """The branch that stands for others which did not fit into a context."""
         self.summarised = _NO_BRANCHES
         """The branches for which `summary` stands."""
 
         # The revision
+        # `others_revision` leaves out the revisions that only cover the request's own markers.
         self.min_revision = self.others_revision = 0
-        self.cluster_identity = ""
+        self.cluster_identity = ""  # the cluster to which the revisions belong
 
     def fold(self, revision: int, cluster_identity: str) -> bool:
         """Raises the revisions. Ignores a revision of another cluster, and then returns False."""
@@ -161,7 +142,7 @@ class Progress:
         return True
 
     def drop_markers(self, branch_ids: Iterable[str], *, keeps_branches: bool = False) -> None:
-        """See `Session.drop_markers`."""
+        """Forgets markers. Unless `keeps_branches` is set, it forgets their branches too."""
         with self.lock:
             for branch_id in branch_ids:
                 self.unsent.pop(branch_id, None)
@@ -169,8 +150,8 @@ class Progress:
                     self.deferred.pop(branch_id, None)
                 if self.markers.pop(branch_id, None) is not None and not keeps_branches:
                     self.registrations.pop(branch_id, None)
-                    was_own = self.own.pop(branch_id, False) is None  # All its values are None.
-                    if was_own:
+                    if branch_id in self.own:
+                        del self.own[branch_id]
                         self.unneeded[branch_id] = None
 
     def learn_markers(self, context: RendezvousContext) -> None:
@@ -192,6 +173,8 @@ class Progress:
                 self.drop_markers(lineage.replaced)
                 new = (one for one in lineage.replaced if one not in self.replaced)
                 self.replaced = (*self.replaced, *new)[-REPLACED_MAX:]
+        # A branch without a marker is an unnamed write. A *placeholder*, such as `LOST`, stands for
+        # branches whose ids the context lacks.
         for branch_id in context.unacknowledged:
             if branch_id in self.markers:
                 continue
@@ -203,22 +186,14 @@ class Progress:
     def lineage(
         self, earlier: Sequence[Marker], requests: tuple[str, ...], *, others_open: bool
     ) -> Lineage | None:
-        """Returns the lineage for a context. None: a reader concludes the same without one.
-
-        Without a lineage, a reader assumes writes of any service if the revision is above the
-        first, and otherwise only those among the unacknowledged branches.
+        """Returns the lineage for a context that leaves, or None if its readers need none.
 
         Args:
-            earlier: See `Lineage.earlier`.
-            requests: See `Lineage.earlier_requests`.
+            earlier: The markers of the user's earlier requests, from a cookie.
+            requests: Those requests, in the form of `Lineage.earlier_requests`.
             others_open: Whether others may have an open transaction with one of the markers.
         """
-        has_revision = self.min_revision > FIRST_REVISION
-        would_assume_writes = has_revision and not self.unnamed
-        would_miss_writes = UNREPORTED in self.unnamed or (
-            ANY_SERVICE in self.unnamed and not (has_revision or self.registrations)
-        )
-        if not (self.markers or earlier or requests or would_assume_writes or would_miss_writes):
+        if not (self.markers or earlier or requests or self._would_mislead_readers()):
             return None
         callers_open = () if self.has_ended else self.callers_open
         uncommitted = (*callers_open, *self.open) if self.open or others_open else None
@@ -230,3 +205,15 @@ class Progress:
             uncommitted,
             requests,
         )
+
+    def _would_mislead_readers(self) -> bool:
+        """Returns whether a context without a lineage would say too much or too little.
+
+        Without a lineage, a reader assumes writes of any service if the revision is above the
+        first. Otherwise it assumes only the writes among the unacknowledged branches.
+        """
+        if UNREPORTED in self.unnamed:
+            return True
+        if self.min_revision > FIRST_REVISION:
+            return not self.unnamed
+        return ANY_SERVICE in self.unnamed and not self.registrations
