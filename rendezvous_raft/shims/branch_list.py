@@ -4,7 +4,7 @@ These stores replicate item by item, so the only marker that arrives together wi
 on the item. If an item named only the branch of its last write, an overwrite would hide the older
 ones: a monitor that has not seen them yet would never find them (V12). So the item lists them all.
 
-The list is bounded. When it is full, the shim asks the metadata service which of the branches are
+The list is bounded. When it is full, the shim asks the cluster which of the branches are
 still open, and drops the others. A key can therefore be overwritten any number of times, but not
 more than 16 times before its monitors have seen the writes. In S3, long ids allow fewer.
 
@@ -20,11 +20,11 @@ from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
 
 from rendezvous_raft.client import AsyncClient, Client
-from rendezvous_raft.client.results import RequestDescription
 from rendezvous_raft.context import entered_session
 from rendezvous_raft.errors import NotFound, RendezvousError, RequestExpired
 from rendezvous_raft.protocol.markers import BRANCHES_PER_ITEM_MAX, MARKER_TTL_S, ListedBranch
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 ATTEMPTS_MAX = 10
 """The most attempts of one write while other writers change the same item."""
@@ -125,27 +125,28 @@ def make_room(
     Raises:
         MarkerOverflow: Too many of them are open.
     """
+    return run_now(make_room_async(client, branches, length_max=length_max, bytes_max=bytes_max))
+
+
+async def make_room_async(
+    client: Client | AsyncClient,
+    branches: list[ListedBranch],
+    *,
+    length_max: int = BRANCHES_PER_ITEM_MAX,
+    bytes_max: int | None = None,
+) -> list[ListedBranch]:
+    """Does what `make_room` does. With a `Client`, it blocks and never suspends."""
     if _fits(branches, length_max, bytes_max):
         return branches
-    is_open = {entry: _ask(client, entry) for entry in branches[:-1]}
-    return _checked(_prune(branches, is_open, length_max, bytes_max), length_max, bytes_max)
-
-
-async def make_room_async(client: AsyncClient, branches: list[ListedBranch]) -> list[ListedBranch]:
-    """Does the same as `make_room` for asyncio."""
-    if len(branches) <= BRANCHES_PER_ITEM_MAX:
-        return branches
-    is_open: dict[ListedBranch, bool | None] = {}
-    for entry in branches[:-1]:
-        try:
-            request = await client.describe_request(
-                entry.request_id, required_branches=[entry.branch_id], open_only=True
-            )
-        except (NotFound, RequestExpired):
-            is_open[entry] = None
-        else:
-            is_open[entry] = _is_open(entry, request)
-    return _checked(_prune(branches, is_open, BRANCHES_PER_ITEM_MAX, None), BRANCHES_PER_ITEM_MAX)
+    is_open = {entry: await _is_open(client, entry) for entry in branches[:-1]}
+    kept = _prune(branches, is_open, length_max, bytes_max)
+    if not _fits(kept, length_max, bytes_max):
+        raise MarkerOverflow(
+            "nothing was written: the monitors have not seen earlier writes of the item in all"
+            f" regions yet (number of writes: {len(kept) - 1}). Retry later, and check that"
+            " each region has a monitor",
+        )
+    return kept
 
 
 class Pruner:
@@ -175,14 +176,14 @@ class Pruner:
         return kept
 
     def _ask_briefly(self, branches: list[ListedBranch]) -> dict[ListedBranch, bool | None]:
-        """Returns the results of `_ask` for as many branches as `PRUNING_S` allows."""
+        """Returns the results of `_is_open` for as many branches as `PRUNING_S` allows."""
         is_open: dict[ListedBranch, bool | None] = {}
         deadline = clock.monotonic() + PRUNING_S
         for entry in branches:
             if (now := clock.monotonic()) < self._paused_until or now >= deadline:
                 break
             try:
-                is_open[entry] = _ask(self._client, entry, PRUNING_S)
+                is_open[entry] = run_now(_is_open(self._client, entry, PRUNING_S))
             except RendezvousError as error:
                 _log.warning("Lists of branches grow until the cluster answers: %s", error)
                 self._paused_until = clock.monotonic() + PRUNING_PAUSE_S
@@ -191,15 +192,25 @@ class Pruner:
         return is_open
 
 
-def _ask(client: Client, entry: ListedBranch, timeout_s: float | None = None) -> bool | None:
-    """Returns whether a branch is open, None if the cluster does not know it."""
+async def _is_open(
+    client: Client | AsyncClient, entry: ListedBranch, timeout_s: float | None = None
+) -> bool | None:
+    """Asks the cluster whether a branch is open. None: the cluster does not know the branch."""
     try:
-        request = client.describe_request(
-            entry.request_id, required_branches=[entry.branch_id], open_only=True, timeout=timeout_s
+        request = await resolved(
+            client.describe_request(
+                entry.request_id,
+                required_branches=[entry.branch_id],
+                open_only=True,
+                timeout=timeout_s,
+            )
         )
     except (NotFound, RequestExpired):
         return None
-    return _is_open(entry, request)
+    if entry.branch_id in request.missing_branches:
+        return None
+    is_listed = any(branch.branch_id == entry.branch_id for branch in request.branches)
+    return is_listed or bool(request.next_page_token)  # It may be on a further page.
 
 
 def _prune(
@@ -210,7 +221,7 @@ def _prune(
 ) -> list[ListedBranch]:
     """Drops closed branches, and old branches that the cluster does not know.
 
-    `is_open` has the results of `_ask`. A branch that is missing from it counts as open.
+    `is_open` has the results of `_is_open`. A branch that is missing from it counts as open.
     """
     kept = [one for one in branches if is_open.get(one) is not False]
     oldest_s = branches[-1].written_at_s - REGISTRATION_MAX_S
@@ -221,14 +232,6 @@ def _prune(
     return kept
 
 
-def _is_open(entry: ListedBranch, request: RequestDescription) -> bool | None:
-    """Returns the result of `_ask`. A branch that may be on a further page counts as open."""
-    if entry.branch_id in request.missing_branches:
-        return None
-    is_listed = any(branch.branch_id == entry.branch_id for branch in request.branches)
-    return is_listed or bool(request.next_page_token)
-
-
 def _fits(branches: list[ListedBranch], length_max: int, bytes_max: int | None) -> bool:
     if len(branches) == 1:  # A shorter list is impossible, so the datastore decides.
         return True
@@ -237,15 +240,3 @@ def _fits(branches: list[ListedBranch], length_max: int, bytes_max: int | None) 
 
 def _size_bytes(branches: list[ListedBranch]) -> int:
     return sum(len(str(one)) + 1 for one in branches) - 1
-
-
-def _checked(
-    branches: list[ListedBranch], length_max: int, bytes_max: int | None = None
-) -> list[ListedBranch]:
-    if not _fits(branches, length_max, bytes_max):
-        raise MarkerOverflow(
-            "nothing was written: the monitors have not seen earlier writes of the item in all"
-            f" regions yet (number of writes: {len(branches) - 1}). Retry later, and check that"
-            " each region has a monitor",
-        )
-    return branches

@@ -251,11 +251,7 @@ def write_marked(
         make_room: Shortens the list.
         options: Options of the request, which may have a condition of the caller.
     """
-
-    def write_one(items: list[tuple[list[str], Options]]) -> None:
-        write(*items[0])
-
-    write_together(write_one, {0: (entry, options)}, make_room=make_room)
+    write_together(lambda items: write(*items[0]), {0: (entry, options)}, make_room=make_room)
 
 
 def write_together(
@@ -273,6 +269,7 @@ def write_together(
         make_room: Shortens a list.
         attempts_max: How often to try while other writers change the items.
     """
+    # The list that each item is assumed to have. A refused attempt returns the true lists.
     listed: dict[int, list[str]] = {place: [] for place in items}
     for attempt in range(attempts_max):
         pause_before(attempt)

@@ -8,7 +8,9 @@ Several documents that are inserted together need only one branch. A member appl
 the order of the primary. So whoever sees the last document also sees the others, and only the last
 one has the marker.
 
-`Update` and `Inserts` decide which requests to make. `run` and `run_async` make them.
+`Update` and `Inserts` decide which requests to make, so that both kinds of drivers share that code.
+Their method `steps` is a generator. It yields each request as a function of the collection, and
+receives the answer. `run` and `run_async` make the requests.
 """
 
 from __future__ import annotations
@@ -64,6 +66,7 @@ from rendezvous_raft.shims.branch_list import (
     new_entry,
 )
 from rendezvous_raft.shims.tracking import AsyncWriteTracker, WriteTracker, suppress
+from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 Document = Mapping[str, Any]
 MutableDocument = MutableMapping[str, Any]
@@ -128,7 +131,7 @@ class MongoDbShim:
         regions: Sequence[str],
         tag: str = "",
     ) -> None:
-        self._rendezvous = rendezvous
+        self._make_room = partial(make_room, rendezvous)
         self._tracker = WriteTracker(rendezvous, service, regions=regions, tag=tag)
         self._collection = collection
 
@@ -184,8 +187,7 @@ class MongoDbShim:
         """
         inserts = Inserts(list(documents), options)
         with self._tracker.track(inserts.is_rejected) as tracked_id, suppress():
-            shorten = partial(make_room, self._rendezvous)
-            run(inserts, self._collection, new_entry(tracked_id), shorten)
+            run(inserts, self._collection, new_entry(tracked_id), self._make_room)
             return tracked_id
 
     def _run(self, update: Update) -> str:
@@ -194,8 +196,7 @@ class MongoDbShim:
             explain(tracked_id, is_rejected),
             suppress(),
         ):
-            shorten = partial(make_room, self._rendezvous)
-            run(update, self._collection, new_entry(tracked_id), shorten)
+            run(update, self._collection, new_entry(tracked_id), self._make_room)
             return tracked_id
 
 
@@ -211,7 +212,7 @@ class AsyncMongoDbShim:
         regions: Sequence[str],
         tag: str = "",
     ) -> None:
-        self._rendezvous = rendezvous
+        self._make_room = partial(make_room_async, rendezvous)
         self._tracker = AsyncWriteTracker(rendezvous, service, regions=regions, tag=tag)
         self._collection = collection
 
@@ -235,15 +236,13 @@ class AsyncMongoDbShim:
         inserts = Inserts(list(documents), options)
         async with self._tracker.track(inserts.is_rejected) as tracked_id:
             with suppress():
-                shorten = partial(make_room_async, self._rendezvous)
-                await run_async(inserts, self._collection, new_entry(tracked_id), shorten)
+                await run_async(inserts, self._collection, new_entry(tracked_id), self._make_room)
             return tracked_id
 
     async def _run(self, update: Update) -> str:
         async with self._tracker.track(is_rejected, branch_id=update.branch_id) as tracked_id:
             with explain(tracked_id, is_rejected), suppress():
-                shorten = partial(make_room_async, self._rendezvous)
-                await run_async(update, self._collection, new_entry(tracked_id), shorten)
+                await run_async(update, self._collection, new_entry(tracked_id), self._make_room)
             return tracked_id
 
 
@@ -251,15 +250,7 @@ def run(
     update: Update | Inserts, collection: Collection[Any], entry: ListedBranch, make_room: MakeRoom
 ) -> Any:
     """Makes the requests of an update. Returns what MongoDB has answered, see `Steps`."""
-    steps = update.steps(entry, make_room)
-    request = _continue(steps, None)
-    while callable(request):
-        try:
-            answer = request(collection)
-        except (PyMongoError, InvalidDocument) as error:
-            answer = error
-        request = _continue(steps, answer)
-    return request
+    return run_now(_make_requests(update.steps(entry, make_room), collection))
 
 
 async def run_async(
@@ -269,15 +260,22 @@ async def run_async(
     make_room: MakeRoomAsync,
 ) -> Any:
     """See `run`."""
-    steps = update.steps(entry, make_room)
-    request = _continue(steps, None)
-    while callable(request):
+    return await _make_requests(update.steps(entry, make_room), collection)
+
+
+async def _make_requests(steps: Steps, collection: Any) -> Any:
+    """Makes each request that `steps` yields, and hands its answer or its error back to `steps`."""
+    resume: Callable[[Any], Step] = steps.send
+    outcome = None
+    while True:
         try:
-            answer = await request(collection)
+            request = resume(outcome)
+        except StopIteration as end:
+            return end.value
+        try:
+            resume, outcome = steps.send, await resolved(request(collection))
         except (PyMongoError, InvalidDocument) as error:
-            answer = error
-        request = _continue(steps, answer)
-    return request
+            resume, outcome = steps.throw, error
 
 
 @dataclass(frozen=True, slots=True)
@@ -324,7 +322,7 @@ class Update:
         listed = (found or {}).get(MONGODB_BRANCHES, [])
         if len(listed) >= BRANCHES_PER_ITEM_MAX:
             branches = [ListedBranch(one["id"], one["request"], one["at"]) for one in listed]
-            kept = yield partial(_shorten, make_room, add(branches, entry))
+            kept = yield lambda _: make_room(add(branches, entry))
             closed = [one.branch_id for one in branches if one not in kept]
             shorten = {"$pull": {MONGODB_BRANCHES: {"id": {"$in": closed}}}}
             session = {"session": self.options.get("session")}
@@ -408,36 +406,29 @@ def replacement(document: Document) -> Change:
 
 
 def _update(
-    selected: Document, options: Document, posts: Any, *, change: Change, method: str = "update_one"
+    selected: Document,
+    options: Document,
+    collection: Any,
+    *,
+    change: Change,
+    method: str = "update_one",
 ) -> Any:
-    return getattr(posts, method)(selected, change, **options)
+    return getattr(collection, method)(selected, change, **options)
 
 
-def _insert(documents: list[MutableDocument], options: Document, method: str, posts: Any) -> Any:
+def _insert(
+    documents: list[MutableDocument], options: Document, method: str, collection: Any
+) -> Any:
     inserted = documents if method == "insert_many" else documents[0]
-    return getattr(posts, method)(inserted, **options)
+    return getattr(collection, method)(inserted, **options)
 
 
-def _find(selected: Document, posts: Any, **options: Any) -> Any:
+def _find(selected: Document, collection: Any, **options: Any) -> Any:
     # Applications may read from a secondary, which lacks the latest writes.
-    newest = posts.with_options(
+    newest = collection.with_options(
         read_preference=ReadPreference.PRIMARY, read_concern=ReadConcern("local")
     )
     return newest.find_one(selected, {MONGODB_BRANCHES: 1}, **options)
-
-
-def _shorten(make_room: Callable[..., Any], branches: list[ListedBranch], _: Any) -> Any:
-    return make_room(branches)
-
-
-def _continue(steps: Steps, answer: Any) -> Any:
-    """Sends an answer to the update. Returns its next request, or its result."""
-    try:
-        if isinstance(answer, PyMongoError | InvalidDocument):
-            return steps.throw(answer)
-        return steps.send(answer)
-    except StopIteration as end:
-        return end.value
 
 
 def _mark(change: Change, entry: ListedBranch) -> Change:

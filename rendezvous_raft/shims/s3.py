@@ -6,8 +6,8 @@ S3 cannot write two objects as one, so a write has two steps (B20):
 2. The data object lists the branch in its metadata.
 
 Monitors look at the data object itself. The marker gives them its key if the branch has no locator,
-for example because it was never registered. If the writer crashes between the
-steps, the branch correctly stays invisible.
+for example because it was never registered. If the writer crashes between the steps, the branch
+correctly stays invisible.
 
 An overwrite keeps the branches that the object lists. A conditional write (If-Match) makes sure
 that no other writer has added one in the meantime. The same holds for a multipart upload, which
@@ -203,7 +203,11 @@ class S3Shim:
         if "SSECustomerKey" in options:
             raise ValueError(f"nothing was written: SSE-C is not supported. {INSTEAD_OF_SSE_C}")
         put = MarkedPut(
-            *(self._store, self._bucket, key, body, options),
+            self._store,
+            self._bucket,
+            key,
+            body,
+            options,
             send=send,
             layout=self._tracker.layout,
             prefix=self._prefix,
@@ -352,16 +356,19 @@ class MarkedPut:
         return self._attempt is None or not self._attempt.may_be_written
 
     def run(self, entry: ListedBranch, *, new: bool, make_room: MakeRoom) -> None:
-        """Writes the marker and the object. `make_room` shortens the list of branches."""
+        """Writes the marker and the object. `make_room` shortens the list of branches.
+
+        Each attempt adds `entry` to the list that it has read, and writes the object on the
+        condition that nobody has changed it since. After a conflict, it reads the list again.
+        """
         attempts = 0
         conflict: ClientError | None = None
-        condition, branches = (
-            (NEW, []) if new and not self._own_condition else self._read_branches()
-        )
+        can_retry = not self._own_condition and self._start is not None
+        assumes_new = new and not self._own_condition
+        condition, branches = (NEW, []) if assumes_new else self._read_branches()
         # If the object lists the branch, an attempt was executed, but its answer was lost.
         while not any(one.branch_id == entry.branch_id for one in branches):
             self._attempt = None
-            can_retry = not self._own_condition and self._start is not None
             if conflict is not None and not can_retry:
                 raise conflict
             if self._is_instrumented:

@@ -214,10 +214,7 @@ class _AnyTransaction:
         self.is_django = self._driver == "django"
         # Engines and pools have neither method.
         is_connection = hasattr(connection, "rollback") or hasattr(connection, "is_in_transaction")
-        is_supported = (
-            self._driver and is_connection and not hasattr(connection, self.foreign_method)
-        )
-        if not is_supported:
+        if not (self._driver and is_connection) or hasattr(connection, self.foreign_method):
             kind = f"{type(connection).__module__}.{type(connection).__qualname__}"
             raise TypeError(
                 f"{kind} is not supported here: SqlShim needs a connection of psycopg, psycopg2,"

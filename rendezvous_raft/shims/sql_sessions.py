@@ -1,7 +1,8 @@
 """Finds the connections of SQLAlchemy that need a marker.
 
 A session may have several engines: one for each database, or a primary and its replicas. Only a
-connection that has written can vouch for the data.
+connection that has written can vouch for the data. So `sql.py` creates a `Writers` when a `tagged`
+block begins, and calls its `find` before the commit.
 """
 
 from __future__ import annotations
@@ -13,14 +14,15 @@ from sqlalchemy import Connection, event, inspect, table
 from sqlalchemy.orm import Session
 
 from rendezvous_raft.protocol.markers import MARKER_TABLE
+from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS
 from rendezvous_raft.system import Logger
 
-DIALECTS = {"postgresql", "mysql", "mariadb"}
 NO_CONNECTIONS = (
     "This version of SQLAlchemy hides the connections of a session, so tagged() may put its marker"
     " into the wrong one of several databases. Begin tagged() before the session's first statement"
 )
 
+_NO_WRITES = ("SELECT", "SHOW", "SET", "SAVEPOINT", "RELEASE", "ROLLBACK")
 _log = Logger(__name__)
 
 
@@ -35,9 +37,9 @@ class Writers:
         self._target, self._listeners = target, listeners
         self._has_written: dict[Connection, bool] = {}
         if isinstance(target, Connection):
-            _check(target)
+            _require_support(target)
         elif target.bind and type(target).get_bind is Session.get_bind:
-            _check(target.connection())
+            _require_support(target.connection())
         if isinstance(target, Session):
             for connection in _connections_of(target):
                 self._watch(connection)
@@ -48,6 +50,7 @@ class Writers:
         if isinstance(self._target, Connection):
             return [self._target]
         self._target.flush()  # errors of the data come before the COMMIT
+        # Each step narrows the choice. It costs queries, so it runs only while the choice is open.
         found = list(self._has_written)
         if len(found) > 1 or not any(self._has_written.values()):
             found = [one for one in found if _is_primary(one)]
@@ -58,18 +61,18 @@ class Writers:
             found = marked or found[:1]
         # Without a write, the session knows where it would send an INSERT.
         insert = table(MARKER_TABLE).insert()
-        return found or [_check(self._target.connection({"clause": insert}))]
+        return found or [_require_support(self._target.connection({"clause": insert}))]
 
     def _listen(self, target: Any, name: str, listener: Any) -> None:
         event.listen(target, name, listener)
         self._listeners.callback(event.remove, target, name, listener)
 
     def _watch(self, connection: Connection) -> None:
-        def note(_: object, __: object, statement: str, *___: object) -> None:
+        def note(_connection: object, _cursor: object, statement: str, *_: object) -> None:
             if not statement.lstrip("( \n").upper().startswith(_NO_WRITES):
-                self._has_written[_check(connection)] = True
+                self._has_written[_require_support(connection)] = True
 
-        if connection not in self._has_written and connection.dialect.name in DIALECTS:
+        if connection not in self._has_written and connection.dialect.name in SQLALCHEMY_DIALECTS:
             self._has_written[connection] = False
             self._listen(connection, "before_cursor_execute", note)
 
@@ -97,12 +100,9 @@ def _is_primary(connection: Connection) -> bool:
     return bool(connection.exec_driver_sql(query).scalar())
 
 
-_NO_WRITES = ("SELECT", "SHOW", "SET", "SAVEPOINT", "RELEASE", "ROLLBACK")
-
-
-def _check(connection: Connection) -> Connection:
+def _require_support(connection: Connection) -> Connection:
     dialect = connection.dialect
-    if dialect.name not in DIALECTS:
+    if dialect.name not in SQLALCHEMY_DIALECTS:
         raise ValueError(f"tagged() supports PostgreSQL, MySQL and MariaDB, not {dialect.name}")
     has_autocommit = getattr(dialect, "detect_autocommit_setting", None)  # since 2.0.43
     if has_autocommit and has_autocommit(connection.connection.dbapi_connection):
