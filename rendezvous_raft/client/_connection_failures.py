@@ -83,14 +83,17 @@ _FAILURES = (
         ConnectionFailure("no answer from that address, or the connection was reset", _REACH),
     ),
     (r"unreachable|No route", ConnectionFailure("no network route leads there", _REACH)),
-)
-_CLOSED = re.compile(r"Socket closed|Connection reset|Broken pipe|handshake failed", re.IGNORECASE)
-_CLOSED_EARLY = ConnectionFailure(
-    "the node closed the connection at once; it probably requires TLS, or a client certificate that"
-    " it trusts and that has not expired, or it is down behind a proxy",
-    "set tls_ca to the file of the CA that signed the node's certificate, and tls_cert and"
-    " tls_key if the node requires a client certificate; or use the gRPC address of the node (by"
-    " default port 7600), if this is its Raft address; or start the node behind the proxy",
+    (
+        r"(?i)Socket closed|Connection reset|Broken pipe|handshake failed",
+        ConnectionFailure(
+            "the node closed the connection at once; it probably requires TLS, or a client"
+            " certificate that it trusts and that has not expired, or it is down behind a proxy",
+            "set tls_ca to the file of the CA that signed the node's certificate, and tls_cert and"
+            " tls_key if the node requires a client certificate; or use the gRPC address of the"
+            " node (by default port 7600), if this is its Raft address; or start the node behind"
+            " the proxy",
+        ),
+    ),
 )
 
 
@@ -113,6 +116,4 @@ def explain_connection_failure(grpc_text: str) -> ConnectionFailure | None:
     for pattern, failure in _FAILURES:
         if re.search(pattern, grpc_text):
             return failure
-    if _CLOSED.search(grpc_text):
-        return _CLOSED_EARLY
     return ConnectionFailure(grpc_text.rpartition(": ")[2], _REACH)

@@ -1,5 +1,7 @@
 """Turns failed gRPC calls, and failures inside a batch, into the exceptions of `errors`.
 
+The transports call this module, and the retry loop decides by the flags of the exception.
+
 A node sends trailing metadata with every failure, which says exactly what happened. A status
 without that metadata comes from gRPC itself or from a proxy. A write may then have happened or not.
 """
@@ -36,12 +38,6 @@ from rendezvous_raft.errors import (
 )
 
 _CODE = "rendezvous-code"
-_DEFINITE = "rendezvous-definite"
-_RETRYABLE = "rendezvous-retryable"
-_LEADER = "rendezvous-leader"
-_LEADER_ADDRESS = "rendezvous-leader-address"
-_REVISION = "rendezvous-revision"
-_CLUSTER_IDENTITY = "rendezvous-cluster-identity"
 _DETAIL_PREFIX = "rendezvous-detail-"
 
 WRITE_IN_DOUBT = "; the write may have happened, so retry it with the same ids"
@@ -104,22 +100,24 @@ def error_from_call(
         if status is grpc.StatusCode.DEADLINE_EXCEEDED:
             return no_answer(kind, endpoint, timeout_s)
         return _error_of_channel(status, message, kind, endpoint)
-    return _error(
-        metadata[_CODE],
+    # The node's flags apply even if this version does not know the code.
+    error_class = _CLASSES.get(metadata[_CODE], _CLASS_BY_STATUS.get(status, InternalError))
+    # A retry needs the address of the leader. Its name only helps people.
+    leader = metadata.get("rendezvous-leader-address") or metadata.get("rendezvous-leader", "")
+    error = error_class(
         message,
-        fallback=_CLASS_BY_STATUS.get(status, InternalError),
-        definite=metadata.get(_DEFINITE) == "true",
-        retryable=metadata.get(_RETRYABLE) == "true",
-        # A retry needs the address of the leader. Its name only helps people.
-        leader=unquote(metadata.get(_LEADER_ADDRESS) or metadata.get(_LEADER, "")) or None,
-        revision=_revision(metadata.get(_REVISION, "")),
-        cluster_identity=_identity(metadata.get(_CLUSTER_IDENTITY, "")),
+        leader=unquote(leader) or None,
+        revision=_revision(metadata.get("rendezvous-revision", "")),
         details={
             name.removeprefix(_DETAIL_PREFIX): unquote(value)
             for name, value in metadata.items()
             if name.startswith(_DETAIL_PREFIX)
         },
     )
+    error.cluster_identity = _identity(metadata.get("rendezvous-cluster-identity", ""))
+    error.definite = metadata.get("rendezvous-definite") == "true"
+    error.retryable = metadata.get("rendezvous-retryable") == "true"
+    return error
 
 
 def error_from_stream(call: FailedCall, endpoint: str, age_s_max: float) -> RendezvousError:
@@ -178,17 +176,16 @@ def error_from_failure(failure: Failure, *, revision: int | None = None) -> Rend
     """
     details = dict(failure.details)
     leader, own_revision = details.pop("leader", ""), _revision(details.pop("revision", ""))
-    return _error(
-        failure.code,
+    identity = _identity(details.pop("cluster_identity", ""))
+    error = _CLASSES.get(failure.code, InternalError)(
         failure.message,
-        fallback=InternalError,
-        definite=failure.definite,
-        retryable=failure.retryable,
         leader=leader or None,
         revision=own_revision if revision is None else revision,
-        cluster_identity=_identity(details.pop("cluster_identity", "")),
         details=details,
     )
+    error.cluster_identity = identity
+    error.definite, error.retryable = failure.definite, failure.retryable
+    return error
 
 
 def no_answer(kind: CallKind, endpoint: str, timeout_s: float) -> RendezvousError:
@@ -220,29 +217,6 @@ def _error_of_channel(
         )
     text = f"no answer from {endpoint} ({status.name}: {message}){_WITHOUT_ANSWER[kind]}"
     return Unavailable(text) if kind is CallKind.READ else Disconnected(text)
-
-
-def _error(
-    code: str,
-    message: str,
-    *,
-    fallback: type[RendezvousError],
-    definite: bool,
-    retryable: bool,
-    leader: str | None,
-    revision: int | None,
-    cluster_identity: str,
-    details: dict[str, str],
-) -> RendezvousError:
-    """Returns an exception with the flags that the node sent, even if its code is unknown here."""
-    cls = _CLASSES.get(code, fallback)
-    error: RendezvousError = cls(message, leader=leader, revision=revision, details=details)
-    error.cluster_identity = cluster_identity
-    if error.definite != definite:
-        error.definite = definite
-    if error.retryable != retryable:
-        error.retryable = retryable
-    return error
 
 
 def _text_metadata(metadata: Iterable[tuple[str, str | bytes]] | None) -> Mapping[str, str]:

@@ -11,6 +11,7 @@ in a total outage. So the client uses the last part of a blocked wait instead:
 3. If the wait's node is still silent at the wait's timeout, the wait moves to an endpoint that has
    answered. On the shared stream, it moves at once and keeps its whole margin.
 
+The transport calls `watch` and `forget` around each attempt of a wait, and a timer takes the steps.
 A ping is a local read. All waits of a client share the pings, so their rate is bounded.
 """
 
@@ -45,7 +46,7 @@ CONNECT_INTERVAL_S = 60.0
 """A ping that only opens a connection, or keeps it open, follows the last ping no sooner."""
 STANDBYS_MAX = 2
 """A cluster of five works without two members, so one of the next two endpoints is up."""
-STEP_S = 0.05
+STEP_S = 0.05  # the shortest time between two runs of the timer
 
 
 @dataclass(slots=True)
@@ -117,6 +118,7 @@ class Standby:
         silent_s = now - max(own.unanswered_since, wait.sent_at)
         if silent_s < PROMPT_S:
             return
+        # The first endpoint that has answered recently takes the wait, once the timeout is due.
         for name in wait.other_endpoints(now)[:STANDBYS_MAX]:
             if self._endpoints[name].answered_at < _begin_at(wait) - PING_INTERVAL_S:
                 self._ping(wait, name, now, PING_INTERVAL_S)

@@ -3,6 +3,8 @@
 The sender names a new branch, the summary, in their place. It registers the summary only after the
 cluster knows all of them. Nodes apply registrations in order, so a reader that has waited for the
 summary knows the writes too. For the reader it is an ordinary unacknowledged branch.
+
+`reports.py` calls `new_id` when a context is too long, and then runs `register` in a thread.
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
 from weakref import WeakKeyDictionary
@@ -46,7 +47,7 @@ BRANCH_ID_BYTES = 400
 Report: TypeAlias = Callable[[Callable[[float], None]], None]
 """Tells the cluster something as soon as other branches are registered, such as the end of a job.
 It gets a function that pauses between two of its attempts. See `report`."""
-_reports: WeakKeyDictionary[object, _Reports] = WeakKeyDictionary()
+_reports: WeakKeyDictionary[object, _ReportQueue] = WeakKeyDictionary()
 process.after_fork(_reports.clear)  # the parent does this work
 
 
@@ -72,12 +73,13 @@ def report(client: object, branches: int, work: Report) -> Future[None]:
 
     background.unreported[done] = client
     done.add_done_callback(forget)
-    (_reports.get(client) or _reports.setdefault(client, _Reports())).add(client, work, done)
+    queue = _reports.get(client) or _reports.setdefault(client, _ReportQueue())
+    queue.add(_Report(client, work, done))
     return done
 
 
 def offer_summaries(client: object, session: Session | None = None) -> None:
-    """Lets a request, by default the current one, send its context with any number of calls."""
+    """Lets a request, by default the current one, shorten a full context with a summary."""
     if (session := session or entered_session()) is not None:
         session.summarise_with(types.MethodType(_summarise, client))
 
@@ -99,92 +101,103 @@ class _Yielded(Exception):
     """Ends the turn of a report, because it may depend on a queued report that needs a thread."""
 
 
-class _Reports:
+@dataclass(eq=False, slots=True)
+class _Report:
+    """A report from its start to its end, which may take several turns in a thread."""
+
+    client: object
+    work: Report
+    done: Future[None]
+    yields_until_s: float | None = None  # See `YIELDING_S`.
+
+
+class _ReportQueue:
     """The reports of one client. During an outage they wait here, without threads. Thread-safe."""
 
     def __init__(self) -> None:
         self._window, self._lock = Window(REPORTING_MAX), threading.RLock()
-        self._waiting: deque[tuple[Report, Future[None]]] = deque()  # `budget` limits it
-        self._unanswered: dict[Future[None], float] = {}
+        self._waiting: deque[_Report] = deque()  # `budget` limits it
+        self._unanswered: dict[_Report, float] = {}
         """The start time of each running report that has had no answer yet. Only these reports
         count against the window."""
-        self._first_pause_s: WeakKeyDictionary[Future[None], float] = WeakKeyDictionary()
-        self._workers = 0
+        self._threads = 0
 
-    def add(self, client: object, work: Report, done: Future[None]) -> None:
+    def add(self, report: _Report) -> None:
         """Puts a report at the front of the queue, because its caller may be waiting for it."""
-        self._waiting.appendleft((work, done))
-        self._resume(client)
+        self._waiting.appendleft(report)
+        self._start_reports()
 
-    def _resume(self, client: object) -> None:
-        """Starts queued reports while the window, the thread limit and the budget allow it."""
-        while True:
-            with self._lock:
-                now_s = clock.monotonic()
-                if not (self._waiting and self._window.room(len(self._unanswered), now_s)):
-                    return
-                if self._workers >= REPORTING_MAX:
-                    return
-                # The first thread takes nothing from the budget, so one report can always run.
-                if self._workers and not budget.take(self, THREAD_BYTES):
-                    return
-                work, done = self._waiting.popleft()
-                self._unanswered[done] = now_s
-                self._workers += 1
-            worker = background.run_in_thread(client, partial(self._run, client, work, done))
-            if worker.done() and (error := worker.exception()):  # it has not started
-                self._leave(done)
-                done.set_exception(error)
+    def _start_reports(self) -> None:
+        """Gives threads to the waiting reports, as far as the limits allow."""
+        while (report := self._admit_next()) is not None:
+            thread = background.run_in_thread(report.client, partial(self._run, report))
+            if thread.done() and (error := thread.exception()):  # it has not started
+                self._leave(report)
+                report.done.set_exception(error)
 
-    def _run(self, client: object, work: Report, done: Future[None]) -> None:
+    def _admit_next(self) -> _Report | None:
+        """Takes the next report if the window, the thread limit and the budget have room for it."""
+        with self._lock:
+            now_s = clock.monotonic()
+            is_due = self._waiting and self._window.room(len(self._unanswered), now_s)
+            if not is_due or self._threads >= REPORTING_MAX:
+                return None
+            # The first thread takes nothing from the budget, so one report can always run.
+            if self._threads and not budget.take(self, THREAD_BYTES):
+                return None
+            report = self._waiting.popleft()
+            self._unanswered[report] = now_s
+            self._threads += 1
+            return report
+
+    def _run(self, report: _Report) -> None:
         try:
-            work(partial(self._pause, client, done))
+            report.work(partial(self._pause, report))
         except _Yielded:
-            self._leave(done)
-            self._waiting.append((work, done))
+            self._leave(report)
+            self._waiting.append(report)
         except BaseException as error:  # noqa: BLE001 - the future has it
             if evidence.is_temporary(error):
-                self._put_back(client, work, done)
+                self._put_back(report)
             else:
-                self._leave(done)
-                done.set_exception(error)
+                self._leave(report)
+                report.done.set_exception(error)
         else:
-            self._note_answer(done)
-            self._leave(done)
-            done.set_result(None)
-        self._resume(client)
+            self._note_answer(report)
+            self._leave(report)
+            report.done.set_result(None)
+        self._start_reports()
 
-    def _pause(self, client: object, done: Future[None], pause_s: float) -> None:
+    def _pause(self, report: _Report, pause_s: float) -> None:
         """Sleeps between two attempts of a report. Raises if the report must free its thread."""
-        if background.is_down(client):
+        if background.is_down(report.client):
             raise Unavailable("the registrations of this client wait for the cluster")
-        self._note_answer(done)
-        self._resume(client)
+        self._note_answer(report)
+        self._start_reports()
         time.sleep(pause_s)
-        now_s = clock.monotonic()
         if self._waiting:
-            yields_until_s = self._first_pause_s.setdefault(done, now_s) + YIELDING_S
-            if now_s < yields_until_s:
+            report.yields_until_s = report.yields_until_s or clock.monotonic() + YIELDING_S
+            if clock.monotonic() < report.yields_until_s:
                 raise _Yielded
 
-    def _note_answer(self, done: Future[None]) -> None:
+    def _note_answer(self, report: _Report) -> None:
         with self._lock:
-            if (sent_s := self._unanswered.pop(done, None)) is not None:
+            if (sent_s := self._unanswered.pop(report, None)) is not None:
                 self._window.answered(clock.monotonic(), sent_s=sent_s)
 
-    def _leave(self, done: Future[None]) -> None:
+    def _leave(self, report: _Report) -> None:
         """Frees a report's thread and its place in the window."""
         with self._lock:
-            self._unanswered.pop(done, None)
-            self._workers -= 1
-            if self._workers:
+            self._unanswered.pop(report, None)
+            self._threads -= 1
+            if self._threads:
                 budget.give_back(self, THREAD_BYTES)
 
-    def _put_back(self, client: object, work: Report, done: Future[None]) -> None:
+    def _put_back(self, report: _Report) -> None:
         """Queues a report again after a temporary error, and closes the window for a pause."""
         with self._lock, suppress(RuntimeError):  # no thread can start, so the next report resumes
-            self._first_pause_s.pop(done, None)
-            self._leave(done)
-            self._waiting.append((work, done))
+            report.yields_until_s = None
+            self._leave(report)
+            self._waiting.append(report)
             if self._window.failed(clock.monotonic(), chance=random.SystemRandom().random()):
-                background.thread.call_at(self._window.opens_s, self._resume, client)
+                background.thread.call_at(self._window.opens_s, self._start_reports)

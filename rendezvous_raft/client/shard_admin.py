@@ -1,4 +1,13 @@
-"""Adds, drains and retires shards.
+"""Adds, drains and retires shards, for `rendezvous shard` and the scaler.
+
+A *shard* is a cluster that stores a part of the requests. The *home* shard keeps the *map*, which
+lists all shards. A shard passes through these states of the map:
+
+1. `JOINING`: `add` has listed the shard, and waits until the monitors have subscribed to it.
+2. `ACTIVE`: the shard gets new requests.
+3. `DRAINING`: after `drain`, the shard only serves the requests that it has.
+4. `RETIRING`: `retire` has *sealed* the shard, which then accepts no changes. The *hand-over*
+   copies the shard's state to the home shard, part by part. The last part removes it from the map.
 
 The clusters keep all progress. So every method can be stopped at any point and called again, also
 by another process and while the first call is still running.
@@ -109,7 +118,7 @@ class ShardAdmin:
         self._connect = connect
         self._home = _joined(endpoints)
         self._timeout_s = timeout_s
-        self._changes = 0
+        self._changes = 0  # How many steps have changed a cluster.
 
     async def describe(self) -> ShardDescription:
         """Returns the home shard with the map, including every acknowledged change."""
@@ -164,28 +173,21 @@ class ShardAdmin:
         found, reached = await self._describe(address), await self._endpoints_at(address)
 
         def entry(home: ShardDescription) -> Shard:
-            old = home.map.get(name)
             if problem := _why_not(name, found, home, force=force):
                 raise errors.InvalidArgument(f"the cluster at {address} {problem}")
-            if old is not None and found.sealed:  # it can only be handed over
-                leaving = old.state if old.state is ShardState.RETIRING else ShardState.DRAINING
-                return Shard(name, leaving, old.identity, reached)
-            state = ShardState.ACTIVE if name == HOME else ShardState.JOINING
-            if old is not None and old.state is not ShardState.DRAINING:
-                state = old.state
-            return Shard(name, state, found.identity, reached)
+            return _entry_for(name, found, reached, home.map.get(name))
 
         home = await self.describe()
         wanted, listed = entry(home), home.map.get(name)
         is_restored = listed is not None and listed.identity != wanted.identity
         if name != HOME and (wanted.state is ShardState.JOINING or is_restored):
             await self._refuse_weaker(reached)
-        with self._steps():
+        with self._tracking_changes():
             shard_map = await self._change(entry)
             shard = _find(shard_map, name)
             if shard.state is not ShardState.JOINING:
                 return shard
-            await self._copy(shard_map, shard, self._timeout_s)
+            await self._copy_map(shard_map, shard, self._timeout_s)
             await self._await_monitors(shard, timeout_s)
             return _find(await self._move(name, ShardState.JOINING, to=ShardState.ACTIVE), name)
 
@@ -197,10 +199,9 @@ class ShardAdmin:
             Unavailable: A node does not answer, and the home shard has TLS.
         """
         listed = await self._endpoints_at(self._home, members_only=True)
-        asked = (self._home, *(one.address for one in listed))
         answers = await asyncio.gather(
-            self._protection_at(asked[0], self._timeout_s),
-            *(self._protection_at(address, MEMBER_S) for address in asked[1:]),
+            self._protection_at(self._home, self._timeout_s),
+            *(self._protection_at(one.address, MEMBER_S) for one in listed),
         )
         home = [one for one in answers if isinstance(one, Protection)]
         if not home and isinstance(answers[0], errors.RendezvousError):
@@ -235,7 +236,8 @@ class ShardAdmin:
 
     async def drain(self, name: str) -> Shard:
         """Sends no new requests to a shard. It keeps serving those that it has."""
-        _refuse_home(name)
+        if name == HOME:
+            raise errors.InvalidArgument.for_field("name", "the home shard never drains or retires")
         serving = ShardState.JOINING, ShardState.ACTIVE
         return _find(await self._move(name, *serving, to=ShardState.DRAINING), name)
 
@@ -252,7 +254,7 @@ class ShardAdmin:
         Raises:
             Overloaded: The home shard has no room. The shard is draining.
         """
-        with self._steps():
+        with self._tracking_changes():
             try:
                 await self._retire(await self.drain(name), force=force)
             except (errors.NotFound, errors.InvalidArgument):
@@ -279,10 +281,10 @@ class ShardAdmin:
                 details={"limit": "state_bytes_max", "value": str(needed)},
             )
         shard_map = await self._move(shard.name, ShardState.DRAINING, to=ShardState.RETIRING)
-        await self._copy(shard_map, shard, self._timeout_s)
+        await self._copy_map(shard_map, shard, self._timeout_s)
         self._changes += 1
         await self._hand_over(shard)
-        await self._spread((await self.describe()).map, shard)
+        await self._offer_map((await self.describe()).map, shard)
 
     async def _describe_retiring(self, shard: Shard) -> ShardDescription:
         """Returns the description of a shard, or raises why it cannot be handed over."""
@@ -303,7 +305,7 @@ class ShardAdmin:
         return found
 
     @contextmanager
-    def _steps(self) -> Generator[None]:
+    def _tracking_changes(self) -> Generator[None]:
         """Keeps an error from claiming that nothing was changed, once a step has succeeded."""
         before = self._changes
         try:
@@ -365,7 +367,7 @@ class ShardAdmin:
                 await asyncio.sleep(POLL_S)
 
     async def _move(self, name: str, *states: ShardState, to: ShardState) -> ShardMap:
-        """Gives a shard a state if it has one of the others. Returns the map."""
+        """Gives a shard the state `to` if its state is among `states`. Returns the map."""
 
         def entry(home: ShardDescription) -> Shard | None:
             if to is ShardState.RETIRED and home.map.get(name) is None:
@@ -376,13 +378,17 @@ class ShardAdmin:
         return await self._change(entry)
 
     async def _change(self, entry: Callable[[ShardDescription], Shard | None]) -> ShardMap:
-        """Puts an entry into the map, until the map has it or none is wanted. Returns the map."""
+        """Puts the result of `entry` into the map, unless that is None. Returns the map.
+
+        If another process has changed the map meanwhile, `entry` is called again.
+        """
         while True:
             home = await self.describe()
             wanted, listed = entry(home), home.map.get(HOME)
             if wanted is None or wanted == home.map.get(wanted.name):
-                await self._spread(home.map)
+                await self._offer_map(home.map)
                 return home.map
+            # The map must list the home shard before any other. The next round puts the entry.
             if wanted.name != HOME and (listed is None or listed.identity != home.identity):
                 reached = await self._endpoints_at(self._home, members_only=True)
                 wanted = Shard(HOME, ShardState.ACTIVE, home.identity, reached)
@@ -392,14 +398,14 @@ class ShardAdmin:
                 await self._ask(self._home, _PUT, request)
                 self._changes += 1
 
-    async def _spread(self, shard_map: ShardMap, *retired: Shard) -> None:
+    async def _offer_map(self, shard_map: ShardMap, *retired: Shard) -> None:
         async def offer(shard: Shard) -> None:
             with suppress(errors.RendezvousError):
-                await self._copy(shard_map, shard, min(COPY_S, self._timeout_s))
+                await self._copy_map(shard_map, shard, min(COPY_S, self._timeout_s))
 
         await asyncio.gather(*map(offer, (*shard_map.shards[1:], *retired)))
 
-    async def _copy(self, shard_map: ShardMap, shard: Shard, timeout_s: float) -> None:
+    async def _copy_map(self, shard_map: ShardMap, shard: Shard, timeout_s: float) -> None:
         request = pb.CopyShardMapRequest(shard_map=types_pb2.ShardMap(**shard_map.message_fields()))
         await self._ask(self._address_of(shard), _COPY, request, timeout_s)
 
@@ -438,9 +444,8 @@ def _why_not(name: str, found: ShardDescription, home: ShardDescription, *, forc
         return "is not the home shard" if name == HOME else "is the home shard"
     if name == HOME:
         return ""
-    if found.name == HOME:
-        is_taken = old is not None and old.identity != found.identity
-        if is_taken:
+    if found.name == HOME:  # The cluster has not joined any home yet.
+        if old is not None and old.identity != found.identity:
             return f"cannot be the shard {name}, which is another cluster; choose another name"
         return "has held requests or shards; start a new cluster" if found.used else ""
     if found.name != name:
@@ -454,16 +459,24 @@ def _why_not(name: str, found: ShardDescription, home: ShardDescription, *, forc
     )
 
 
+def _entry_for(
+    name: str, found: ShardDescription, endpoints: tuple[Endpoint, ...], old: Shard | None
+) -> Shard:
+    """Returns the map's entry for a cluster that is added. `old` is its present entry."""
+    if old is not None and found.sealed:  # It can only be handed over.
+        leaving = old.state if old.state is ShardState.RETIRING else ShardState.DRAINING
+        return Shard(name, leaving, old.identity, endpoints)
+    if old is not None and old.state is not ShardState.DRAINING:
+        return Shard(name, old.state, found.identity, endpoints)
+    state = ShardState.ACTIVE if name == HOME else ShardState.JOINING
+    return Shard(name, state, found.identity, endpoints)
+
+
 def _find(shard_map: ShardMap, name: str) -> Shard:
     shard = shard_map.get(name)
     if shard is None:
         raise errors.NotFound(f"the map has no shard {name}; see `rendezvous shard list`")
     return shard
-
-
-def _refuse_home(name: str) -> None:
-    if name == HOME:
-        raise errors.InvalidArgument.for_field("name", "the home shard never drains or retires")
 
 
 def _is_dialable(address: str) -> bool:
