@@ -278,13 +278,12 @@ class IncomingCall:
         # The headers and addresses refer to the whole request, which this must not keep alive.
         headers, self._paths, addresses, self._cookies, self._tokens, self._size = details
         self._on_dropped = on_dropped
-        self._received, is_damaged = _read(headers, on_dropped) if headers else (None, False)
-        # `_sent` keeps the caller's context for `absorb`, even if the policy refuses it below.
-        self._sent, is_unreadable = self._received, is_damaged
-        if self._received and admission and not admission.accepts(self._received, addresses):
-            self._received, is_damaged = None, True
-            if on_dropped is not None:
-                on_dropped("refused; see contexts_from in [[receive]]")
+        self._sent, is_unreadable = _read(headers, on_dropped) if headers else (None, False)
+        is_refused = bool(self._sent and admission and not admission.accepts(self._sent, addresses))
+        self._received = None if is_refused else self._sent
+        """The context that the call continues. `_sent` also keeps a context that was refused."""
+        if is_refused and on_dropped is not None:
+            on_dropped("refused; see contexts_from in [[receive]]")
         self._cookie: BrowserCookie | None = None
         self.hold: ResponseHold | None = None
         """What the response has to wait for."""
@@ -294,11 +293,11 @@ class IncomingCall:
             self.session = Session.called(self._received)
             read_timeout(self.session, headers or ())
         elif admission is not None:
-            self.session = admission.of_call(is_damaged=is_damaged)
+            self.session = admission.of_call(is_damaged=is_unreadable or is_refused)
         elif start_request is not None:
             with start_request():
                 self.session = current_session()
-            if is_damaged and self.session is not None:
+            if is_unreadable and self.session is not None:
                 self.session.note_loss()
         if admission is None or self.session is None:
             return
@@ -317,13 +316,12 @@ class IncomingCall:
         Returns False, and changes nothing, if the inner call has another context, or a cookie or
         token that this call lacks. The inner call then needs a separate request.
         """
-        session, known = self.session, set(_find_signatures(f"{self._cookies};{self._tokens}"))
-        if session is None:
+        if (session := self.session) is None:
             return False
         inner_context, _ = _read(inner.headers or (), None)
-        if inner_context not in (None, self._sent):
-            return False
-        if not known.issuperset(_find_signatures(f"{inner.cookies};{inner.tokens}")):
+        known = set(_find_signatures(f"{self._cookies};{self._tokens}"))
+        has_other_cookie = not known.issuperset(_find_signatures(f"{inner.cookies};{inner.tokens}"))
+        if has_other_cookie or inner_context not in (None, self._sent):
             return False
         if admission is not None:
             if new := [path for path in inner.paths if path not in session.paths]:

@@ -135,8 +135,7 @@ class BrowserCookie:
     def _is_missing(self, header: str, token: str) -> bool:
         """Returns whether a `Cookie` header lacks a value that this process has sent.
 
-        A value is not missing if it has expired, or if a later or parallel response has replaced
-        it.
+        An expired value is not missing, nor is one that another response has replaced.
         """
         lines, _, lost_until_s = self._read(header)
         newest_s = lines[0].expires_s if lines else time()
@@ -250,10 +249,12 @@ class BrowserCookie:
         token, attributes = set_cookie[len(NAME) + 1 : end], set_cookie[end:]
         private = [("cache-control", "private")] if sharing is Sharing.POSSIBLE else []
         space = space_beside(own) - (size_of(private) if private else 0)
+
         token_space = space - len(f"{TOKEN_HEADER}: \r\n")
         sent = self._shortened(token, token_space)[0] if has_token else token
         may_send_token = has_token or len(sent) <= UNASKED_TOKEN_BYTES_MAX
         as_token = [(TOKEN_HEADER, sent)] if sent and may_send_token else []
+
         jar_space = (request or RequestSize()).space_for_cookies(own, _names(self.secret))
         # A caller without cookies may need either, so it gets the token if a cookie fits beside it.
         both_fit = 2 * size_of(as_token) + len(attributes) <= space
@@ -264,6 +265,7 @@ class BrowserCookie:
         )
         if has_cookie := any(not text.endswith(_DELETED) for _, text in cookies):
             self._delivery.note(own, received, token)
+
         reaches_caller = bool(as_token) if has_token else has_cookie
         if self.on_unsent and not reaches_caller:
             self.on_unsent()
@@ -290,31 +292,43 @@ class BrowserCookie:
             space: The bytes that the headers may take in the response.
             jar_space: The bytes that the cookies may take in the browser's next request.
         """
-        budget = min(jar_space - GROWTH_BYTES, COOKIES_BYTES_MAX) - cookie_overwrites.BYTES_MAX
+        # The bytes that remain for the values of the cookie and the backup, beside the stamps.
+        in_request = min(jar_space - GROWTH_BYTES, COOKIES_BYTES_MAX)
+        in_request -= cookie_overwrites.BYTES_MAX + _NAMES_BYTES
         framing = (cookie_overwrites.COPIES + 3) * len(f"set-cookie: {attributes}\r\n")
-        for_response = space - framing - cookie_overwrites.NEW_BYTES_MAX - _NAMES_BYTES
-        for_values = min(budget - _NAMES_BYTES, for_response)
-        value, dropped_until_s = self._shortened(token, for_values - BACKUP_BYTES_MIN)
-        if not value:
-            # A nearly full request needs no warning: the smallest cookie gives it fresh reads.
-            fits_response = self._shortened(token, for_response - BACKUP_BYTES_MIN)[0]
-            if not fits_response or jar_space < _SMALLEST_BYTES:
-                report_drop("cookie", NO_SPACE)
-            # If only the response is full, the cookie can come alone. An old backup then stays.
-            old = _find_backup(self.secret)(f";{received}")
-            budget -= _NAMES_BYTES + len(old[1] if old else "")
-            alone = min(
-                budget - BACKUP_BYTES_MIN, space - len(f"set-cookie: {NAME}={attributes}\r\n")
-            )
-            if value := self._shortened(token, alone, cut_s=ceil(self.max_age_s))[0]:
-                return [("set-cookie", f"{NAME}={value}{attributes}")]
-            return self._smallest(attributes, received, space=space, jar_space=jar_space)
-        until_s = max(self._read(received)[2], dropped_until_s)
-        expires_s, until_s = ceil(time() + self.max_age_s), until_s if until_s > time() else 0
-        pairs = cookie_overwrites.new_stamps(received, self.secret, expires_s, loss_until_s=until_s)
-        # A wrapper that keeps only the first or the last cookie leaves one with the value.
-        backup = f"{_backup_name(self.secret)}={self._backup(token, for_values - len(value))}"
-        return [("set-cookie", one + attributes) for one in (f"{NAME}={value}", *pairs, backup)]
+        in_response = space - framing - cookie_overwrites.NEW_BYTES_MAX - _NAMES_BYTES
+        in_both = min(in_request, in_response)
+        value, dropped_until_s = self._shortened(token, in_both - BACKUP_BYTES_MIN)
+        if value:  # Form 1.
+            stamps = self._stamps(received, dropped_until_s)
+            backup = f"{_backup_name(self.secret)}={self._backup(token, in_both - len(value))}"
+            # A wrapper that keeps only the first or the last cookie leaves one with the value.
+            pairs = f"{NAME}={value}", *stamps, backup
+            return [("set-cookie", pair + attributes) for pair in pairs]
+        # A nearly full request needs no warning: the smallest cookie gives it fresh reads.
+        fits_response, _ = self._shortened(token, in_response - BACKUP_BYTES_MIN)
+        if not fits_response or jar_space < _SMALLEST_BYTES:
+            report_drop("cookie", NO_SPACE)
+        # Form 2. An old backup stays in the browser, and keeps its space.
+        old_backup = _find_backup(self.secret)(f";{received}")
+        alone = min(
+            in_request - len(old_backup[1] if old_backup else "") - BACKUP_BYTES_MIN,
+            space - len(f"set-cookie: {NAME}={attributes}\r\n"),
+        )
+        if value := self._shortened(token, alone, cut_s=ceil(self.max_age_s))[0]:
+            return [("set-cookie", f"{NAME}={value}{attributes}")]
+        return self._smallest(attributes, received, space=space, jar_space=jar_space)
+
+    def _stamps(self, received: str, dropped_until_s: int) -> list[str]:
+        """Returns new stamps, whose list reports the overwritten and the dropped writes."""
+        _, _, overwritten_until_s = self._read(received)
+        until_s = max(overwritten_until_s, dropped_until_s)
+        return cookie_overwrites.new_stamps(
+            received,
+            self.secret,
+            ceil(time() + self.max_age_s),
+            loss_until_s=until_s if until_s > time() else 0,
+        )
 
     def _smallest(
         self, attributes: str, received: str, *, space: int, jar_space: int

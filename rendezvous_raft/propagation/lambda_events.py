@@ -98,9 +98,11 @@ def cannot_carry_context(record: Json) -> bool:
 
 def _has_no_sender(event: Json) -> bool:
     match event:
-        case {"eventName": "REMOVE", "dynamodb": _} | {"Event": "s3:TestEvent"}:
-            return True
-        case {"source": "aws.s3", "detail-type": "Object Deleted"}:
+        case (
+            {"eventName": "REMOVE", "dynamodb": _}
+            | {"Event": "s3:TestEvent"}
+            | {"source": "aws.s3", "detail-type": "Object Deleted"}
+        ):
             return True
         case {"eventName": str(name), "s3": _}:
             return name.startswith(("ObjectRemoved", "LifecycleExpiration"))
@@ -135,9 +137,8 @@ def with_headers(event: Json, answer: Json, headers: Mapping[str, str]) -> Json:
         # With payload format 2.0, API Gateway uses an answer without `statusCode` as the body. Such
         # an answer needs a full response around it to carry headers. An event with `routeArn` calls
         # an authorizer, whose answer is not an HTTP response.
-        if event.get("version") != "2.0" or "requestContext" not in event or "routeArn" in event:
-            return answer
-        if isinstance(answer, bytes):
+        is_format_2 = event.get("version") == "2.0" and "requestContext" in event
+        if not is_format_2 or "routeArn" in event or isinstance(answer, bytes):
             return answer
         body = answer if isinstance(answer, str) else json.dumps(answer, default=_number)
         answer = {"statusCode": 200, "headers": {"content-type": "application/json"}, "body": body}
