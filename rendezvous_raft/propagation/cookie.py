@@ -3,14 +3,8 @@
 A browser sends no context, so `IncomingCall` in `calls.py` reads this cookie when a request
 arrives, and sets it if the request has written. A `Session` is a request's state in this process.
 
-Each HTTP request is a separate Rendezvous request, so a stuck write cannot delay a user for long.
-The cookie has one line for each recent request that wrote, with its expiry and its context:
-
-    base64url("1766664000 1;r=…;m=…" + newline + …) + "." + HMAC-SHA256 of that text
-
-A line that ends with `;s=1` lists all writes of its request, so no node is asked for others. The
-line `<time> cut` says that writes were left out. The signature keeps strangers from making a server
-wait for writes that do not exist. Browsers store these values, so every release must read them.
+The cookie's value has one line for each recent request that wrote, and the line `cut` if writes
+were left out. `cookie_values.py` signs and parses it.
 
 A response carries the value in up to three places:
 
@@ -36,8 +30,7 @@ from __future__ import annotations
 
 import hmac
 import re
-from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from math import ceil
@@ -47,6 +40,17 @@ from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.propagation import cookie_overwrites
 from rendezvous_raft.propagation.cookie_delivery import CookieDelivery
+from rendezvous_raft.propagation.cookie_values import (
+    CUT,
+    FINISHED,
+    VALUE_BYTES_MAX,
+    VALUES_MAX,
+    Line,
+    abridged,
+    encoded,
+    merged,
+    verified,
+)
 from rendezvous_raft.propagation.dropped_contexts import count_drop, report_drop
 from rendezvous_raft.propagation.header_limits import RequestSize, size_of, space_beside
 from rendezvous_raft.propagation.shared_caches import Sharing, sharing_of
@@ -56,8 +60,6 @@ NAME = "rendezvous"
 TOKEN_HEADER = "rendezvous-token"  # noqa: S105 - only its name
 UNASKED_TOKEN_BYTES_MAX = 1_500
 """A longer token goes only to a caller that has sent one, because proxies limit all headers."""
-BACKUP_DIGITS = 16
-"""A backup has only the start of its signature, to save space in each request and response."""
 BACKUP_BYTES_MIN = 36
 """The length of a backup that has only the line `cut`."""
 COOKIES_BYTES_MAX = 1_200
@@ -71,15 +73,6 @@ REQUESTS_MAX = 8
 """The most requests in a cookie or token. With a cluster, each can cost a page a call to a node."""
 TEXT_BYTES_MAX = 2_100
 """The most text in a token. One line with the longest possible context always fits."""
-VALUE_BYTES_MAX = 4_096
-"""No release writes a longer cookie or token, so a longer one is neither verified nor cached."""
-VALUES_MAX = 64
-"""The most cookies and tokens that are read from one call, and the most requests in all of them.
-
-It bounds the work that one call can cause.
-"""
-FINISHED = ";s=1"
-CUT = "cut"
 CUT_S = 60
 """For how long after a dropped request the line `cut` stays.
 
@@ -139,7 +132,7 @@ class BrowserCookie:
         """
         lines, _, lost_until_s = self._read(header)
         newest_s = lines[0].expires_s if lines else time()
-        is_newer = any(one.expires_s > newest_s for one in _verified(self.secret, token).lines)
+        is_newer = any(one.expires_s > newest_s for one in verified(self.secret, token).lines)
         return is_newer and not lost_until_s
 
     def with_tokens(self, header: str, tokens: str) -> str:
@@ -148,7 +141,7 @@ class BrowserCookie:
         if len(values) > VALUES_MAX:
             report_drop("cookie", "too many tokens")
         for token in filter(None, map(str.strip, values[-VALUES_MAX:])):
-            if len(token) <= VALUE_BYTES_MAX and _verified(self.secret, token).lines:
+            if len(token) <= VALUE_BYTES_MAX and verified(self.secret, token).lines:
                 header += f";{NAME}={token}"
             else:
                 report_drop("cookie", "a token is damaged, or was signed with another secret")
@@ -335,7 +328,7 @@ class BrowserCookie:
     ) -> list[tuple[str, str]]:
         """Returns headers that set a backup with the line `cut`, and delete the other cookies."""
         name, line = _backup_name(self.secret), f"{ceil(time() + self.max_age_s)} {CUT}"
-        pair = f"{name}={_abridged(_encoded(self.secret, [line]))}"
+        pair = f"{name}={abridged(encoded(self.secret, [line]))}"
         new = {name: pair + attributes} if jar_space >= _SMALLEST_BYTES else {}
         headers = [
             ("set-cookie", new.get(one, one + _DELETED))
@@ -350,16 +343,16 @@ class BrowserCookie:
 
     def _backup(self, token: str, bytes_max: int) -> str:
         """Returns the backup. `CUT` replaces the requests that do not fit, until they expire."""
-        if len(whole := _abridged(token)) <= bytes_max:
+        if len(whole := abridged(token)) <= bytes_max:
             return whole
-        value = _verified(self.secret, token)
+        value = verified(self.secret, token)
         space, kept, cut_until_s = (bytes_max - BACKUP_BYTES_MIN) * 3 // 4, [], value.cut_until_s
         for line in value.lines:
             if (space := space - len(line.text) - 1) >= 0:
                 kept.append(line.text)
             elif line.names_writes:
                 cut_until_s = max(cut_until_s, line.expires_s)
-        return _abridged(_encoded(self.secret, [*kept, f"{cut_until_s} {CUT}"]))
+        return abridged(encoded(self.secret, [*kept, f"{cut_until_s} {CUT}"]))
 
     def _shortened(self, token: str, bytes_max: int, cut_s: int = CUT_S) -> tuple[str, int]:
         """Returns a value of at most `bytes_max`, and when the markers that it omits expire.
@@ -370,14 +363,14 @@ class BrowserCookie:
         """
         if len(token) <= bytes_max:
             return token, 0
-        value, dropped_until_s = _verified(self.secret, token), 0
+        value, dropped_until_s = verified(self.secret, token), 0
         (newest, *older), cut_until_s = value.lines, value.cut_until_s
         first, space = newest.text, (bytes_max - len(token[token.index(".") :])) * 3 // 4
         shorter_texts = newest.shorter_texts()
         while True:
             cut = [f"{cut_until_s} {CUT}"] if cut_until_s > time() else []
             if len("\n".join(texts := [first, *(one.text for one in older), *cut])) <= space:
-                return _encoded(self.secret, texts), dropped_until_s
+                return encoded(self.secret, texts), dropped_until_s
             if older:
                 older.remove(dropped := min(reversed(older), key=attrgetter("names_writes")))
             elif first := next(shorter_texts, ""):
@@ -397,9 +390,9 @@ class BrowserCookie:
                 began_s = int(expires_s) - ceil(self.max_age_s)
                 cut_until_s = max(cut_until_s, began_s + CUT_S)
         cut = [f"{cut_until_s} {CUT}"] if cut_until_s > time() else []
-        return _encoded(self.secret, [*lines, *cut])
+        return encoded(self.secret, [*lines, *cut])
 
-    def _read(self, header: str) -> tuple[tuple[_Line, ...], int, int]:
+    def _read(self, header: str) -> tuple[tuple[Line, ...], int, int]:
         """Reads Rendezvous's cookies in a `Cookie` header. Ignores damaged and foreign values.
 
         Returns:
@@ -412,7 +405,7 @@ class BrowserCookie:
         texts, found = _find_values(header), _find_backup(self.secret)(header)
         backup_text = found[1] if found and len(found[1]) <= VALUE_BYTES_MAX else ""
         is_usual = len(texts) == 1 and len(texts[0]) <= VALUE_BYTES_MAX
-        merge = _merged if is_usual else _merged.__wrapped__  # keeps large keys out of the cache
+        merge = merged if is_usual else merged.__wrapped__  # keeps large keys out of the cache
         lines, cut_until_s, has_neighbour = merge(self.secret, backup_text, *texts)
         while lines and lines[-1].expires_s <= now_s:
             lines = lines[:-1]
@@ -422,119 +415,6 @@ class BrowserCookie:
             header, self.secret, has_neighbour=has_neighbour
         )
         return lines, cut_until_s, lost_until_s
-
-
-@dataclass(frozen=True, slots=True)
-class _Line:
-    """One request in a cookie."""
-
-    text: str
-    expires_s: int
-    context: RendezvousContext
-    is_finished: bool
-    """Whether the line lists all writes of its request."""
-
-    @property
-    def names_writes(self) -> bool:
-        """Whether the line still has markers. Without any, only a node can know its writes."""
-        return not self.text.endswith(";m=")
-
-    def as_finished(self) -> _Line:
-        """Returns the line with the claim that it lists all writes of its request."""
-        return replace(self, text=self.text + FINISHED, is_finished=True)
-
-    def shorter_texts(self) -> Iterator[str]:
-        """Yields the line with only the markers of open transactions, and then without markers.
-
-        The markers of open transactions stay longest, because a checkpoint covers only commits. The
-        line itself must stay, because earlier releases ignore a value without lines.
-        """
-        if (lineage := self.context.lineage) and (still_open := lineage.uncommitted):
-            committed = tuple(one for one, _ in lineage.markers if one not in still_open)
-            yield self.without(committed) or self.text
-        context = replace(self.context, unacknowledged=(), lineage=Lineage())
-        yield f"{self.expires_s} {context.encode()}"
-
-    def without(self, replaced: tuple[str, ...]) -> str:
-        """Returns the line without the `replaced` markers, or "" if no reader needs the line."""
-        context, lineage = self.context, self.context.lineage
-        if lineage is None:
-            return self.text
-        kept = tuple(marker for marker in lineage.markers if marker[0] not in replaced)
-        if self.is_finished and not (kept or lineage.unnamed):
-            return ""
-        if kept == lineage.markers:
-            return self.text
-        context = replace(
-            context,
-            unacknowledged=tuple(one for one in context.unacknowledged if one not in replaced),
-            lineage=replace(lineage, markers=kept),
-        )
-        return f"{self.expires_s} {context.encode()}{FINISHED * self.is_finished}"
-
-
-@dataclass(frozen=True, slots=True)
-class _Value:
-    """The contents of a cookie."""
-
-    lines: tuple[_Line, ...] = ()
-    cut_until_s: int = 0
-
-
-@lru_cache(maxsize=256)  # a browser sends the same cookies with each request
-def _merged(secret: str, backup_text: str, *texts: str) -> tuple[tuple[_Line, ...], int, bool]:
-    """Merges a backup with the values of the cookie `rendezvous` and of tokens.
-
-    Returns the lines, newest first and including expired ones; the expiry of the line `cut`; and
-    whether a value has a wrong signature, which suggests that a neighbour has written it.
-    """
-    texts = tuple(text for text in texts if len(text) <= VALUE_BYTES_MAX)[-VALUES_MAX:]
-    valid = {text: value for text in texts if (value := _verified(secret, text)).lines}
-    is_new = backup_text and backup_text not in map(_abridged, valid)
-    backup = _restored(secret, backup_text) if is_new else _Value()
-    # A valid cookie has the requests that its backup has dropped, so the backup's `cut` is void.
-    cut_until_s = max(value.cut_until_s for value in valid.values() or [backup])
-    lines: dict[str, _Line] = {}
-    for value in (*valid.values(), backup):
-        for line in value.lines:
-            lines.setdefault(line.context.request_id, line)
-    newest = sorted(lines.values(), key=attrgetter("expires_s"), reverse=True)
-    return tuple(newest), cut_until_s, len(valid) < len(set(texts))
-
-
-@lru_cache(maxsize=256)  # an API client sends the same token with each request
-def _verified(secret: str, value: str) -> _Value:
-    """Parses a cookie or token. The result is empty if the signature is wrong."""
-    payload, _, signature = value.partition(".")
-    if not (value.isascii() and hmac.compare_digest(signature, _signature(secret, payload))):
-        return _Value()
-    lines, cut_until_s = [], 0
-    for line in urlsafe_b64decode(payload + "==").decode().splitlines():
-        expires_s, _, text = line.partition(" ")
-        if text == CUT:
-            cut_until_s = int(expires_s)
-        elif context := RendezvousContext.decode(text.removesuffix(FINISHED)):
-            lines.append(_Line(line, int(expires_s), context, text.endswith(FINISHED)))
-    return _Value(tuple(lines), cut_until_s)
-
-
-def _restored(secret: str, backup: str) -> _Value:
-    """Parses a backup. The result is empty if its short signature is wrong."""
-    if not backup.isascii():
-        return _Value()
-    payload = backup.partition(".")[0]
-    value = f"{payload}.{_signature(secret, payload)}"
-    return _verified(secret, value) if hmac.compare_digest(backup, _abridged(value)) else _Value()
-
-
-def _abridged(value: str) -> str:
-    """Returns a value with the short signature of a backup."""
-    return value[: value.index(".") + 1 + BACKUP_DIGITS]
-
-
-def _encoded(secret: str, lines: list[str]) -> str:
-    payload = urlsafe_b64encode("\n".join(lines).encode()).decode().rstrip("=")
-    return f"{payload}.{_signature(secret, payload)}"
 
 
 def _backup_name(secret: str) -> str:
@@ -550,8 +430,3 @@ def _names(secret: str) -> tuple[str, ...]:
 @lru_cache(maxsize=16)  # saves an HMAC in each request that has the cookie
 def _find_backup(secret: str) -> Callable[[str], re.Match[str] | None]:
     return re.compile(rf";\s*{_backup_name(secret)}=([^;\s]*)").search
-
-
-def _signature(secret: str, payload: str) -> str:
-    # The prefix tells this format from later ones, and from other uses of the secret.
-    return hmac.digest(secret.encode(), f"rendezvous-cookie-1:{payload}".encode(), "sha256").hex()

@@ -13,7 +13,7 @@ from rendezvous_raft import InvalidArgument, RendezvousContext, current_context
 from rendezvous_raft.context import LOST, Session
 from rendezvous_raft.instrument.receive import Reception
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
-from rendezvous_raft.propagation import asgi, cookie, wsgi
+from rendezvous_raft.propagation import asgi, cookie, cookie_values, wsgi
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall, learn
 from rendezvous_raft.propagation.edge import http_headers
 from rendezvous_raft.propagation.header_limits import combined
@@ -122,7 +122,7 @@ def test_a_caller_learns_that_the_response_had_no_space():
 
 def test_many_or_long_values_cost_few_signatures(monkeypatch):
     signed = []
-    monkeypatch.setattr(cookie, "_signature", lambda _, payload: signed.append(payload) or "no")
+    monkeypatch.setattr(cookie_values, "_signature", lambda _, text: signed.append(text) or "no")
     values = [*(f"{number}.x" for number in range(5_000)), "x" * 60_000]
     JAR.with_tokens("", ",".join(values))
     JAR.receive(";".join(f"rendezvous=c{one}" for one in values), Session.private("r"))
