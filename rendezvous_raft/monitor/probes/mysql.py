@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
+from datetime import datetime
 from functools import partial
 from typing import Any
 
@@ -17,6 +19,7 @@ from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.probes.sql import (
     ANSWER_TIMEOUT_S,
     DELETED_AT_ONCE_MAX,
+    FEED_WAIT_S,
     LISTED_AT_ONCE_MAX,
     SqlProbe,
     SqlServer,
@@ -96,15 +99,18 @@ class MysqlServer(SqlServer):
         self._options = _options(url, timeout_s)
         self._thread: ThreadPoolExecutor | None = None
         self._connection: pymysql.Connection[Any] | None = None
+        self._poll_s = 0.0
+        """How long the last query of `poll` took."""
 
     async def run(self, statement: str, *arguments: Any) -> list[tuple[Any, ...]]:
         """See `SqlServer.run`. Arguments are %s."""
-        if self._thread is None:
-            self._thread = ThreadPoolExecutor(1, thread_name_prefix="mysql")
-        loop = asyncio.get_running_loop()
-        run = partial(self._run, statement, arguments)
-        # As `asyncio.to_thread` does. The benchmark runs statements within a request.
-        return await loop.run_in_executor(self._thread, copy_context().run, run)
+        return await self._in_thread(partial(self._run, statement, arguments))
+
+    async def poll(
+        self, after: datetime, known: frozenset[str], pause_s: float
+    ) -> list[tuple[Any, ...]]:
+        """See `SqlServer.poll`. The thread repeats the query, and the event loop sleeps."""
+        return await self._in_thread(partial(self._poll, after, known, pause_s))
 
     async def find(self, branch_ids: list[str]) -> frozenset[BranchId]:
         """See `SqlServer.find`."""
@@ -155,6 +161,25 @@ class MysqlServer(SqlServer):
             thread.shutdown(wait=False)
             await asyncio.shield(closing)
             thread.shutdown()
+
+    async def _in_thread(self, call: Callable[[], list[tuple[Any, ...]]]) -> list[tuple[Any, ...]]:
+        if self._thread is None:
+            self._thread = ThreadPoolExecutor(1, thread_name_prefix="mysql")
+        loop = asyncio.get_running_loop()
+        # As `asyncio.to_thread` does. The benchmark runs statements within a request.
+        return await loop.run_in_executor(self._thread, copy_context().run, call)
+
+    def _poll(
+        self, after: datetime, known: frozenset[str], pause_s: float
+    ) -> list[tuple[Any, ...]]:
+        end_s = time.monotonic() + FEED_WAIT_S
+        while True:
+            time.sleep(max(pause_s, self._poll_s))
+            asked_s = time.monotonic()
+            rows = self._run(self.list_newest, (after,))
+            self._poll_s = time.monotonic() - asked_s
+            if asked_s >= end_s or any(branch_id not in known for branch_id, _ in rows):
+                return rows
 
     def _run(self, statement: str, arguments: tuple[Any, ...]) -> list[tuple[Any, ...]]:
         try:

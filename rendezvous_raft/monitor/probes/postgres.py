@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import datetime
 from typing import Any
 
 import asyncpg
+import structlog
 
 from rendezvous_raft.monitor.driver_options import postgres_url
 from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.probes.sql import (
     ANSWER_TIMEOUT_S,
     DELETED_AT_ONCE_MAX,
+    FEED_WAIT_S,
     LISTED_AT_ONCE_MAX,
     SqlProbe,
     SqlServer,
@@ -24,7 +28,34 @@ from rendezvous_raft.settings.urls import unreadable_files
 from rendezvous_raft.types import BranchId
 
 BATCH_MAX = 1_000
+WAIT_STEP_S = 0.003
+"""How often a server that waits for a commit checks for one."""
+WAIT_WORTH_S = 0.010
+"""A wait in the server costs as much as queries at this interval. So a shorter wait saves nothing,
+and neither does one in place of a longer pause."""
+BUSY_S = 0.25
+"""How long a feed does without such waits after two short ones in a row."""
+REFUSED_S = 600.0
+"""The same after a wait has failed, for example because the user may not use PL/pgSQL."""
 
+_AWAIT_COMMIT = f"""
+DO $$ DECLARE latest txid_snapshot; BEGIN
+  FOR step IN 1..{int(FEED_WAIT_S / WAIT_STEP_S)} LOOP
+    latest := txid_current_snapshot();
+    EXIT WHEN latest::text IS DISTINCT FROM current_setting('rendezvous.snapshot', true)
+      OR txid_snapshot_xmin(latest) <> txid_snapshot_xmax(latest);
+    PERFORM pg_sleep({WAIT_STEP_S});
+    COMMIT;
+  END LOOP;
+  PERFORM set_config('rendezvous.snapshot', latest::text, false);
+END $$"""
+"""Returns once a transaction may have committed since this statement last returned.
+
+It sleeps only while the snapshot stays the same, because a sleeping statement holds its snapshot,
+and an outdated one can block the replay on a standby. A standby's snapshot does not list the open
+transactions between xmin and xmax, so the statement does not sleep while there are any. The COMMIT
+gives each step a new snapshot at any isolation level. The text is constant, so it takes one entry
+of `pg_stat_statements`."""
 _UNSUPPORTED_OPTION = re.compile(r"(channel_binding|gssencmode|require_auth)=.*")
 _FIND = f"SELECT branch_id FROM {MARKER_TABLE} WHERE branch_id = ANY($1::text[])"  # noqa: S608
 _DELETE_SOME = f"""
@@ -46,6 +77,8 @@ AND (oid IN (SELECT srrelid FROM pg_subscription_rel) OR NOT relispartition
   AND relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass('{MARKER_TABLE}')))
 AND oid NOT IN (SELECT srrelid FROM pg_subscription_rel WHERE srsubid IN ({_SUBSCRIPTIONS}))
 ORDER BY 1 LIMIT 10"""  # noqa: S608 - constants
+
+_log = structlog.get_logger(__name__)
 
 
 class PostgresServer(SqlServer):
@@ -72,6 +105,11 @@ class PostgresServer(SqlServer):
         self._url = _for_asyncpg(url)
         self._connection: asyncpg.Connection[Any] | None = None
         self._lock = asyncio.Lock()
+        self._poll_s = 0.0
+        """How long the last query of `poll` took."""
+        self._waits_from = 0.0
+        """From when `poll` lets the server wait, on the monotonic clock."""
+        self._wait_was_short = False
 
     async def run(self, statement: str, *arguments: Any) -> list[tuple[Any, ...]]:
         """See `SqlServer.run`. Arguments are $1, $2 and so on."""
@@ -102,6 +140,21 @@ class PostgresServer(SqlServer):
         if found := found.union(await self.behind_horizon(set(branch_ids) - found)):
             await self.check_copies()
         return found
+
+    async def poll(
+        self, after: datetime, known: frozenset[str], pause_s: float
+    ) -> list[tuple[Any, ...]]:
+        """See `SqlServer.poll`. A quiet server waits for its next commit, and answers only then."""
+        del known
+        began_s, pause_s = time.monotonic(), max(pause_s, self._poll_s)
+        if pause_s < WAIT_WORTH_S and began_s >= self._waits_from:
+            await self._await_commit()
+        if (left_s := began_s + pause_s - time.monotonic()) > 0:
+            await asyncio.sleep(left_s)
+        asked_s = time.monotonic()
+        rows = await self.run(self.list_newest, after)
+        self._poll_s = time.monotonic() - asked_s
+        return rows
 
     async def check_copies(self) -> None:
         """A logical subscription applies transactions without the tables that it copies (B13).
@@ -142,6 +195,20 @@ class PostgresServer(SqlServer):
             with suppress(asyncpg.PostgresError, asyncpg.InterfaceError, OSError, TimeoutError):
                 await self._connection.close(timeout=self._timeout_s)
         self._disconnect()
+
+    async def _await_commit(self) -> None:
+        began_s = time.monotonic()
+        try:
+            await self.run(_AWAIT_COMMIT)
+        except ProbeError as error:  # if the server is gone, the next query fails too
+            _log.info("feed_wait_failed", error=str(error), effect="the feed sends more queries")
+            self._waits_from = began_s + REFUSED_S
+            return
+        # One short wait says little: the first one after a time without waits returns at once.
+        is_short = time.monotonic() - began_s < WAIT_WORTH_S
+        if is_short and self._wait_was_short:
+            self._waits_from, is_short = began_s + BUSY_S, False
+        self._wait_was_short = is_short
 
     def _disconnect(self) -> None:
         connection, self._connection = self._connection, None

@@ -5,7 +5,8 @@ transaction as a whole, so a reader that sees the row also sees the data (V9). `
 `mysql.py` have the part that depends on the driver.
 
 Replicas cannot notify a client of new rows. So the change feed of this datastore is a query for the
-newest rows, which is repeated every few milliseconds on a separate connection.
+newest rows, which is repeated on a separate connection. Waking the event loop for each repetition
+would cost more than the query, so each driver waits for a change in its own way (`SqlServer.poll`).
 """
 
 from __future__ import annotations
@@ -44,11 +45,13 @@ LISTED_AT_ONCE_MAX = 1_000
 FEED_OVERLAP = timedelta(milliseconds=200)
 """A transaction may commit this much later than others that have inserted their rows after it. If
 it takes longer, a probe finds its branch."""
-FEED_PAUSE_MIN_S = 0.003
+FEED_PAUSE_MIN_S = 0.005
 FEED_PAUSE_MAX_S = 0.100
 FEED_PAUSE_SHARE = 0.02
 """Pauses between two queries for new rows, as a share of the time since the last new row. A pause
 is also at least as long as the query before it."""
+FEED_WAIT_S = 0.080
+"""How long `SqlServer.poll` waits for a change. Logs of slow queries often begin at 100 ms."""
 _NOTES = (
     f"SELECT branch_id FROM {MARKER_TABLE}"  # noqa: S608 - constants
     f" WHERE branch_id > '{horizon.NOTE}' AND branch_id < '{horizon.AFTER_NOTES}'"
@@ -104,6 +107,15 @@ class SqlServer(ABC):
     @abstractmethod
     async def find(self, branch_ids: list[str]) -> frozenset[BranchId]:
         """Returns the branches that have a row, or are `behind_horizon`. Raises as `run` does."""
+
+    @abstractmethod
+    async def poll(
+        self, after: datetime, known: frozenset[str], pause_s: float
+    ) -> list[tuple[Any, ...]]:
+        """Pauses, and returns the rows of `list_newest`. Raises the errors of `run`.
+
+        May continue to pause for `FEED_WAIT_S`, while the query would find only `known` branches.
+        """
 
     @abstractmethod
     async def accepts_writes(self) -> bool:
@@ -327,15 +339,15 @@ async def _check_is_primary(server: SqlServer) -> None:
 
 async def _poll(server: SqlServer, service: Service) -> AsyncGenerator[list[BranchId], None]:
     """Yields the new branches of a service after each query for the newest rows."""
+    if not server.list_newest:
+        return
     now = asyncio.get_running_loop().time
     prefix = branch_prefix(service)
     after = datetime(1980, 1, 1, tzinfo=UTC)
     known = frozenset[str]()
     found_at = now()
-    while server.list_newest:
-        asked_at = now()
-        rows = await server.run(server.list_newest, after)
-        query_s = now() - asked_at
+    rows = await server.run(server.list_newest, after)
+    while True:
         new = [
             BranchId(branch_id)
             for branch_id, _ in reversed(rows)
@@ -351,7 +363,7 @@ async def _poll(server: SqlServer, service: Service) -> AsyncGenerator[list[Bran
             found_at = now()
         pause_s = FEED_PAUSE_SHARE * (now() - found_at)
         pause_s = min(max(pause_s, FEED_PAUSE_MIN_S), FEED_PAUSE_MAX_S)
-        await asyncio.sleep(max(pause_s, query_s))
+        rows = await server.poll(after, known, pause_s)
 
 
 def _connect_to(connect: Callable[[str], SqlServer], url: str, address: str) -> SqlServer:
