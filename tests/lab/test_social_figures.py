@@ -36,6 +36,7 @@ def test_added_latency_counts_the_slower_write_and_the_wait_after_the_arrival():
     report = report_of(make_run(RENDEZVOUS, found=True, timed_out=False, **slower))
     (added,) = report.tables["added_latency"]
     assert (added["writer_ms"], added["reader_ms"]) == pytest.approx((2, 8))
+    assert added["lag_ms"] == pytest.approx(200)
     assert (added["added_%"], added["response_%"]) == pytest.approx((100 * 10 / 208, 25))
     assert [row["window_p90_ms"] for row in report.rows] == pytest.approx([40, 206])
     assert [row["overhead_%"] for row in report.tables["storage_per_post"]] == pytest.approx(

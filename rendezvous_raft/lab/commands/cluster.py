@@ -428,7 +428,7 @@ def replicate(*, duration: float, app_sleep: float, output_dir: Path, **options:
 
 
 @_command("social", "social --rate 50 --duration 5m -ncc")
-@_number("--rate", (50, 100, 125, 150), 2_000, "Start requests on schedule, so many per second.")
+@_number("--rate", (15,), 2_000, "Start requests on schedule, so many per second.")
 @_duration("20s")
 @_number("--lag-median-ms", 200, 30_000, "Delay of the replication of PostgreSQL.")
 @region_options

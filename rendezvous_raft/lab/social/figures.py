@@ -88,7 +88,7 @@ def summarize(runs: Sequence[Run], *, lag_s: float, one_way_s: float) -> Report:
     calls = _calls(next(run for run in runs if (run.line, run.rate) == (RENDEZVOUS, peak)))
     storage = _storage(runs)
     report.tables = {
-        "added_latency": [_added(row, baselines[row["rate"]]) for row in waiting],
+        "added_latency": [_added(row, baselines[row["rate"]], lag_s) for row in waiting],
         "storage_per_post": storage,
         "cost_of_each_call": calls,
     }
@@ -151,7 +151,7 @@ def _extra_wait(posts: Iterable[dict[str, Step]]) -> Row:
     return {f"extra_wait_{name}_ms": _ms(extra_s, at) for name, at in quantiles.items()}
 
 
-def _added(row: Row, baseline: Row) -> Row:
+def _added(row: Row, baseline: Row, lag_s: float) -> Row:
     """Adds what the write takes longer than in the baseline to the extra wait of the reader."""
     writer_ms = row["written_mean_ms"] - baseline["written_mean_ms"]
     added_ms = writer_ms + row["extra_wait_mean_ms"]
@@ -159,6 +159,7 @@ def _added(row: Row, baseline: Row) -> Row:
         "line": row["line"],
         "rate": row["rate"],
         "carried": row["carried"] and baseline["carried"],
+        "lag_ms": lag_s * 1_000,
         "writer_ms": writer_ms,
         "reader_ms": row["extra_wait_mean_ms"],
         "reader_p99_ms": row["extra_wait_p99_ms"],
