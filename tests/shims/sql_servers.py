@@ -7,17 +7,24 @@ import json
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager
+from functools import partial
 from uuid import uuid4
 
 import pytest
 from contract import SERVICE, find, wait_until_found
+from support.waiting import until
 
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.lab.stores.sql import SqlStore
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.probes import sql as probes_sql
-from rendezvous_raft.monitor.probes.sql import SqlProbe, create_marker_table, delete_old_markers
+from rendezvous_raft.monitor.probes.sql import (
+    SqlProbe,
+    SqlServer,
+    create_marker_table,
+    delete_old_markers,
+)
 from rendezvous_raft.protocol.markers import MARKER_TTL_S
 from rendezvous_raft.types import BranchId
 
@@ -42,6 +49,34 @@ async def empty(store: SqlStore) -> SqlStore:
     await store.write(marker, b"", None)
     await store.wait_visible(replica, marker)
     return store
+
+
+@asynccontextmanager
+async def answers_of_feed(store: SqlStore, monkeypatch: pytest.MonkeyPatch):
+    """Follows the replica, and yields the growing list of answers. No query times out."""
+    monkeypatch.setattr(probes_sql, "FEED_PAUSE_SHARE", 0)
+    connect = partial(type(store.connect("us")), timeout_s=3_600)
+    probe, answers = SqlProbe(store.name, connect, [store.url("us", "monitor")], batch_max=1), []
+
+    async def follow() -> None:
+        async with aclosing(probe.follow(probe.endpoints[0], SERVICE)) as feed:
+            async for branch_ids in feed:
+                answers.append(branch_ids)
+
+    async with asyncio.TaskGroup() as tasks:
+        following = tasks.create_task(follow())
+        yield answers
+        following.cancel()
+    await probe.close()
+
+
+async def add_marker(server: SqlServer, name: str, millisecond: int = 0) -> None:
+    values = f"('{SERVICE}-{name}', '2021-01-01 00:00:00.{millisecond:03}')"
+    await server.run(f"INSERT INTO rendezvous_branches VALUES {values}")  # noqa: S608
+
+
+async def until_reported(answers: list[list[str]], name: str) -> None:
+    await until(lambda: any(f"{SERVICE}-{name}" in one for one in answers), timeout_s=None)
 
 
 class SqlProbeContract:

@@ -11,16 +11,17 @@ import asyncmy
 import pymysql
 import pytest
 import pytest_asyncio
-from contract import FeedContract, MarkerContract, find, run_store, wait_until_found
+from contract import SERVICE, FeedContract, MarkerContract, find, run_store, wait_until_found
 from instrumented_sql import InstrumentationContract, Post
 from original import LAYOUTS, close_as_original
-from sql_servers import SqlProbeContract, empty
+from sql_servers import SqlProbeContract, add_marker, answers_of_feed, empty, until_reported
 from sqlalchemy import Engine, NullPool, bindparam, create_engine, text, update
 from sqlalchemy import insert as sqlalchemy_insert
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from support.ordinary_stores import MysqlStore, OracleMysqlStore
+from support.waiting import until
 from transactions import (
     Driver,
     TransactionContract,
@@ -78,6 +79,31 @@ class TestProbe(SqlProbeContract):
     create_unsafe_table = "CREATE TABLE unsafe (id int) ENGINE=MyISAM"
     make_unsafe = "ALTER TABLE rendezvous_branches ENGINE=MyISAM"
     show_limit = "SELECT /*M! @@max_statement_time * 1000 */ /*!80000 @@max_execution_time */"
+
+    async def test_a_feed_answers_only_for_new_rows_and_misses_none(self, store, monkeypatch):
+        monkeypatch.setattr("rendezvous_raft.monitor.probes.mysql.FEED_WAIT_S", 3_600)
+        primary, replica = map(store.connect, store.regions)
+
+        async def count_queries():
+            return int((await replica.run("SHOW GLOBAL STATUS LIKE 'Com_select'"))[0][1])
+
+        async def let_it_repeat():
+            enough = await count_queries() + 5
+
+            async def has_repeated():
+                return await count_queries() >= enough
+
+            await until(has_repeated, timeout_s=None)
+
+        written = {"first": 50, "newer": 60, "late": 10, "newest": 70}
+        async with answers_of_feed(store, monkeypatch) as answers:
+            for name, millisecond in written.items():
+                await let_it_repeat()
+                await add_marker(primary, name, millisecond)
+                await until_reported(answers, name)
+        assert answers == [[f"{SERVICE}-{name}"] for name in written]
+        await primary.close()
+        await replica.close()
 
 
 def address(url: str) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from contract import FeedContract, MarkerContract, run_store
 from django.conf import settings
 from django.db.backends.base.base import BaseDatabaseWrapper
 from instrumented_sql import InstrumentationContract
-from sql_servers import SqlProbeContract, empty
+from sql_servers import SqlProbeContract, add_marker, answers_of_feed, empty, until_reported
 from sqlalchemy import create_engine, event, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -35,6 +35,7 @@ from sqlalchemy.orm import (
     sessionmaker,
 )
 from support.ordinary_stores import PostgresStore
+from support.waiting import until
 from transactions import (
     Driver,
     TransactionContract,
@@ -79,6 +80,46 @@ class TestProbe(SqlProbeContract):
     create_unsafe_table = "CREATE UNLOGGED TABLE unsafe (id int)"
     make_unsafe = "ALTER TABLE rendezvous_branches SET UNLOGGED"
     show_limit = "SELECT setting FROM pg_settings WHERE name = 'statement_timeout'"
+
+    async def test_a_quiet_standby_waits_for_commits_and_misses_none(self, store, monkeypatch):
+        monkeypatch.setattr("rendezvous_raft.monitor.probes.postgres.WAIT_STEPS", 10**9)
+        first, second, third, standby = servers = [*map(store.connect, ("eu", "eu", "eu", "us"))]
+        sleeping = "SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
+        async with answers_of_feed(store, monkeypatch) as answers:
+            await until(lambda: standby.run(sleeping), timeout_s=None)
+            for name, server in ("first", first), ("second", second):
+                await server.run("BEGIN")
+                await add_marker(server, name)
+            await add_marker(third, "third")
+            await until_reported(answers, "third")
+            # This commit changes neither end of the standby's snapshot.
+            await second.run("COMMIT")
+            await until_reported(answers, "second")
+            await first.run("COMMIT")
+            await until_reported(answers, "first")
+            await until(lambda: standby.run(sleeping), timeout_s=None)
+            await add_marker(first, "during a wait")
+            await until_reported(answers, "during a wait")
+            await until(lambda: standby.run(sleeping), timeout_s=None)
+            await standby.run(sleeping.replace("SELECT", "SELECT pg_terminate_backend(pid)"))
+            await add_marker(first, "reconnected")
+            await until_reported(answers, "reconnected")
+        for server in servers:
+            await server.close()
+
+    async def test_a_feed_works_without_plpgsql(self, store, monkeypatch):
+        server = store.connect("eu")
+        await server.run("REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC")
+        try:
+            await store.write("revoked", b"", None)
+            await store.wait_visible("us", "revoked")
+            async with answers_of_feed(store, monkeypatch) as answers:
+                for name in "first", "second":
+                    await add_marker(server, name)
+                    await until_reported(answers, name)
+        finally:
+            await server.run("GRANT USAGE ON LANGUAGE plpgsql TO PUBLIC")
+            await server.close()
 
 
 @asynccontextmanager

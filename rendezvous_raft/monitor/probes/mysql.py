@@ -19,7 +19,6 @@ from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.probes.sql import (
     ANSWER_TIMEOUT_S,
     DELETED_AT_ONCE_MAX,
-    FEED_WAIT_S,
     LISTED_AT_ONCE_MAX,
     SqlProbe,
     SqlServer,
@@ -37,8 +36,16 @@ from rendezvous_raft.settings.urls import unreadable_files
 from rendezvous_raft.types import BranchId
 
 BATCH_MAX = 500
+FEED_PAUSE_MIN_S = 0.006
+"""The shortest pause of the feed. A query costs more than in PostgreSQL."""
+FEED_WAIT_S = 0.2
+"""How long the thread repeats a query that finds nothing, before the feed says so."""
 
 _FIND = f"SELECT branch_id FROM {MARKER_TABLE} WHERE branch_id IN %s"  # noqa: S608 - a constant
+_LIST_AFTER = (
+    f"SELECT branch_id, written_at FROM {MARKER_TABLE}"  # noqa: S608 - a constant
+    " WHERE written_at > %s AND written_at < NOW(6) + INTERVAL 1 MINUTE ORDER BY written_at"
+)
 _DELETE_SOME = (
     f"DELETE FROM {MARKER_TABLE} WHERE written_at < NOW(6) - INTERVAL %s SECOND"  # noqa: S608
     f" ORDER BY written_at LIMIT {DELETED_AT_ONCE_MAX}"
@@ -70,11 +77,7 @@ class MysqlServer(SqlServer):
         f"SELECT branch_id, UNIX_TIMESTAMP(written_at) FROM {MARKER_TABLE}"  # noqa: S608
         f" WHERE branch_id > %s ORDER BY branch_id LIMIT {LISTED_AT_ONCE_MAX}"
     )
-    list_newest = (
-        f"SELECT branch_id, written_at FROM {MARKER_TABLE}"  # noqa: S608 - constants
-        " WHERE written_at > %s AND written_at < NOW(6) + INTERVAL 1 MINUTE"
-        f" ORDER BY written_at DESC LIMIT {LISTED_AT_ONCE_MAX}"
-    )
+    list_newest = f"{_LIST_AFTER} DESC LIMIT {LISTED_AT_ONCE_MAX}"
 
     def __init__(
         self,
@@ -172,14 +175,27 @@ class MysqlServer(SqlServer):
     def _poll(
         self, after: datetime, known: frozenset[str], pause_s: float
     ) -> list[tuple[Any, ...]]:
-        end_s = time.monotonic() + FEED_WAIT_S
-        while True:
+        end_s, pause_s = time.monotonic() + FEED_WAIT_S, max(pause_s, FEED_PAUSE_MIN_S)
+
+        def ask(statement: str, *arguments: Any) -> list[tuple[Any, ...]]:
             time.sleep(max(pause_s, self._poll_s))
             asked_s = time.monotonic()
-            rows = self._run(self.list_newest, (after,))
+            found = self._run(statement, arguments)
             self._poll_s = time.monotonic() - asked_s
-            if asked_s >= end_s or any(branch_id not in known for branch_id, _ in rows):
-                return rows
+            return found
+
+        rows = ask(self.list_newest, after)
+        if any(branch_id not in known for branch_id, _ in rows):
+            return rows
+        # PyMySQL is slow to read rows, so the repetitions skip as many as are known.
+        list_more = _LIST_AFTER % f"'{after:%Y-%m-%d %H:%M:%S.%f}'"
+        list_more += f" LIMIT {len(rows)}, {LISTED_AT_ONCE_MAX}"
+        more: list[tuple[Any, ...]] = []
+        while not more and time.monotonic() < end_s and self._thread is not None:  # not closed
+            more = ask(list_more)
+        if len(more) == LISTED_AT_ONCE_MAX or any(branch_id in known for branch_id, _ in more):
+            return self._run(self.list_newest, (after,))  # `more` lacks some of the new rows
+        return [*reversed(more), *rows]
 
     def _run(self, statement: str, arguments: tuple[Any, ...]) -> list[tuple[Any, ...]]:
         try:

@@ -18,7 +18,6 @@ from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.probes.sql import (
     ANSWER_TIMEOUT_S,
     DELETED_AT_ONCE_MAX,
-    FEED_WAIT_S,
     LISTED_AT_ONCE_MAX,
     SqlProbe,
     SqlServer,
@@ -28,23 +27,26 @@ from rendezvous_raft.settings.urls import unreadable_files
 from rendezvous_raft.types import BranchId
 
 BATCH_MAX = 1_000
-WAIT_STEP_S = 0.003
-"""How often a server that waits for a commit checks for one."""
+WAIT_STEP_S = 0.004
+WAIT_STEPS = 20
+"""A server that waits for a commit checks at this interval, so many times. Logs of slow queries
+often begin at 100 ms."""
 WAIT_WORTH_S = 0.010
 """A wait in the server costs as much as queries at this interval. So a shorter wait saves nothing,
 and neither does one in place of a longer pause."""
-BUSY_S = 0.25
-"""How long a feed does without such waits after two short ones in a row."""
+SHORT_WAITS_MAX = 4
+BUSY_S = 0.5
+"""After so many short waits in a row, a feed does without waits for so long."""
 REFUSED_S = 600.0
 """The same after a wait has failed, for example because the user may not use PL/pgSQL."""
 
-_AWAIT_COMMIT = f"""
+_AWAIT_COMMIT = """
 DO $$ DECLARE latest txid_snapshot; BEGIN
-  FOR step IN 1..{int(FEED_WAIT_S / WAIT_STEP_S)} LOOP
+  FOR step IN 1..{steps} LOOP
     latest := txid_current_snapshot();
     EXIT WHEN latest::text IS DISTINCT FROM current_setting('rendezvous.snapshot', true)
       OR txid_snapshot_xmin(latest) <> txid_snapshot_xmax(latest);
-    PERFORM pg_sleep({WAIT_STEP_S});
+    PERFORM pg_sleep({step_s});
     COMMIT;
   END LOOP;
   PERFORM set_config('rendezvous.snapshot', latest::text, false);
@@ -95,8 +97,10 @@ class PostgresServer(SqlServer):
         f" WHERE branch_id > $1 ORDER BY branch_id LIMIT {LISTED_AT_ONCE_MAX}"
     )
     list_newest = (
-        f"SELECT branch_id, written_at FROM {MARKER_TABLE}"  # noqa: S608 - constants
-        " WHERE written_at > $1 AND written_at < now() + interval '1 minute'"
+        # The third column saves most servers the round trip of `check_copies`.
+        "SELECT branch_id, written_at,"  # noqa: S608 - constants
+        " EXISTS (SELECT FROM pg_subscription_rel WHERE srsubstate <> 'r')"
+        f" FROM {MARKER_TABLE} WHERE written_at > $1 AND written_at < now() + interval '1 minute'"
         f" ORDER BY written_at DESC LIMIT {LISTED_AT_ONCE_MAX}"
     )
 
@@ -109,7 +113,7 @@ class PostgresServer(SqlServer):
         """How long the last query of `poll` took."""
         self._waits_from = 0.0
         """From when `poll` lets the server wait, on the monotonic clock."""
-        self._wait_was_short = False
+        self._short_waits = 0
 
     async def run(self, statement: str, *arguments: Any) -> list[tuple[Any, ...]]:
         """See `SqlServer.run`. Arguments are $1, $2 and so on."""
@@ -145,7 +149,6 @@ class PostgresServer(SqlServer):
         self, after: datetime, known: frozenset[str], pause_s: float
     ) -> list[tuple[Any, ...]]:
         """See `SqlServer.poll`. A quiet server waits for its next commit, and answers only then."""
-        del known
         began_s, pause_s = time.monotonic(), max(pause_s, self._poll_s)
         if pause_s < WAIT_WORTH_S and began_s >= self._waits_from:
             await self._await_commit()
@@ -154,7 +157,9 @@ class PostgresServer(SqlServer):
         asked_s = time.monotonic()
         rows = await self.run(self.list_newest, after)
         self._poll_s = time.monotonic() - asked_s
-        return rows
+        if any(may_copy and branch_id not in known for branch_id, _, may_copy in rows):
+            await self.check_copies()
+        return [row[:2] for row in rows]
 
     async def check_copies(self) -> None:
         """A logical subscription applies transactions without the tables that it copies (B13).
@@ -199,16 +204,15 @@ class PostgresServer(SqlServer):
     async def _await_commit(self) -> None:
         began_s = time.monotonic()
         try:
-            await self.run(_AWAIT_COMMIT)
+            await self.run(_AWAIT_COMMIT.format(steps=WAIT_STEPS, step_s=WAIT_STEP_S))
         except ProbeError as error:  # if the server is gone, the next query fails too
             _log.info("feed_wait_failed", error=str(error), effect="the feed sends more queries")
             self._waits_from = began_s + REFUSED_S
             return
-        # One short wait says little: the first one after a time without waits returns at once.
         is_short = time.monotonic() - began_s < WAIT_WORTH_S
-        if is_short and self._wait_was_short:
-            self._waits_from, is_short = began_s + BUSY_S, False
-        self._wait_was_short = is_short
+        self._short_waits = self._short_waits + 1 if is_short else 0
+        if self._short_waits == SHORT_WAITS_MAX:
+            self._waits_from, self._short_waits = began_s + BUSY_S, 0
 
     def _disconnect(self) -> None:
         connection, self._connection = self._connection, None

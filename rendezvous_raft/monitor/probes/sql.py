@@ -50,8 +50,6 @@ FEED_PAUSE_MAX_S = 0.100
 FEED_PAUSE_SHARE = 0.02
 """Pauses between two queries for new rows, as a share of the time since the last new row. A pause
 is also at least as long as the query before it."""
-FEED_WAIT_S = 0.080
-"""How long `SqlServer.poll` waits for a change. Logs of slow queries often begin at 100 ms."""
 _NOTES = (
     f"SELECT branch_id FROM {MARKER_TABLE}"  # noqa: S608 - constants
     f" WHERE branch_id > '{horizon.NOTE}' AND branch_id < '{horizon.AFTER_NOTES}'"
@@ -112,9 +110,10 @@ class SqlServer(ABC):
     async def poll(
         self, after: datetime, known: frozenset[str], pause_s: float
     ) -> list[tuple[Any, ...]]:
-        """Pauses, and returns the rows of `list_newest`. Raises the errors of `run`.
+        """Pauses, and returns the branches and times of `list_newest`.
 
-        May continue to pause for `FEED_WAIT_S`, while the query would find only `known` branches.
+        May pause for a fraction of a second longer, while there are only `known` branches. Raises
+        the errors of `run` and of `check_copies`.
         """
 
     @abstractmethod
@@ -346,24 +345,21 @@ async def _poll(server: SqlServer, service: Service) -> AsyncGenerator[list[Bran
     after = datetime(1980, 1, 1, tzinfo=UTC)
     known = frozenset[str]()
     found_at = now()
-    rows = await server.run(server.list_newest, after)
     while True:
+        pause_s = FEED_PAUSE_SHARE * (now() - found_at)
+        pause_s = min(max(pause_s, FEED_PAUSE_MIN_S), FEED_PAUSE_MAX_S)
+        rows = await server.poll(after, known, pause_s)
         new = [
             BranchId(branch_id)
             for branch_id, _ in reversed(rows)
             if branch_id not in known and branch_id[: branch_id.rfind("-") + 1] == prefix
         ]
-        if new:
-            await server.check_copies()
         yield new
         if rows:
             after = rows[0][1] - FEED_OVERLAP
             known = frozenset(branch_id for branch_id, _ in rows)
         if new:
             found_at = now()
-        pause_s = FEED_PAUSE_SHARE * (now() - found_at)
-        pause_s = min(max(pause_s, FEED_PAUSE_MIN_S), FEED_PAUSE_MAX_S)
-        rows = await server.poll(after, known, pause_s)
 
 
 def _connect_to(connect: Callable[[str], SqlServer], url: str, address: str) -> SqlServer:
