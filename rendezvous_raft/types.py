@@ -103,6 +103,8 @@ class WaitOutcome(enum.Enum):
     """Nobody looked for open branches, because the caller had no context. Only the SDK uses it, if
     the caller allows that."""
 
+    __hash__ = object.__hash__  # Every wait looks its outcome up, and an enum's own hash is slow.
+
 
 class Standing(enum.Enum):
     """Whether a cluster member votes (Raft thesis, section 4.2.1)."""

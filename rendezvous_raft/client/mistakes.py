@@ -7,6 +7,7 @@ writes of a slow clock look as if they had arrived long ago.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 
 from rendezvous_raft.client.evidence import _cached_optional_counter
 from rendezvous_raft.client.results import (
@@ -88,8 +89,14 @@ def _count(name: str) -> None:
     with _lock:
         counted = name if name in _counts or len(_counts) < NAMES_MAX else OTHERS
         _counts[counted] = _counts.get(counted, 0) + 1
-        counter = _cached_optional_counter(
-            "rendezvous_unknown_names", "Answers that reported a name without a monitor.", "name"
-        )
-    if counter is not None:
-        counter.labels(counted).inc()
+        increment = _increment(counted)
+    if increment is not None:
+        increment()
+
+
+@cache  # Until a monitor starts, every answer counts a name, and `labels` is slow.
+def _increment(name: str) -> Callable[[], None] | None:
+    counter = _cached_optional_counter(
+        "rendezvous_unknown_names", "Answers that reported a name without a monitor.", "name"
+    )
+    return None if counter is None else counter.labels(name).inc

@@ -116,6 +116,8 @@ LOOP_CHECK_S = 60.0
 
 UNARY_COST = 3
 """A unary wait costs about as much as this many waits on the shared stream."""
+MAP_READ_S = 0.1
+"""How often a unary read looks for a shard map in its trailing metadata, which is slow to get."""
 EXIT_BEGINS_S = 0.25
 EXIT_ENDS_S = 3.0
 """When a process that closes its client as a last step is expected to begin and end its exit."""
@@ -528,6 +530,8 @@ class AsyncTransport(Transport):
 class SyncTransport(Transport):
     """Sends the calls of a `Client`. Any number of threads may use it."""
 
+    _map_read_at = -math.inf
+
     def send(self, call: Call[AnswerT, ResultT], attempt: Attempt) -> AnswerT | Registered:
         """Sends a call to one endpoint and waits for the answer.
 
@@ -586,8 +590,11 @@ class SyncTransport(Transport):
                 sent: object
                 if direct is None and has_green_threads():
                     response, sent = _green().call(stub, call.request, timeout_s)
-                else:
+                elif call.method.is_write or call.sent_at > self._map_read_at + MAP_READ_S:
                     response, sent = stub.with_call(call.request, timeout=timeout_s)
+                    self._map_read_at = call.sent_at
+                else:
+                    return (response := stub(call.request, timeout=timeout_s))
         finally:
             if standby is not None:
                 standby.forget(call, is_answered=response is not None)

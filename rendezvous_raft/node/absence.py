@@ -104,10 +104,12 @@ def doubt_of_caller(
     )
     if not has_written or request_id in state.expired_requests:
         return None
+    may_be_foreign = caller.has_acknowledged and not caller.names_cluster
+    if not (may_be_foreign or past.lost_range.has_chosen):
+        return None
     time_ms = time_in(request_id)
     if not time_ms:
         return Doubt.FORGOTTEN if past.lost_range.has_chosen else None
-    may_be_foreign = caller.has_acknowledged and not caller.names_cluster
     is_older = time_ms <= begun_ms(state, request_id)
     return Doubt.BEFORE_CLUSTER if is_older and may_be_foreign else None
 

@@ -383,15 +383,16 @@ class Condition:
         branch = state.branches.get(branch_id)
         if branch is not None:
             return branch.request_id != self.request_id
+        early = None if self.scope.wait_dependencies else self._early
+        if early is not None and early.covers_unregistered(branch_id, self.scope.region):
+            return False
         if evidence.was_closed(state, self.request_id, branch_id):
             return False
         # Nobody knows yet which services depend on that of an unregistered branch.
         if evidence.was_found(state, branch_id, self.scope):
             request = state.requests.get(self.request_id)
             return self.scope.wait_dependencies and bool(request and request.open_branches)
-        if self._early is None or self.scope.wait_dependencies:
-            return True
-        return not self._early.covers_unregistered(branch_id, self.scope.region)
+        return True
 
     def _find_open(self, state: State, request: Request, *, since: int) -> BranchId | None:
         if not request.open_branches:

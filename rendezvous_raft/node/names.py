@@ -97,7 +97,11 @@ class Names:
         state = self._replicator.machine.state
         if _is_plainly_right(state, state.requests.get_open(request_id), scope):
             return ()
-        return self._report(_of_wait(state, state.requests.get(request_id), scope))
+        request = state.requests.get(request_id)
+        # Without monitors, the only names to compare with are those of the request.
+        if not state.announced and (request is None or queries.is_known(request, scope)):
+            return ()
+        return self._report(_of_wait(state, request, scope))
 
     def _report(self, names: Iterator[UnannouncedName]) -> tuple[UnannouncedName, ...]:
         found = tuple(islice(names, REPORTED_MAX))
@@ -142,8 +146,6 @@ def _is_plainly_right(state: State, request: Request | None, scope: Scope) -> bo
 
 
 def _of_wait(state: State, request: Request | None, scope: Scope) -> Iterator[UnannouncedName]:
-    if request is None and not state.announced:
-        return  # there is no name to compare with
     region = scope.region
     branches = (
         list(islice(request.open_branches.values(), BRANCHES_EXAMINED_MAX)) if request else []

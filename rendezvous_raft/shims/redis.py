@@ -123,7 +123,7 @@ class _Writer:
             pipeline.set(key, value, **options)
             return pipeline
 
-        is_long = isinstance(value, bytes | str | memoryview) and len(value) > _SCRIPT_VALUE_MAX
+        is_long = isinstance(value, (bytes, str, memoryview)) and len(value) > _SCRIPT_VALUE_MAX
         if is_long or clock.monotonic() < self._script_from_s:
             return (await self.execute(transaction(), branch_id))[0]
         arguments = transaction().command_stack[0][0][1:] if options else (key, value)

@@ -112,6 +112,8 @@ _checked_names: dict[object, _Names] = {}
 """Names of branches that are valid, by what the client sent. Most branches have the same."""
 _RELEASED_PATIENCE_S = 3.0
 """Released SDKs name no patience. They try all their endpoints after an error, and then return."""
+_SCOPE_BYTES_MAX = 1_024
+"""The largest scope whose check is remembered."""
 _CHECKED_NAMES_MAX = 256
 _CHECKED_BYTES_MAX = 32 * 1024
 _REGIONS_READ_MAX = 8
@@ -357,29 +359,24 @@ def _cut_off_patience_s(
     return _RELEASED_PATIENCE_S if is_long_item else math.inf
 
 
-def _required_branches(branch_ids: Iterable[str]) -> tuple[BranchId, ...]:
+def _required_branches(branch_ids: Sequence[str]) -> tuple[BranchId, ...]:
+    if len(branch_ids) == 1 and is_id(branch_ids[0]):  # the context of a request with one write
+        return (BranchId(branch_ids[0]),)
     checked = check_ids(branch_ids, "required_branches", count_max=REQUIRED_BRANCHES_MAX)
     return cast("tuple[BranchId, ...]", checked)
 
 
 def scope(spec: types_pb2.Scope) -> Scope:
     """Converts a scope (S1 to S5). An absent one includes every branch of the request."""
-    zone = spec.zone if spec.HasField("zone") else None
-    sent = tuple(spec.services[:])
-    check = _check_scope if len(sent) <= SCOPE_SERVICES_MAX else _check_scope.__wrapped__
-    return check(sent, spec.region, spec.tag, zone, spec.waiter_service, spec.wait_dependencies)
+    sent = spec.SerializeToString()
+    return (_check_scope if len(sent) <= _SCOPE_BYTES_MAX else _check_scope.__wrapped__)(sent)
 
 
 @lru_cache(maxsize=_CHECKED_NAMES_MAX)
-def _check_scope(
-    sent: tuple[str, ...],
-    region: str,
-    tag: str,
-    zone: str | None,
-    waiter_service: str,
-    wait_dependencies: bool,  # noqa: FBT001
-) -> Scope:
-    services = check_names(sent, "scope.services", count_max=SCOPE_SERVICES_MAX)
+def _check_scope(sent: bytes) -> Scope:
+    spec = types_pb2.Scope.FromString(sent)
+    services = check_names(spec.services, "scope.services", count_max=SCOPE_SERVICES_MAX)
+    region, tag, wait_dependencies = spec.region, spec.tag, spec.wait_dependencies
     check_name(tag, "tag", "scope")
     if tag and len(services) != 1:
         raise InvalidArgument.for_field("scope.tag", "needs exactly one service")
@@ -389,8 +386,8 @@ def _check_scope(
         tuple(Service(service) for service in services),
         Region(check_name(region, "region", "scope")),
         Tag(tag),
-        None if zone is None else Zone(check_name(zone, "zone", "scope")),
-        Service(check_name(waiter_service, "waiter_service", "scope")),
+        Zone(check_name(spec.zone, "zone", "scope")) if spec.HasField("zone") else None,
+        Service(check_name(spec.waiter_service, "waiter_service", "scope")),
         wait_dependencies,
     )
 
