@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import Counter
 
 import pytest
@@ -54,7 +55,7 @@ class Bench:
     def nothing_is_left(self) -> None:
         self.barriers.applied()
         assert self.barriers._confirmed == {}
-        assert self.barriers._gathering == []
+        assert self.barriers._unconfirmed == {}
 
 
 @in_virtual_time
@@ -125,17 +126,35 @@ async def test_a_confirmed_reader_asks_no_more() -> None:
 
 
 @in_virtual_time
-async def test_a_refused_reader_asks_again_after_a_moment() -> None:
-    bench = Bench()
-    reader = bench.read()
-    await settle()
-    bench.barriers.refused(1)
-    await advance(1.5 * RETRY_S)
-    assert bench.asked == [1, 2]
-    bench.barriers.confirmed(1, 10)  # the refused one answers nobody
-    await settle(lambda: not reader.done())
+async def test_an_answer_counts_for_the_readers_whose_own_request_was_lost() -> None:
+    bench, readers = Bench(), []
+    for _ in range(3):
+        readers.append(bench.read())
+        await settle()
     bench.barriers.confirmed(2, 10)
-    await reader
+    await settle()
+    assert [one.done() for one in readers] == [True, True, False]
+    bench.barriers.confirmed(3, 10)
+    await readers[2]
+    bench.nothing_is_left()
+
+
+@in_virtual_time
+async def test_a_crowd_asks_the_new_leader_if_its_index_is_not_committed() -> None:
+    """The leader changes when only one slice of the crowd has its index."""
+    bench = Bench()
+    readers = [bench.read() for _ in range(3 * STEPS_MAX)]
+    await settle()
+    bench.barriers.confirmed(1, 12)
+    bench.barriers.leader_changed(commit_index=11)
+    await settle()
+    bench.barriers.confirmed(1, 10)
+    bench.apply(12)
+    await settle()
+    assert not any(one.done() for one in readers)
+    bench.barriers.confirmed(bench.asked[-1], 12)
+    await asyncio.gather(*readers)
+    bench.nothing_is_left()
 
 
 @pytest.mark.parametrize("leader", ["n2", None])
@@ -194,16 +213,17 @@ async def test_a_cancelled_reader_leaves_nothing() -> None:
     bench.nothing_is_left()
     reader = bench.read()
     await settle()
-    assert list(bench.barriers._asked) == [2]
+    assert bench.asked == [1, 2]
     bench.barriers.confirmed(2, 10)
     await reader
 
 
+@pytest.mark.parametrize("run_ids", [(b"one life", b"the next"), (b"the first", b"another")])
 @in_virtual_time
-async def test_an_answer_to_an_earlier_life_answers_nobody() -> None:
+async def test_an_answer_to_an_earlier_life_answers_nobody(run_ids: tuple[bytes, bytes]) -> None:
     """It was asked before what this life's reader has to see, so its index may be older."""
     # semantics: G3.3
-    earlier, bench = Bench(b"one life"), Bench(b"the next")
+    earlier, bench = map(Bench, run_ids)
     earlier_reader = earlier.read()
     reader = bench.read()
     await settle()
@@ -234,3 +254,36 @@ async def test_a_crowd_shares_its_retries_and_ends_in_slices(event: str) -> None
     assert [error is not None for _, error in ended] == [event == "timeout"] * 5 * STEPS_MAX
     assert max(Counter(turn for turn, _ in ended).values()) <= STEPS_MAX
     bench.nothing_is_left()
+
+
+@pytest.mark.parametrize("leader", ["absent", "silent", "far ahead"])
+@in_virtual_time
+async def test_an_idle_crowd_causes_no_more_work_than_one_reader(leader: str) -> None:
+    async def lines_run_while_idle(size: int) -> int:
+        bench, readers, lines = Bench(), [], 0
+        bench.reachable = leader != "absent"
+        for _ in range(size):
+            readers.append(bench.read())
+            await asyncio.sleep(0)
+        await settle()
+        if leader == "far ahead":
+            bench.barriers.confirmed(bench.asked[-1], 12)
+        await advance(RETRY_S / 2)
+
+        def count(frame, event, _argument):
+            nonlocal lines
+            lines += event == "line"
+            return count if frame.f_globals["__name__"].startswith("rendezvous_raft.") else None
+
+        before = sys.gettrace()
+        sys.settrace(count)
+        try:
+            await advance(4 * RETRY_S)
+        finally:
+            sys.settrace(before)
+        for reader in readers:
+            reader.cancel()
+        await settle()
+        return lines
+
+    assert 0 < await lines_run_while_idle(1) == await lines_run_while_idle(2 * STEPS_MAX)

@@ -2,7 +2,8 @@
 
 A reader asks the leader for the highest index that a member can have committed. It waits until a
 majority has confirmed the leader, and then until this node has applied the log up to that index.
-All reads of one loop iteration share one request.
+All reads of one loop iteration share one request. The answer to a request counts for every read
+that began before the request left, so a retry is one message, and visits no reader.
 
 After an election, readers ask the new leader as soon as their node knows it. That leader answers
 once it has committed its first entry, so reads resume together with writes.
@@ -14,6 +15,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import chain, takewhile
 
 from rendezvous_raft import errors
 from rendezvous_raft.protocol.consensus import Clock
@@ -38,7 +40,7 @@ class ReadBarriers:
     """The readers that wait for a read index, or for the log to be applied up to it.
 
     Args:
-        ask: requests a read index under an id; returns False if there is nobody to ask.
+        ask: requests a read index under an id, if there is somebody to ask.
         applied_index: returns up to where the log is applied on this node.
         clock: the time.
         observer: receives how long readers waited.
@@ -49,7 +51,7 @@ class ReadBarriers:
     def __init__(
         self,
         *,
-        ask: Callable[[int], bool],
+        ask: Callable[[int], object],
         applied_index: Callable[[], int],
         clock: Clock,
         observer: EngineObserver,
@@ -60,9 +62,11 @@ class ReadBarriers:
         self._clock = clock
         self._observer = observer
         self._next_id = int.from_bytes(run_id[:_RUN_ID_BYTES])
-        self._readers: dict[asyncio.Future[bool], None] = {}
-        self._asked: dict[int, list[asyncio.Future[bool]]] = {}
-        self._gathering: list[asyncio.Future[bool]] = []
+        self._readers: dict[asyncio.Future[bool], int] = {}
+        """Each reader with the id of the first request whose answer counts for it."""
+        self._unconfirmed: dict[int, dict[asyncio.Future[bool], None]] = {}
+        """The readers without an index, grouped by that id, in ascending order."""
+        self._is_sending = False
         self._confirmed: dict[asyncio.Future[bool], int] = {}
         self._leader_changes = 0
         self._retry: asyncio.TimerHandle | None = None
@@ -81,16 +85,19 @@ class ReadBarriers:
         if deadline_s <= started_s:
             raise _too_late(leader(), confirmed=False)
         future: asyncio.Future[bool] = loop.create_future()
-        self._readers[future] = None
+        self._gather([future])
         self._retry = self._retry or loop.call_later(RETRY_S, self._ask_after_silence)
         try:
-            self._gather([future])
             if not await self._sleepers.sleep(future, deadline_s):
                 raise _too_late(leader(), confirmed=future in self._confirmed)
             self._observer.read_barrier_done(self._clock.monotonic_s() - started_s)
         finally:
             future.cancel()
-            del self._readers[future]
+            first_id = self._readers.pop(future)
+            if group := self._unconfirmed.get(first_id):
+                del group[future]
+                if not group:
+                    del self._unconfirmed[first_id]
             self._confirmed.pop(future, None)
             if not self._readers:
                 self._retry.cancel()
@@ -102,49 +109,48 @@ class ReadBarriers:
 
     def _gather(self, futures: list[asyncio.Future[bool]]) -> None:
         """Adds readers to the request that leaves at the end of this loop iteration."""
-        if futures and not self._gathering:
+        first_id = self._next_id + 1
+        group = self._unconfirmed.setdefault(first_id, {})
+        for future in futures:
+            group[future] = None
+            self._readers[future] = first_id
+        self.ask_again()
+
+    def ask_again(self) -> None:
+        """Asks for the readers without an index. Call it if the leader or its connection is new."""
+        if self._unconfirmed and not self._is_sending:
+            self._is_sending = True
             asyncio.get_running_loop().call_soon(self._send)
-        self._gathering += futures
 
     def _send(self) -> None:
-        gathering, self._gathering = self._gathering, []
+        self._is_sending = False
         self._next_id += 1
-        # Readers of unanswered requests have asked again, so requests without readers can go.
-        self._asked = {
-            read_id: futures
-            for read_id, futures in self._asked.items()
-            if any(not future.done() for future in futures)
-        }
-        self._asked[self._next_id] = gathering
-        if not self._ask(self._next_id):
-            del self._asked[self._next_id]
+        self._ask(self._next_id)
 
     def confirmed(self, read_id: int, index: int) -> None:
-        """Lets the readers of a request wait until the log is applied up to `index`."""
-        futures, changes = copy_of(self._asked.pop(read_id, ())), self._leader_changes
+        """Lets the readers from before a request wait until the log is applied up to `index`."""
+        if read_id > self._next_id:  # an earlier run has asked
+            return
+        first_ids = list(takewhile(lambda first_id: first_id <= read_id, self._unconfirmed))
+        futures = copy_of(chain.from_iterable(map(self._unconfirmed.pop, first_ids)))
         pending = (one for one in futures if not one.done())
-        self._slicer.run(map(partial(self._confirm, index, changes), pending))
+        self._slicer.run(map(partial(self._confirm, index, self._leader_changes), pending))
 
     def _confirm(self, index: int, leader_changes: int, future: asyncio.Future[bool]) -> None:
         if index <= self._applied_index():
             future.set_result(True)
-        elif leader_changes == self._leader_changes:  # otherwise the reader asks again
-            self._confirmed[future] = min(index, self._confirmed.get(future, index))
-
-    def refused(self, read_id: int) -> None:
-        """Forgets a request that reached a node that does not lead. Its readers ask again."""
-        self._asked.pop(read_id, None)
+        elif leader_changes == self._leader_changes:
+            self._confirmed[future] = index
+        else:
+            self._gather([future])
 
     def leader_changed(self, commit_index: int) -> None:
         """Lets readers ask again whose index is not committed: the next log may end before it."""
         self._leader_changes += 1
-        self._confirmed = {
-            future: index for future, index in self._confirmed.items() if index <= commit_index
-        }
-
-    def ask_again(self) -> None:
-        """Asks for all readers that have no index, because the leader or its connection is new."""
-        self._gather([one for one in self._readers if one not in self._confirmed])
+        if lost := [one for one, index in self._confirmed.items() if index > commit_index]:
+            for future in lost:
+                del self._confirmed[future]
+            self._gather(lost)
 
     def applied(self) -> None:
         """Releases the readers whose index is applied; called after each applied slice."""
