@@ -34,7 +34,7 @@ PATIENCE_S = 240.0
 IDLE_S = 2.0
 """How long the sweep measures the CPU time of an idle process."""
 QUIET_S = 0.2
-"""An event is over when the event loop has been mostly asleep for this long."""
+"""An event is over when all threads have been mostly asleep for this long."""
 ROOT = Path(__file__).parents[2]
 
 
@@ -97,7 +97,8 @@ class Sweep:
             command=lambda node, path: self._probed(node.name, node_command(node, path)[3:]),
         )
         self._crowd: Crowd | None = None
-        self._fill_s = 0.0
+        self._fill_s = row.size / 2_000
+        """How long the last crowd took to arrive. A guess before the first one."""
         self._posts = itertools.count()
 
     async def run(self, events: Sequence[str], report: Callable[[Reading], None]) -> None:
@@ -202,20 +203,38 @@ class Sweep:
         is_special = event in {"timeout", "quorum"} and event in row.concerns
         if old is not None and not old.reacted and not is_special:
             return None
-        if old is not None:
-            old.drop()
+        while True:
+            crowd = await self._fill(event)
+            turns = self._turns.cpu_s, self._turns.wall_s
+            shares = await self._idle_shares() if old is None else None
+            times_out_at = crowd.post.times_out_at
+            if times_out_at is None or time.monotonic() < times_out_at - QUIET_S:
+                break
+            # The waits timed out before all had arrived. The next crowd gets more time.
+        if crowd.ended:
+            raise Void(f"{crowd.ended} clients were refused, or left before the event {event}")
+        if shares is None:
+            return None
+        added = [max(0.0, now - then) for now, then in zip(shares, before[0], strict=True)]
+        grown_mb = memory_mb(self._process.pid) - before[1]
+        elections = 0 if event == "leader" else await self._elections()
+        return Reading("arrival", *turns, None, elections, added[0], added[1], grown_mb)
+
+    async def _fill(self, event: str) -> Crowd:
+        """Replaces the crowd by a new one, which waits for a new post."""
+        row = self._row
+        if self._crowd is not None:
+            self._crowd.drop()
             await self._quiet()
         request_id = f"post-{next(self._posts)}"
         branch = await self._nodes["n1"].register_branch(
             SERVICE, regions=REGIONS, request_id=request_id, branch_id=request_id
         )
-        fill_s = self._fill_s or row.size / 2_000
+        times_out_at = time.monotonic() + 1.5 * self._fill_s + IDLE_S + 1
         post = Post(
             request_id=request_id,
             revision=branch.revision,
-            times_out_at=time.monotonic() + 1.3 * fill_s + IDLE_S + 1
-            if event == "timeout"
-            else None,
+            times_out_at=times_out_at if event == "timeout" else None,
             is_patient=event != "quorum",
         )
         self._crowd = crowd = row.crowd(self._address, self._tls, post, row.wait)
@@ -226,16 +245,7 @@ class Sweep:
         await crowd.fill(row.size)
         await self._quiet()
         self._fill_s = time.monotonic() - began_s
-        if crowd.ended:
-            raise Void(f"{crowd.ended} clients were refused, or left before the event {event}")
-        if old is not None:
-            return None
-        shares = await self._idle_shares()
-        turns = self._turns.cpu_s, self._turns.wall_s
-        added = [max(0.0, now - then) for now, then in zip(shares, before[0], strict=True)]
-        grown_mb = memory_mb(self._process.pid) - before[1]
-        elections = 0 if event == "leader" else await self._elections()
-        return Reading("arrival", *turns, None, elections, added[0], added[1], grown_mb)
+        return crowd
 
     async def _cause(self, event: str) -> Reading:
         crowd, row = self._crowd, self._row
@@ -302,21 +312,36 @@ class Sweep:
     async def _idle_shares(self) -> tuple[float, float]:
         """Returns the shares of a core that the process and its event loop use."""
         pid, began_s = self._process.pid, time.monotonic()
-        all_s, loop_s = cpu_seconds(pid), _loop_seconds(pid)[0]
+        all_s, loop_s = cpu_seconds(pid), _thread_seconds(pid, pid)[0]
         await asyncio.sleep(IDLE_S)
         took_s = time.monotonic() - began_s
-        return (cpu_seconds(pid) - all_s) / took_s, (_loop_seconds(pid)[0] - loop_s) / took_s
+        loop_s = _thread_seconds(pid, pid)[0] - loop_s
+        return (cpu_seconds(pid) - all_s) / took_s, loop_s / took_s
 
     async def _quiet(self) -> None:
-        """Blocks until the event loop mostly sleeps, or for ten seconds if it never does."""
+        """Blocks until the process mostly sleeps, or for ten seconds if it never does.
+
+        The event loop alone would also look asleep while it waits for another thread's lock.
+        """
         for _ in range(round(10 / QUIET_S)):
-            before_s = sum(_loop_seconds(self._process.pid))
+            before = _busy_seconds(self._process.pid)
             await asyncio.sleep(QUIET_S)
-            if sum(_loop_seconds(self._process.pid)) - before_s < QUIET_S / 2:
+            after = _busy_seconds(self._process.pid)
+            if sum(after[thread] - before.get(thread, 0) for thread in after) < QUIET_S / 2:
                 return
 
 
-def _loop_seconds(pid: int) -> tuple[float, float]:
-    """Returns how long the main thread of a process has run, and has waited for a core."""
-    ran_ns, queued_ns, _ = Path(f"/proc/{pid}/schedstat").read_text(encoding="ascii").split()
+def _busy_seconds(pid: int) -> dict[int, float]:
+    """Returns how long each thread of a process has been runnable."""
+    busy = {}
+    for task in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(FileNotFoundError, ProcessLookupError):  # the thread has ended
+            busy[int(task.name)] = sum(_thread_seconds(pid, int(task.name)))
+    return busy
+
+
+def _thread_seconds(pid: int, thread: int) -> tuple[float, float]:
+    """Returns how long a thread has run, and has waited for a core. The main thread's id is pid."""
+    text = Path(f"/proc/{pid}/task/{thread}/schedstat").read_text(encoding="ascii")
+    ran_ns, queued_ns, _ = text.split()
     return int(ran_ns) / 1e9, int(queued_ns) / 1e9
