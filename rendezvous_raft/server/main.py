@@ -27,6 +27,7 @@ from rendezvous_raft.protocol.markers import MARKER_TTL_S
 from rendezvous_raft.server import descriptors
 from rendezvous_raft.server.api.http import listen
 from rendezvous_raft.server.build import build_server, logger_of, needs_repair
+from rendezvous_raft.server.process.trimming import with_trimming
 from rendezvous_raft.settings.addresses import Address
 from rendezvous_raft.system.host_names import HostNames, is_local, loopback_problem
 from rendezvous_raft.system.signals import on_hangup, on_signals
@@ -80,7 +81,7 @@ def run_node(
     descriptors.set_limit()
     announce = _banner_for(config) if on_ready is None else on_ready
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
-        return runner.run(_serve(config, announce, patience_s, build))
+        return runner.run(with_trimming(_serve(config, announce, patience_s, build)))
 
 
 async def _serve(
