@@ -62,7 +62,10 @@ class Stream:
         self.results |= {result.sequence: result for result in response.results}
 
     async def send(self, *items, **fields):
-        self._batches.put_nowait(pb.ExecuteRequest(items=items, **fields))
+        await self.send_batch(pb.ExecuteRequest(items=items, **fields))
+
+    async def send_batch(self, batch):
+        self._batches.put_nowait(batch)
         await settle()
 
     async def commit(self):

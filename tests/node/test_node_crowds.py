@@ -7,6 +7,7 @@ through another node, and `bench.engine` stands in for the rest of the cluster.
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
@@ -169,6 +170,15 @@ async def test_the_waits_of_a_stream_arrive_and_leave_in_slices(stream):
 
     assert_divided(await counts_during(stream.send(*waits(1))))
     assert_divided(await counts_during(stream.end()))
+
+
+async def test_an_idle_stream_keeps_no_message(stream):
+    batch = pb.ExecuteRequest(items=[{"register_request": {}}])
+    (item,) = batch.items
+    before = sys.getrefcount(batch), sys.getrefcount(item)
+    await stream.send_batch(batch)
+    await advance(1)
+    assert (sys.getrefcount(batch), sys.getrefcount(item)) == before
 
 
 @pytest.mark.parametrize("is_reached", [True, False])

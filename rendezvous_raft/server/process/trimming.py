@@ -7,6 +7,9 @@ takes long enough to cause an election. No parameter of `mallopt` affects protob
 
 So while many connections close, a thread calls `malloc_trim` again and again, and leaves little for
 those calls. One call at the end would not do, because the event loop would wait for its locks.
+
+Each `malloc_trim` also visits every free block, and a half-gone crowd leaves many. So an idle
+stream should keep no protobuf message. Otherwise the end of many streams causes protobuf's call.
 """
 
 from __future__ import annotations
