@@ -273,7 +273,7 @@ async def test_an_idle_crowd_causes_no_more_work_than_one_reader(leader: str) ->
         def count(frame, event, _argument):
             nonlocal lines
             lines += event == "line"
-            return count if frame.f_globals["__name__"].startswith("rendezvous_raft.") else None
+            return count if frame.f_globals.get("__name__") == ReadBarriers.__module__ else None
 
         before = sys.gettrace()
         sys.settrace(count)
