@@ -1,9 +1,8 @@
 """The public instrumentors for PostgreSQL and MySQL, which install the hooks of `adapters/`.
 
 An instrumentor patches libraries according to the rules. `rendezvous run` or the application
-creates it at startup. It also keeps all state that outlasts one call of a driver: a
-`TrackedConnection` for each connection, a `Catalog` of cached answers for each database, and what
-the process knows about primaries. The other modules of this package call it their `owner`.
+creates it at startup. Its base class keeps the state that outlasts one call of a driver, and the
+other modules of this package call it their `owner`.
 
 Django and SQLAlchemy call a driver in the end, so the drivers' hooks track their writes and delay
 their reads. The two libraries need adapters mainly for primary fallback.
@@ -15,30 +14,26 @@ checkpoint, and so needs no context from the writer.
 
 from __future__ import annotations
 
-import os
 import sys
-import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from importlib import import_module
 from typing import Any, ClassVar, Self
 
-from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source
+from rendezvous_raft.instrument.ordered import Source
 from rendezvous_raft.instrument.patching import private_names, versions
 from rendezvous_raft.instrument.patching.imports import after_import, forget
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, check_hooks
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link
-from rendezvous_raft.instrument.sql.connection.known_primaries import KnownPrimaries, Route
+from rendezvous_raft.instrument.sql.connection.known_primaries import KnownPrimaries
 from rendezvous_raft.instrument.sql.connection.login_factories import Factory
-from rendezvous_raft.instrument.sql.connection.tracked_connection import TrackedConnection
-from rendezvous_raft.instrument.sql.language.catalog import Catalog, SqlRule
-from rendezvous_raft.instrument.sql.language.dialects import Dialect
+from rendezvous_raft.instrument.sql.connection.tracked_connection import OwningInstrumentor
+from rendezvous_raft.instrument.sql.language.catalog import SqlRule
 from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
 from rendezvous_raft.shims.sql_drivers import of_this_thread, packages_of, unwrapped
-from rendezvous_raft.system import clock
 
 ADAPTERS = {
     "alembic": "rendezvous_raft.instrument.sql.adapters.alembic",
@@ -56,14 +51,12 @@ ADAPTERS = {
 FALLBACK_LIBRARIES = ("django.db.backends.utils", "sqlalchemy", "asyncpg.connection")
 """The modules whose adapters help to connect to a primary. They load only if a rule asks for
 primary fallback (`when_late = "primary"`) or for fresh reads."""
-CATALOGS_MAX = 1_000
-"""Bounds the memory of a process that connects to the databases of many tenants."""
 
 _unusable: set[str] = set()
 """The libraries whose adapters could not load. Other adapters leave their connections alone."""
 
 
-class SqlInstrumentor(OrderedInstrumentor):
+class SqlInstrumentor(OwningInstrumentor):
     """The base of the SQL instrumentors. It takes the arguments of `Instrumentor`."""
 
     rule_type = SqlRule
@@ -72,37 +65,15 @@ class SqlInstrumentor(OrderedInstrumentor):
 
     def __init__(self, rules: Iterable[Rule], **clients: Any) -> None:
         super().__init__(rules, **clients)
-        self._connections: dict[int, TrackedConnection] = {}
-        self._catalogs: dict[Address, Catalog] = {}
+        self.primaries = KnownPrimaries(_factories)
         self._additions: list[Callable[[], None]] = []
         """The callbacks that install an adapter once its library is imported."""
-        self.pooled: set[str] = set()
-        """Each `Address.server` that has turned out to be a pooler or a proxy."""
-        self.routes: dict[tuple[Address, Address], Route] = {}
-        """What fallback reads have learned, by the addresses of a replica and a possible
-        primary."""
-        self.primaries = KnownPrimaries(_factories)
-        """The servers that checkpoints and fallback reads can try."""
 
     @property
     def unfit_until_s(self) -> dict[tuple[Address, Address], float]:
         """For each key of `routes` that has failed, when reads may try it again."""
         routes = self.routes.copy().items()
         return {key: one.backoff.until_s for key, one in routes if one.backoff.is_active}
-
-    @property
-    def writers(self) -> dict[str, tuple[Address, str]]:
-        """The address and `DatabaseFacts.identity` of each server that has said it takes writes.
-
-        These servers are only candidates for a fallback. After a failover, the same address may
-        lead to a server that lacks the request's writes.
-        """
-        known = ((address, one.known_facts) for address, one in list(self._catalogs.items()))
-        return {
-            address.server: (address, facts.identity)
-            for address, facts in known
-            if facts is not None and not facts.is_read_only
-        }
 
     def hooks(self) -> Iterable[tuple[Any, str, Hook]]:
         """Returns no hooks, because each library gets its hooks when it is imported."""
@@ -139,45 +110,6 @@ class SqlInstrumentor(OrderedInstrumentor):
         else:
             link = self.link_to(connection)
         return link is not None and await Call(self, link, None).checkpoint()
-
-    def tracked(self, link: Link) -> TrackedConnection:
-        """Returns the state of a connection, which the first call creates."""
-        key = id(link.connection)
-        if (tracked := self._connections.get(key)) is None:
-            tracked = self._connections.setdefault(key, TrackedConnection(link))
-            self.primaries.note(link, tracked.address)
-            weakref.finalize(link.connection, self._forget, key, os.getpid())
-        if self.pooled and tracked.address.server in self.pooled:
-            tracked.peer.seen.is_pooled, tracked.peer.seen.is_direct = True, False
-        return tracked
-
-    def known(self, connection: object) -> TrackedConnection | None:
-        """Returns the state of a driver's connection, or None if no hook has tracked it yet."""
-        known = self._connections
-        return known.get(id(connection)) or known.get(id(unwrapped(connection)))
-
-    def whole_rules(self, server: str) -> list[Rule] | None:
-        """Returns the rules of a server, or None if one of them covers only some tables."""
-        rules = self.rules_of(server)
-        return rules if all(rule.is_whole for rule in rules) else None
-
-    def closed(self, connection: object) -> None:
-        """Notes that a connection has ended. The same object may connect again."""
-        tracked = self._connections.get(id(connection))
-        # A call in flight may be a COMMIT that still succeeds, so that call ends the writes.
-        if tracked and not (tracked.is_in_call or tracked.lock.locked()):
-            tracked.abandon()
-
-    def catalog(self, dialect: Dialect, address: Address) -> Catalog:
-        """Returns the cached answers of a database. An empty catalog replaces an expired one."""
-        catalog = self._catalogs.get(address)
-        if catalog is None or catalog.expires_s < clock.monotonic():
-            if len(self._catalogs) >= CATALOGS_MAX:
-                self._catalogs = {}
-            refused = catalog.refused if catalog else set()
-            catalog = self._catalogs[address] = Catalog(dialect, address.database)
-            catalog.refused = refused
-        return catalog
 
     async def wait_on(self, source: Source, rules: Sequence[Rule], *, is_async: bool) -> None:
         """Waits until a server has the request's writes, with a sync or an async driver."""
@@ -221,12 +153,6 @@ class SqlInstrumentor(OrderedInstrumentor):
             _unusable.add(library)
         else:
             _unusable.discard(library)
-
-    def _forget(self, key: int, pid: int) -> None:
-        """Drops the state of a connection that was garbage collected."""
-        tracked = self._connections.pop(key, None)
-        if tracked is not None and pid == os.getpid():  # a parent process may still commit
-            tracked.abandon()
 
 
 class PostgresInstrumentor(SqlInstrumentor):

@@ -1,24 +1,26 @@
-"""Keeps the state of an application's connection between calls, above all its unfinished writes.
+"""Keeps the state that outlasts one call of a driver, above all a connection's unfinished writes.
+
+Each hook gets the instrumentor as its `owner`, and asks it for the `TrackedConnection` of the
+application's connection. A `Session` is the state of one request in this process, and a `Write`
+holds the request's branches in one transaction.
 
 A write is in `writes` while its transaction is open. It ends with the COMMIT if its marker was part
 of the transaction. Otherwise it waits in `due` until `call.py` can insert the marker. For example,
 an INSERT under MySQL's LOCK TABLES commits at once, but its marker is due until UNLOCK TABLES.
-
-The instrumentor, which owns the rules and the hooks, keeps one `TrackedConnection` for each
-connection. A `Session` is the state of one request in this process, and a `Write` holds the
-request's branches in one transaction.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Any, Protocol
-from weakref import ref
+from typing import Any
+from weakref import finalize, ref
 
 from rendezvous_raft.context import Session, current_session
+from rendezvous_raft.instrument.ordered import OrderedInstrumentor
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection import two_phase
 from rendezvous_raft.instrument.sql.connection.driver_interface import (
@@ -38,34 +40,12 @@ from rendezvous_raft.instrument.sql.connection.two_phase import PreparedTransact
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Catalog
 from rendezvous_raft.instrument.sql.language.dialects import Dialect
-from rendezvous_raft.tracking.reads import Reader
+from rendezvous_raft.shims.sql_drivers import unwrapped
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.writes import UnwrittenMarkers, Write
 
-
-class OwningInstrumentor(Protocol):
-    """What the lower layers need of `SqlInstrumentor`, which describes these members."""
-
-    # ruff: noqa: D102 - they are described there
-    rules: tuple[Any, ...]
-    reader: Reader
-    pooled: set[str]
-    real_names: dict[str, str]
-    primaries: KnownPrimaries
-    routes: dict[tuple[Address, Address], Route]
-
-    @property
-    def writers(self) -> dict[str, tuple[Address, str]]: ...
-    @property
-    def active_rules(self) -> list[Rule]: ...
-    def matching(self, names: Iterable[str]) -> list[Rule]: ...
-    def select(self, server: str, names: Iterable[str] | None = None) -> list[Rule]: ...
-    def rules_of(self, server: str) -> list[Rule]: ...
-    def note_real_name(self, server: str, real: str) -> None: ...
-    def whole_rules(self, server: str) -> list[Rule] | None: ...
-    def tracked(self, link: Link) -> TrackedConnection: ...
-    def known(self, connection: object) -> TrackedConnection | None: ...
-    def catalog(self, dialect: Dialect, address: Address) -> Catalog: ...
-    def begin_write(self, rules: Iterable[Rule], server: str, **details: Any) -> Write: ...
+CATALOGS_MAX = 1_000
+"""Bounds the memory of a process that connects to the databases of many tenants."""
 
 
 class TrackedConnection:
@@ -186,3 +166,79 @@ class TrackedConnection:
         self.peer = PeerState()
         if self.state.session_isolation:  # The same object may connect again, without that level.
             self.state.session_isolation = None
+
+
+class OwningInstrumentor(OrderedInstrumentor):
+    """The base of `SqlInstrumentor`, with all that a process knows of connections and databases."""
+
+    primaries: KnownPrimaries
+    """The servers that checkpoints and fallback reads can try."""
+
+    def __init__(self, rules: Iterable[Rule], **clients: Any) -> None:
+        super().__init__(rules, **clients)
+        self._connections: dict[int, TrackedConnection] = {}
+        self._catalogs: dict[Address, Catalog] = {}
+        self.pooled: set[str] = set()
+        """Each `Address.server` that has turned out to be a pooler or a proxy."""
+        self.routes: dict[tuple[Address, Address], Route] = {}
+        """What fallback reads have learned, by the addresses of a replica and a possible
+        primary."""
+
+    @property
+    def writers(self) -> dict[str, tuple[Address, str]]:
+        """The address and `DatabaseFacts.identity` of each server that has said it takes writes.
+
+        These servers are only candidates for a fallback. After a failover, the same address may
+        lead to a server that lacks the request's writes.
+        """
+        known = ((address, one.known_facts) for address, one in list(self._catalogs.items()))
+        return {
+            address.server: (address, facts.identity)
+            for address, facts in known
+            if facts is not None and not facts.is_read_only
+        }
+
+    def tracked(self, link: Link) -> TrackedConnection:
+        """Returns the state of a connection, which the first call creates."""
+        key = id(link.connection)
+        if (tracked := self._connections.get(key)) is None:
+            tracked = self._connections.setdefault(key, TrackedConnection(link))
+            self.primaries.note(link, tracked.address)
+            finalize(link.connection, self._forget, key, os.getpid())
+        if self.pooled and tracked.address.server in self.pooled:
+            tracked.peer.seen.is_pooled, tracked.peer.seen.is_direct = True, False
+        return tracked
+
+    def known(self, connection: object) -> TrackedConnection | None:
+        """Returns the state of a driver's connection, or None if no hook has tracked it yet."""
+        known = self._connections
+        return known.get(id(connection)) or known.get(id(unwrapped(connection)))
+
+    def closed(self, connection: object) -> None:
+        """Notes that a connection has ended. The same object may connect again."""
+        tracked = self._connections.get(id(connection))
+        # A call in flight may be a COMMIT that still succeeds, so that call ends the writes.
+        if tracked and not (tracked.is_in_call or tracked.lock.locked()):
+            tracked.abandon()
+
+    def whole_rules(self, server: str) -> list[Rule] | None:
+        """Returns the rules of a server, or None if one of them covers only some tables."""
+        rules = self.rules_of(server)
+        return rules if all(rule.is_whole for rule in rules) else None
+
+    def catalog(self, dialect: Dialect, address: Address) -> Catalog:
+        """Returns the cached answers of a database. An empty catalog replaces an expired one."""
+        catalog = self._catalogs.get(address)
+        if catalog is None or catalog.expires_s < clock.monotonic():
+            if len(self._catalogs) >= CATALOGS_MAX:
+                self._catalogs = {}
+            refused = catalog.refused if catalog else set()
+            catalog = self._catalogs[address] = Catalog(dialect, address.database)
+            catalog.refused = refused
+        return catalog
+
+    def _forget(self, key: int, pid: int) -> None:
+        """Drops the state of a connection that was garbage collected."""
+        tracked = self._connections.pop(key, None)
+        if tracked is not None and pid == os.getpid():  # a parent process may still commit
+            tracked.abandon()
