@@ -144,9 +144,9 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
         run: Hook = await_only if link.is_async else run_now
         try:
             run(call.__aenter__())
-        except BaseException as error:
-            if isinstance(error, RendezvousError):
-                raise
+        except RendezvousError:
+            raise
+        except BaseException as error:  # noqa: BLE001 - SQLAlchemy also handles interruptions
             # This always raises. It converts a driver's error to SQLAlchemy's class.
             link.connection._handle_dbapi_exception(error, None, None, None, None)
         try:
@@ -255,10 +255,6 @@ class _SqlAlchemyLink(Link):
     async def ask_is_open(self) -> bool:
         return await (self.native.ask_is_open() if self.native else super().ask_is_open())
 
-    def note_write(self) -> None:
-        if self.native is not None:
-            self.native.note_write()
-
     def of_driver(self) -> Link:
         return self.native or self
 
@@ -274,10 +270,6 @@ class _SqlAlchemyLink(Link):
 
     def options(self) -> Hashable:
         return self.native and self.native.options()
-
-    async def copy_conversions(self, primary: Link) -> None:
-        if self.native is not None:
-            await self.native.copy_conversions(primary)
 
     async def _with_dbapi(self, function: Hook, *arguments: Any) -> Any:
         with uninstrumented():

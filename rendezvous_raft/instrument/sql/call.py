@@ -38,7 +38,6 @@ from rendezvous_raft.instrument.sql.connection import database_aliases, marker_t
 from rendezvous_raft.instrument.sql.connection.driver_interface import Link, PeerState, Status
 from rendezvous_raft.instrument.sql.connection.internal_statements import (
     ALREADY_FAILED,
-    InternalStatements,
 )
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
 from rendezvous_raft.instrument.sql.connection.no_write_proof import PossibleWrite
@@ -87,7 +86,8 @@ class Call:
         is_many: bool = False,
         is_lazy: bool = False,
     ) -> None:
-        self.tracked = owner.tracked(link)
+        self._marker_check = SqlMarkerCheck(owner, link)
+        self.tracked, self._internal = self._marker_check.tracked, self._marker_check.internal
         self._owner, self._link, self._state = owner, link, self.tracked.state
         self._session = None if is_suppressed() else current_session()
         self._text = ""
@@ -101,9 +101,6 @@ class Call:
         self._is_marked = False
         """Whether this call has inserted the markers into the transaction that it commits."""
         self._transaction_id = ""
-        catalog = owner.catalog(link.dialect, self.tracked.address)
-        self._internal = InternalStatements(link, self._state, catalog)
-        self._marker_check = SqlMarkerCheck(owner, link, self._internal)
 
     def __enter__(self) -> None:
         run_now(self.__aenter__())
@@ -128,7 +125,7 @@ class Call:
         await self._write_due_markers()
         state.has_commit_probe = False
         is_usable = self._link.status() not in {Status.FAILED, Status.LOST}
-        if is_usable and (self._session is not None or not is_suppressed()):
+        if is_usable and not is_suppressed():
             self._link.is_preparing = True
             try:
                 # A pooler may offer the database under a name that no rule has.
@@ -144,7 +141,10 @@ class Call:
                 self._link.is_preparing = False
                 if not state.is_open:
                     state.snapshot = Snapshot()
-                    if self._link.status() is Status.OPEN or self._marker_check.is_wrapped:
+                    if (
+                        self._link.status() is Status.OPEN
+                        or self._marker_check.has_begun_transaction
+                    ):
                         await self._link.end("ROLLBACK")
                 if self._internal.fatal is None:
                     raise
@@ -172,7 +172,7 @@ class Call:
         tracked.peer.note_call(statement)
         # Behind a pooler, the marker check may have begun a transaction in spite of autocommit, so
         # that the check and the read reach the same server.
-        if self._marker_check.is_wrapped:
+        if self._marker_check.has_begun_transaction:
             await link.end("COMMIT")
         writes = list(tracked.writes.values())
         if statement is None:
@@ -249,55 +249,61 @@ class Call:
             self._conclude(state.observe(self._link.status()))
             await self._write_due_markers()
         if begins_snapshot:
-            await self._wait(rules, None)
+            await self._marker_check.wait(rules, None, is_lazy=self._is_lazy)
             return
         if state.is_unsure and internal.is_free():
             await self._ask_is_open()
         if statement.has_source and await self._may_read_stale(statement, rules):
             self._statement = statement = replace(statement, reads=True)
         in_transaction = state.is_open or not self._had_autocommit
-        has_waited = False
-        if in_transaction and not state.snapshot.is_taken and state.takes_snapshot(statement):
-            # Later reads may use this statement's snapshot, so the wait covers all rules.
-            # `is_whole` means that a rule covers every table, and `is_fixed` that the transaction
-            # keeps its first snapshot.
-            has_waited = statement.reads and all(rule.is_whole for rule in rules)
-            if not has_waited and (statement.reads or Kind.QUERY in statement.kinds):
-                has_waited = await internal.is_fixed()
-            if has_waited:
-                await self._wait(rules, state.snapshot)
-            state.note_snapshot()
+        has_waited = in_transaction and await self._wait_before_snapshot(statement, rules)
         access = await internal.catalog.access_of(statement, rules, internal.ask)
         if access.tables:
             self._owner.matching(access.tables)  # reports the patterns that match nothing
-        has_changed = Kind.CHANGE in statement.kinds or Kind.DEFINITION in statement.kinds
-        writes = bool(access.written) and await self._can_write(
-            statement, access.written[0], has_changed=has_changed
+        is_change = Kind.CHANGE in statement.kinds or Kind.DEFINITION in statement.kinds
+        may_write = bool(access.written) and await self._can_write(
+            statement, access.written[0], is_change=is_change
         )
-        # `is_lasting` marks the session of a script, which runs outside of any request.
-        if writes and session.is_lasting and not await self._can_track_in_script(statement):
-            writes, self._is_lazy = False, True
-        is_lazy = self._is_lazy
-        # The marker check must not wrap a lazy read in a transaction, and the same holds for any
-        # statement that may write.
-        self._is_lazy |= writes or statement.only_kind is not Kind.QUERY
+        needs_marker = may_write and await self._can_track(statement, session)
         if access.read and not has_waited:
             is_fixed = in_transaction and await internal.is_fixed()
-            await self._wait(access.read, state.snapshot if is_fixed else None)
+            # The marker check must not wrap a statement that may write in a transaction either.
+            is_lazy = self._is_lazy or may_write or statement.only_kind is not Kind.QUERY
+            snapshot = state.snapshot if is_fixed else None
+            await self._marker_check.wait(access.read, snapshot, is_lazy=is_lazy)
         if has_pipeline and internal.is_free():
             await self._marker_check.check_ahead(rules, session)
-        if writes:
+        if needs_marker:
             is_first = not (tracked.writes or tracked.due)
             await self._begin(access.written, session)
-            tracked.has_changed |= has_changed
-            self._link.note_write()
+            tracked.has_changed |= is_change
+            self._link.of_driver().note_write()
             # If the role may not insert markers, readers would wait in vain. So `PossibleWrite`
             # later asks the server whether the statement has written at all.
             if is_first and not (await internal.facts()).may_mark:
-                tracked.possible_write = possible = PossibleWrite(statement, state, is_lazy=is_lazy)
-                await possible.prepare(internal, is_pooled=tracked.peer.seen.is_pooled)
+                tracked.possible_write = PossibleWrite(statement, state, is_lazy=self._is_lazy)
+                await tracked.possible_write.prepare(
+                    internal, is_pooled=tracked.peer.seen.is_pooled
+                )
         if tracked.writes and in_transaction and statement.only_kind is Kind.UNKNOWN:
             await internal.set_commit_probe()
+
+    async def _wait_before_snapshot(self, statement: Statement, rules: Sequence[Rule]) -> bool:
+        """Waits for all rules if later reads of the transaction may use this statement's snapshot.
+
+        Returns whether it has waited.
+        """
+        state = self._state
+        if state.snapshot.is_taken or not state.takes_snapshot(statement):
+            return False
+        # `is_whole` means that a rule covers every table, and `is_fixed` that the transaction keeps
+        # its first snapshot.
+        needs_all_rules = statement.reads and all(rule.is_whole for rule in rules)
+        is_read = statement.reads or Kind.QUERY in statement.kinds
+        if must_wait := needs_all_rules or (is_read and await self._internal.is_fixed()):
+            await self._marker_check.wait(rules, state.snapshot, is_lazy=self._is_lazy)
+        state.note_snapshot()
+        return must_wait
 
     async def _may_read_stale(self, statement: Statement, rules: Sequence[Rule]) -> bool:
         """Returns whether a write such as UPDATE ... FROM may run on a server that lacks a write.
@@ -308,34 +314,37 @@ class Call:
         if self.tracked.is_settled(self._owner):
             return False
         if (await self._internal.facts()).is_read_only:  # A proxy may still find a primary.
-            return not await self._can_write(statement, rules[0], has_changed=True)
+            return not await self._can_write(statement, rules[0], is_change=True)
         return await self._marker_check.may_be_writable_replica(rules)
 
-    async def _can_write(self, statement: Statement, rule: Rule, *, has_changed: bool) -> bool:
+    async def _can_write(self, statement: Statement, rule: Rule, *, is_change: bool) -> bool:
         """Returns False if the statement goes to a replica, which must not get a marker.
 
         A proxy may send queries to a replica and writes to the primary (`is_split`). So a read-only
-        answer alone does not decide. `has_changed` says that the statement is certainly a write,
+        answer alone does not decide. `is_change` says that the statement is certainly a write,
         unlike the call of a routine.
         """
         internal = self._internal
-        if internal.catalog.is_split or not await internal.is_read_only(in_doubt=not has_changed):
+        if internal.catalog.is_split or not await internal.is_read_only(in_doubt=not is_change):
             return True
         # The server is read-only. `reaches_primary` tests where a write would go.
-        if has_changed:
+        if is_change:
             if (answer := await internal.reaches_primary(rule, insists=True)) is not None:
                 return answer
         elif statement.only_kind is Kind.QUERY:  # A proxy sends a query to the replica too.
             return False
         if not (await self._marker_check.identify()).is_pooled:
             return False
-        return has_changed or bool(await internal.reaches_primary(rule, insists=False))
+        return is_change or bool(await internal.reaches_primary(rule, insists=False))
 
-    async def _can_track_in_script(self, statement: Statement) -> bool:
+    async def _can_track(self, statement: Statement, session: Session) -> bool:
         """Returns False for the writes of a migration, which may lack or drop the marker table."""
-        if Kind.DEFINITION in statement.kinds and _FILLS_TABLE.isdisjoint(statement.words):
-            return False
-        return (await self._internal.facts()).may_mark
+        if not session.is_lasting:  # Only a script, which has no request, runs migrations.
+            return True
+        is_migration = Kind.DEFINITION in statement.kinds and _FILLS_TABLE.isdisjoint(
+            statement.words
+        )
+        return not is_migration and (await self._internal.facts()).may_mark
 
     async def _count_read(self, statement: Statement) -> None:
         """Reports a read that no request's context protects, because it may be stale.
@@ -343,9 +352,8 @@ class Call:
         Such a read of a replica increments `rendezvous_reads_without_evidence_total`.
         """
         internal = self._internal
-        if not self._link.returns_rows:
-            return
-        if not (rules := self._owner.select(self.tracked.address.server)):
+        rules = self._owner.select(self.tracked.address.server) if self._link.returns_rows else []
+        if not rules:
             return
         if self._text and self._session is None:  # `__init__` has not scanned the whole text.
             statement = statements.describe(self._text, is_mysql=internal.dialect.is_mysql)
@@ -402,9 +410,6 @@ class Call:
             locator=BESIDE + facts.origin.encode(),  # Readers of older versions expect this form.
         )
 
-    async def _wait(self, rules: Sequence[Rule], snapshot: Snapshot | None) -> None:
-        await self._marker_check.wait(rules, snapshot, is_lazy=self._is_lazy)
-
     async def _mark_transaction(self) -> None:
         """Inserts the markers before the COMMIT. If that fails, they are due after the COMMIT."""
         try:
@@ -450,13 +455,14 @@ class Call:
         if not (tracked.writes and state.prepares(statement)):
             return
         writes, tracked.writes = list(tracked.writes.values()), {}
-        name, number = statement.subject, self._transaction_id
         tracked.prepared = PreparedTransaction(
             self._link,
             writes,
             identity=(await self._internal.facts()).identity,
-            name=name,
-            number=number or await two_phase.transaction_id(self._internal, name[1:-1]),
+            name=statement.subject,
+            # The subject is the transaction's name in quotes.
+            number=self._transaction_id
+            or await two_phase.transaction_id(self._internal, statement.subject[1:-1]),
             is_marked=self._is_marked,
             is_partial=is_partial,
         )
@@ -465,20 +471,21 @@ class Call:
         """Ends the writes of a prepared transaction that this call has committed or rolled back."""
         tracked, session, own = self.tracked, self._session, self.tracked.prepared
         is_commit = statement.only_kind is Kind.COMMIT_PREPARED
-        if own is None or own.name != statement.subject:
-            # Another connection has prepared the transaction, so ask the server which one ended.
-            own = None
-            if session is not None or not is_commit:
-                request = session if is_commit else None
-                await two_phase.catch_up(request, is_async=self._link.is_async)
-        else:
+        if own is not None and own.name == statement.subject:
             tracked.due += own.end(is_committed=is_commit)
-        if own is not None and own.name:
-            tracked.prepared = None  # Another transaction may get the same name.
+            if own.name:
+                tracked.prepared = None  # Another transaction may get the same name.
+            if session is not None and own.belongs_to(session):
+                return
+        # Another connection has prepared the transaction, so ask the server which one has ended.
+        elif session is not None or not is_commit:
+            await two_phase.catch_up(session if is_commit else None, is_async=self._link.is_async)
         # A transaction also belongs to the request that commits it, as a coordinator does.
-        if session is None or not is_commit or (own and own.belongs_to(session)):
-            return
-        if rules := self._owner.select(tracked.address.server):
+        if (
+            is_commit
+            and session is not None
+            and (rules := self._owner.select(tracked.address.server))
+        ):
             internal = self._internal
             access = await internal.catalog.access_of(statements.UNKNOWN, rules, internal.ask)
             if access.written:

@@ -3,7 +3,7 @@
 A *fresh read* must see all earlier commits, including those of other requests. So it waits for a
 *checkpoint*, which is a marker without data: a replica that shows the checkpoint also has every
 earlier commit. Before such a read, `tracking` calls `is_primary` to learn whether the read needs a
-checkpoint, and then `commit`. `fallback/read.py` searches the same servers with `rival_of`.
+checkpoint, and then `commit`. A fallback searches the same servers with `rival_of`.
 
 The invariant is that a checkpoint never goes to a server that follows another one, because a
 writable replica would show the checkpoint at once. A wrong choice among real primaries is safe: the

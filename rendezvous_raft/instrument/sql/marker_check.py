@@ -1,28 +1,26 @@
-"""Checks whether the server of a SQL connection has the request's writes, before a query runs.
+"""Makes a SQL query wait until its server has the request's writes.
 
-`call.py` and `fallback/read.py` use `SqlMarkerCheck` before they send a query. `tracking/reads.py`
-decides when to check, wait or fall back, but knows no SQL. This module gives it a `Source`, whose
-functions query the marker table on the connection of the read. The connection remembers the markers
-that it has found, and facts about its server, in `peer.seen`.
+`call.py` and `fallback/read.py` call `SqlMarkerCheck.wait` before they send a query. The loop that
+checks and waits is in `tracking/reads.py`, which knows no SQL. This module gives that loop a
+`Source`, a set of functions that query the marker table on the connection of the read. The
+connection remembers the markers that it has found in `peer.seen`.
 
-The invariant: the server that has shown the markers is the server that answers the read. That is
-always true of a direct connection. But a pooler or a proxy can send each transaction to another
-server. So each marker check also returns the id of its backend. If the id differs from the one in
-the handshake, a pooler is in between, and a check counts only within the transaction of the read.
+Two situations need care:
 
-For example, PgBouncer sends a check to replica A, which has the marker. The query might then go to
-replica B, which lags. So `_pin_server` begins a transaction, repeats the check in it, and leaves
-the transaction open for the query.
-
-At REPEATABLE READ, a transaction's first query *fixes* its snapshot: writes that arrive later stay
-invisible. A marker check is a query too, and must not fix the snapshot before the wait has ended.
+- **A pooler** can send the check to replica A, which has the marker, and the query to replica B,
+  which lags. So each check also returns the id of its *backend*, the server process that answers.
+  If that id differs from the one in the handshake, a pooler is in between. `_pin_server` then
+  repeats the check in a transaction, and leaves the transaction open for the query.
+- **At REPEATABLE READ**, a transaction's first query *fixes* its snapshot: writes that arrive later
+  stay invisible. A marker check is a query too, so the wait may need a second connection.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress as ignore
-from typing import Any
+from functools import partial
+from typing import Any, Self
 
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
@@ -32,6 +30,7 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import Link, Sta
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
 from rendezvous_raft.instrument.sql.connection.tracked_connection import OwningInstrumentor
+from rendezvous_raft.instrument.sql.language.catalog import DatabaseFacts
 from rendezvous_raft.instrument.sql.language.dialects import batches
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
@@ -50,10 +49,6 @@ LONG_WAIT_S = 1.0
 """After a wait this long, the log says that the isolation level has prevented a fallback. Shorter
 waits are normal on a healthy replica, and must not cause a warning."""
 
-_KEEPS_SNAPSHOT = (
-    "%s lags, and a read waits because it cannot fall back to the primary: its transaction keeps a"
-    " snapshot. Django and SQLAlchemy can fall back at READ COMMITTED"
-)
 
 _log = Logger("rendezvous_raft.instrument.sql.lookout")  # users configure this name
 
@@ -62,27 +57,29 @@ class SqlMarkerCheck:
     """Runs the marker checks for one call of the application.
 
     Args:
-        owner: The object that has hooked the driver, and keeps the state of the process.
+        owner: The instrumentor, which keeps the state of the process.
         link: The connection of the read.
-        internal: Runs Rendezvous's statements on that connection. Its `facts` are the server's
-            cached answers about itself, such as whether it is read-only.
+        is_private: Whether Rendezvous has opened that connection.
     """
 
-    def __init__(self, owner: OwningInstrumentor, link: Link, internal: InternalStatements) -> None:
-        self.is_wrapped = False
+    def __init__(self, owner: OwningInstrumentor, link: Link, *, is_private: bool = False) -> None:
+        self.owner, self.link, self.tracked = owner, link, owner.tracked(link)
+        catalog = owner.catalog(link.dialect, self.tracked.address)
+        self.internal = InternalStatements(link, self.tracked.state, catalog, is_private=is_private)
+        """Runs Rendezvous's statements. Its `facts` are what the server has said about itself."""
+        self.has_begun_transaction = False
         """Whether `_pin_server` has begun a transaction despite autocommit. The caller ends it."""
-        self._owner, self._link, self._internal = owner, link, internal
-        self._tracked = owner.tracked(link)
-        self._is_lazy = self._was_refused = False
+        self._has_refused_check = False
 
     @classmethod
-    def on(cls, owner: OwningInstrumentor, link: Link) -> SqlMarkerCheck:
+    def on(cls, owner: OwningInstrumentor, link: Link, *, is_private: bool = False) -> Self:
         """Returns the marker check for a connection on which no hooked driver method is running."""
         tracked = owner.tracked(link)
         # Catch up with the driver: if a transaction has ended unnoticed, end its writes too.
         tracked.conclude(tracked.state.observe(link.status()))
-        catalog = owner.catalog(link.dialect, tracked.address)
-        return cls(owner, link, InternalStatements(link, tracked.state, catalog))
+        return cls(owner, link, is_private=is_private)
+
+    # Waiting
 
     async def wait(
         self, rules: Sequence[Rule], snapshot: Snapshot | None, *, is_lazy: bool
@@ -101,25 +98,50 @@ class SqlMarkerCheck:
         Raises:
             RendezvousError: The server has not shown the writes, and the rule fails closed.
         """
-        reader, is_async = self._owner.reader, self._link.is_async
-        self._is_lazy, began_s = is_lazy, clock.monotonic()
+        is_async, began_s = self.link.is_async, clock.monotonic()
         # Another process may have committed a prepared transaction whose marker is still missing.
         if two_phase.pending:
             await two_phase.catch_up(current_session(), is_async=is_async)
-        if reader.is_standalone and await self._internal.would_fix_snapshot():
+        if self.owner.reader.is_standalone and await self.internal.would_fix_snapshot():
             await self._wait_on_new_connection(rules)
-        source = self.source(snapshot, hold=self._pin_server)
-        # A call that only prepares a query is not the final wait, unless it fixes the snapshot: the
-        # execution waits again. With `decides`, missing writes raise an error or increment the
-        # metric, and one read must not increment it twice.
-        is_final = self._link.returns_rows or snapshot is not None
-        decides = is_final or any(rule.on_timeout == "raise" for rule in rules)
+        source = self.source(snapshot, hold=partial(self._pin_server, is_lazy=is_lazy))
+        # A wait that `decides` reports missing writes, with an error or in the metric. A query that
+        # is only being prepared waits again when it runs, and must not be counted twice.
+        is_last_wait = self.link.returns_rows or snapshot is not None
+        decides = is_last_wait or any(rule.on_timeout == "raise" for rule in rules)
         try:
-            await reader.wait(rules, source, is_async=is_async, decides=decides)
+            await self.owner.reader.wait(rules, source, is_async=is_async, decides=decides)
         finally:
-            facts = self._internal.catalog.known_facts
+            facts = self.internal.catalog.known_facts
             if snapshot and facts and facts.is_read_only:
-                self._warn_of_long_wait(rules, source.server, began_s)
+                self._warn_of_long_wait(rules, source.server, clock.monotonic() - began_s)
+
+    async def _wait_on_new_connection(self, rules: Sequence[Rule]) -> None:
+        """Waits on a new connection, because a marker check on this one would fix its snapshot.
+
+        The new connection may reach another server, so the caller still checks once in the
+        application's transaction.
+        """
+        wait = partial(self.owner.reader.wait, rules, is_async=self.link.is_async, decides=False)
+        # Most reads need no check. If this read does, `find_markers` refuses to run the check.
+        await wait(self.source(None))
+        if self._has_refused_check and self.link.status() is not Status.LOST:
+            with ignore(Exception):  # tidy: allow swallowing: the next check reports it
+                async with reopener(self.link)() as other:
+                    await wait(SqlMarkerCheck.on(self.owner, other).source(None))
+            self.tracked.state.note_snapshot()
+
+    def _warn_of_long_wait(self, rules: Sequence[Rule], server: str, waited_s: float) -> None:
+        """Warns if a read has waited long, and its snapshot may have prevented a fallback."""
+        for rule in rules:
+            is_long = rule.timeout > 0 and waited_s >= min(rule.timeout, LONG_WAIT_S)
+            if is_long and rule.when_late == "primary" and self.internal.may_be_fixed():
+                _log.warn_once(
+                    "%s lags, and a read waits because it cannot fall back to the primary: its"
+                    " transaction keeps a snapshot. Django and SQLAlchemy can fall back at READ"
+                    " COMMITTED",
+                    server,
+                )
 
     async def check_ahead(self, rules: Sequence[Rule], session: Session) -> None:
         """Checks once without waiting, because no check can run later in a psycopg pipeline."""
@@ -130,23 +152,24 @@ class SqlMarkerCheck:
         for rule in rules:
             prefix = branch_prefix(rule.service)
             if markers := {name: known[name] for name in known if name.startswith(prefix)}:
-                await self._owner.reader.check_ahead(session, rule, self.source(None), markers)
+                await self.owner.reader.check_ahead(session, rule, self.source(None), markers)
+
+    # The functions that `tracking` calls
 
     def source(self, snapshot: Snapshot | None, **functions: Any) -> Source:
         """Describes the connection to `tracking`. `functions` are further fields of `Source`."""
-        peer, state = self._tracked.peer, self._tracked.state
+        peer, state = self.tracked.peer, self.tracked.state
         # Behind a pooler, markers count only in the transaction that has found them (`found_in`).
         if peer.seen.is_pooled and state.is_open and peer.found_in is not state.snapshot:
             peer.seen.found.clear()
             peer.found_in = state.snapshot
-        server, origin = self._tracked.address.server, self._internal.origin
         return Source(
-            server,
-            self.find_markers,
-            origin,
-            snapshot,
-            peer.seen,
-            self._explain,
+            server=self.tracked.address.server,
+            look=self.find_markers,
+            origin=self.internal.origin,
+            snapshot=snapshot,
+            witness=peer.seen,
+            explain=self._explain,
             has_lost=self._has_lost,
             upstream=self.checkpoint_writer,
             is_replica=self.is_replica,
@@ -160,13 +183,14 @@ class SqlMarkerCheck:
             RuntimeError: The connection cannot run a check without disturbing the application.
             MissingTable: The database has no marker table.
         """
-        own = self._own_markers()
-        if own.issuperset(branch_ids):
+        # The receiver of a message may run in the sender's transaction, as eager tasks do.
+        uncommitted = {one for write in self.tracked.writes.values() for _, one in write.markers}
+        if uncommitted.issuperset(branch_ids):
             return list(branch_ids)
         try:
-            rows = await self._internal.find_markers(rule, branch_ids)
+            rows = await self.internal.find_markers(rule, branch_ids)
         except RuntimeError:
-            self._was_refused = True
+            self._has_refused_check = True
             raise
         except Exception as error:
             await self._identify_writer(branch_ids)
@@ -174,25 +198,54 @@ class SqlMarkerCheck:
                 raise MissingTable(str(error).partition("\n")[0]) from error
             raise
         if rows:
-            self._note_backend(rows[0][1])
-        return [*(branch_id for branch_id, _ in rows), *own]
+            self._detect_pooler(backend=rows[0][1])
+        return [*(branch_id for branch_id, _ in rows), *uncommitted]
+
+    async def _explain(self, rule: Rule, missing: Mapping[str, str]) -> dict[str, AbsenceReason]:
+        """Returns why each marker is missing: the server lags, has deleted it, or has other data.
+
+        `missing` maps each branch id to its *origin*, which identifies the database of the write.
+        """
+        await self._identify_writer(list(missing))
+        absent = await marker_table.explain(self.internal, rule, missing)
+        lagging = {one: missing[one] for one in absent if absent[one] is AbsenceReason.LAGGING}
+        # Remember the markers whose primary this server seems not to replicate. The server may be
+        # a restored copy.
+        self.tracked.peer.seen.detached = await marker_table.detached(self.internal, lagging)
+        return absent
+
+    async def _has_lost(self, _rule: Rule, _branch_ids: Sequence[str]) -> bool:
+        """Returns whether missing markers will never arrive, as the server replicates no other.
+
+        The answer for MySQL is always False, because most users may not see its replication.
+        """
+        if self.link.dialect.is_mysql or (await self.internal.facts()).is_read_only:
+            return False
+        takes_writes = bool((await self.identify()).identity)
+        return takes_writes and await marker_table.subscribes_to_nothing(self.internal)
+
+    def checkpoint_writer(self) -> SqlCheckpointWriter:
+        """Returns the object that commits checkpoints on the primary of this server."""
+        return SqlCheckpointWriter(self.owner, self.link, self.internal, self.identify)
+
+    # Which server answers
 
     async def is_replica(self) -> bool:
         """Returns whether the server is known to apply the writes of another server."""
-        facts = await self._internal.facts()
-        if self._internal.catalog.known_facts is None:  # as in a pipeline, where no query can run
+        facts = await self.internal.facts()
+        if self.internal.catalog.known_facts is None:  # as in a pipeline, where no query can run
             # `role` ends with the value of `in_hot_standby`, which PostgreSQL reports at the login.
-            return self._tracked.address.role.endswith(" on")
+            return self.tracked.address.role.endswith(" on")
         return facts.may_lag
 
     async def may_be_writable_replica(self, rules: Sequence[Rule]) -> bool:
         """Returns whether a server that takes writes may also apply those of another server."""
-        internal, catalog, address = self._internal, self._internal.catalog, self._tracked.address
+        internal, catalog, address = self.internal, self.internal.catalog, self.tracked.address
         if await self.is_replica() or catalog.known_facts is None:
             return True
         if any(replication_proof.is_named_as_replica(rule, address) for rule in rules):
             return True
-        if self._link.dialect.is_mysql and catalog.replicates is None and internal.is_free():
+        if self.link.dialect.is_mysql and catalog.replicates is None and internal.is_free():
             catalog.replicates = await replication_proof.as_replica(internal, rules[0]) is not None
         return bool(catalog.replicates)
 
@@ -202,49 +255,14 @@ class SqlMarkerCheck:
         The identity is a text that tells one server from another. Only a server that takes writes
         has one. The server's answer also reveals a pooler.
         """
-        peer = self._tracked.peer
+        peer = self.tracked.peer
         # Behind a pooler, ask each time, because the connection stays open during a failover.
         if not peer.seen.identity or peer.seen.is_pooled:
             peer.seen.identity = ""
-            if rows := await self._internal.ask(self._link.dialect.identify):
+            if rows := await self.internal.ask(self.link.dialect.identify):
                 peer.seen.identity = rows[0][1]
-                self._note_backend(rows[0][0])
+                self._detect_pooler(backend=rows[0][0])
         return peer.seen
-
-    def checkpoint_writer(self) -> SqlCheckpointWriter:
-        """Returns the object that commits checkpoints on the primary of this server."""
-        return SqlCheckpointWriter(self._owner, self._link, self._internal, self.identify)
-
-    def _warn_of_long_wait(self, rules: Sequence[Rule], server: str, began_s: float) -> None:
-        """Warns if a read has waited long, and its snapshot may have prevented a fallback."""
-        for rule in rules:
-            long_s = min(rule.timeout, LONG_WAIT_S)
-            is_long = long_s > 0 and clock.monotonic() - began_s >= long_s
-            if is_long and rule.when_late == "primary" and self._internal.may_be_fixed():
-                _log.warn_once(_KEEPS_SNAPSHOT, server)
-
-    async def _explain(self, rule: Rule, missing: Mapping[str, str]) -> dict[str, AbsenceReason]:
-        """Returns why each marker is missing: the server lags, has deleted it, or has other data.
-
-        `missing` maps each branch id to its *origin*, which identifies the database of the write.
-        """
-        await self._identify_writer(list(missing))
-        absent = await marker_table.explain(self._internal, rule, missing)
-        lagging = {one: missing[one] for one in absent if absent[one] is AbsenceReason.LAGGING}
-        # Remember the markers whose primary this server seems not to replicate. The server may be
-        # a restored copy.
-        self._tracked.peer.seen.detached = await marker_table.detached(self._internal, lagging)
-        return absent
-
-    async def _has_lost(self, _rule: Rule, _branch_ids: Sequence[str]) -> bool:
-        """Returns whether missing markers will never arrive, as the server replicates no other.
-
-        The answer for MySQL is always False, because most users may not see its replication.
-        """
-        if self._link.dialect.is_mysql or (await self._internal.facts()).is_read_only:
-            return False
-        takes_writes = bool((await self.identify()).identity)
-        return takes_writes and await marker_table.subscribes_to_nothing(self._internal)
 
     async def _identify_writer(self, branch_ids: Sequence[str]) -> None:
         """Asks for the server's identity if this process has committed a write without its marker.
@@ -254,74 +272,64 @@ class SqlMarkerCheck:
         if any(recent_writes.lacks_marker(one, recent_writes.server_of(one)) for one in branch_ids):
             await self.identify()
 
-    def _own_markers(self) -> set[str]:
-        """Returns the markers of the writes in the connection's open transaction."""
-        # The receiver of a message may run in the sender's transaction, as eager tasks do.
-        return {one for write in self._tracked.writes.values() for _, one in write.markers}
+    # Poolers
 
-    def _note_backend(self, backend: str) -> None:
-        """Detects a pooler: the backend that has answered is not the one of the handshake."""
-        peer, address = self._tracked.peer, self._tracked.address
-        if self._link.backend() not in {None, int(backend)}:
-            self._owner.pooled.add(address.server)
-        if address.server in self._owner.pooled:
+    def _detect_pooler(self, backend: str) -> None:
+        """Notes a pooler if the backend that has answered is not the one of the handshake."""
+        peer, server = self.tracked.peer, self.tracked.address.server
+        if self.link.backend() not in {None, int(backend)}:
+            self.owner.pooled.add(server)
+        if server in self.owner.pooled:
             if not peer.seen.is_pooled:
-                peer.found_in = self._tracked.state.snapshot
+                peer.found_in = self.tracked.state.snapshot
             peer.seen.is_pooled, peer.seen.is_direct = True, False
-        elif not self._tracked.state.is_open:  # a proxy sends whole transactions to the primary
+        # An answer within a transaction proves nothing, as a proxy sends those to the primary.
+        elif not self.tracked.state.is_open:
             peer.seen.is_direct = True
 
-    async def _pin_server(self, rule: Rule, branch_ids: Sequence[str]) -> bool:
+    async def _pin_server(self, rule: Rule, branch_ids: Sequence[str], *, is_lazy: bool) -> bool:
         """Behind a pooler, begins the read's transaction and repeats the marker check in it.
 
         Returns False, after a rollback, if the server of that transaction lacks a marker. Raises
         `RuntimeError` if the connection cannot run a statement now, or if the read must not be
         wrapped in a transaction.
         """
-        link, peer, state = self._link, self._tracked.peer, self._tracked.state
-        if not peer.seen.is_pooled or state.is_open or self.is_wrapped:
+        link, peer, state = self.link, self.tracked.peer, self.tracked.state
+        if not peer.seen.is_pooled or state.is_open or self.has_begun_transaction:
             return True
         has_autocommit = link.has_autocommit()
-        if (has_autocommit and self._is_lazy) or not self._internal.is_free():
+        if (has_autocommit and is_lazy) or not self.internal.is_free():
             raise RuntimeError(
                 "behind a pooler, this read cannot share a transaction with its marker check"
             )
-        facts, is_pinned = await self._internal.facts(), False
-        schema, identity = facts.schema(rule), peer.seen.identity
-        missing = {one for one in branch_ids if not recent_writes.lacks_marker(one, identity)}
+        facts, has_all = await self.internal.facts(), False
+        # If a marker has failed on this very server, the server still has the write.
+        needed = {
+            one for one in branch_ids if not recent_writes.lacks_marker(one, peer.seen.identity)
+        }
         try:
             await link.begin()
-            for batch in batches(list(missing)):
-                query = link.dialect.marker_query(schema, batch, is_ordered=facts.is_ordered)
-                missing -= {row[0] for row in await link.run(query)}
-            if missing:
-                # Old markers get deleted. Special rows of the marker table, the *notes*, store a
-                # time, the *horizon*, and older writes count as visible without their markers.
-                stored = [row[0] for row in await link.run(link.dialect.notes(schema))]
-                missing -= set(horizon.covered(missing, horizon.latest(stored)))
-            is_pinned = not missing
+            has_all = await _has_writes(link, facts, rule, needed)
         finally:
-            if not is_pinned:
+            if not has_all:
                 await link.end("ROLLBACK")
-        if is_pinned:
+        if has_all:
             # With autocommit, the caller ends the transaction. Without it, the application does.
-            self.is_wrapped, state.is_open = has_autocommit, not has_autocommit
+            self.has_begun_transaction, state.is_open = has_autocommit, not has_autocommit
             peer.seen.found.intersection_update(branch_ids)
             peer.found_in = state.snapshot
-        return is_pinned
+        return has_all
 
-    async def _wait_on_new_connection(self, rules: Sequence[Rule]) -> None:
-        """Waits on a new connection, if a marker check on this one would fix its snapshot.
 
-        The first wait uses this connection, and finds out whether any check is needed. If so,
-        `find_markers` refuses to run it and sets `_was_refused`. The new connection may reach
-        another server, so the caller still checks once in the application's transaction.
-        """
-        reader, is_async = self._owner.reader, self._link.is_async
-        await reader.wait(rules, self.source(None), is_async=is_async, decides=False)
-        if self._was_refused and self._link.status() is not Status.LOST:
-            with ignore(Exception):  # tidy: allow swallowing: the next check reports it
-                async with reopener(self._link)() as other:
-                    source = SqlMarkerCheck.on(self._owner, other).source(None)
-                    await reader.wait(rules, source, is_async=is_async, decides=False)
-            self._tracked.state.note_snapshot()
+async def _has_writes(link: Link, facts: DatabaseFacts, rule: Rule, branch_ids: set[str]) -> bool:
+    """Returns whether the server of the open transaction has the writes of all these branches."""
+    schema, missing = facts.schema(rule), set(branch_ids)
+    for batch in batches(branch_ids):
+        query = link.dialect.marker_query(schema, batch, is_ordered=facts.is_ordered)
+        missing -= {row[0] for row in await link.run(query)}
+    if missing:
+        # Old markers get deleted. Special rows of the marker table, the *notes*, store a time, the
+        # *horizon*, and older writes count as visible without their markers.
+        notes = [row[0] for row in await link.run(link.dialect.notes(schema))]
+        missing -= set(horizon.covered(missing, horizon.latest(notes)))
+    return not missing

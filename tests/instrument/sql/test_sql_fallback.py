@@ -35,6 +35,7 @@ from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sql.adapters import django_fallback as django_adapter
 from rendezvous_raft.instrument.sql.connection import replication_proof
+from rendezvous_raft.instrument.sql.fallback import attempt as fallback_attempt
 from rendezvous_raft.instrument.sql.fallback import cursor as fallback_cursor
 from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.fallback import slow_query_checks
@@ -174,7 +175,7 @@ def timeless(monkeypatch):
     """Lets nothing expire, so that counts do not depend on the speed of the machine."""
     monkeypatch.setattr(replication_proof, "SHARED_S", 240.0)
     monkeypatch.setattr(read_wait, "LAGGING_S", 240.0)
-    monkeypatch.setattr(fallback_read, "TRANSACTION_S_MAX", 240.0)
+    monkeypatch.setattr(fallback_attempt, "TRANSACTION_S_MAX", 240.0)
     monkeypatch.setattr(pool_policy, "GAP_S", 240.0)
     keep_idle_connections(monkeypatch)
     monkeypatch.setattr(primary_pool.shared_pool, "_begin_upkeep", lambda _: None)
@@ -491,7 +492,7 @@ def test_concurrent_reads_all_fall_back(rig, application, timeless, monkeypatch,
     app, (writes, reads) = application(), rig.servers.urls.values()
     monkeypatch.setattr(pool_policy, "FEW_CONNECTIONS", 2)
     monkeypatch.setattr(pool_policy, "AMPLE_SHARE_MAX", share)
-    monkeypatch.setattr(fallback_read, "QUEUE_S", 240.0)
+    monkeypatch.setattr(fallback_attempt, "QUEUE_S", 240.0)
     writer, readers = app.add(writes), [app.add(reads) for _ in range(6)]
     waiting = "SELECT 1 FROM pg_locks WHERE NOT granted"
     with request() as counts, ThreadPoolExecutor(6) as pool:
@@ -606,7 +607,7 @@ def test_a_read_tries_no_other_server_while_it_knows_the_primary(rig, applicatio
     other, app = rig.enter_context(Proxy(rig.servers.urls["us"])), application()
     _, writer, reader = map(app.add, [other.url, *rig.servers.urls.values()])
     monkeypatch.setattr(replication_proof, "PROOF_S", 240.0)
-    monkeypatch.setattr(fallback_read, "QUEUE_S", 0.0)
+    monkeypatch.setattr(fallback_attempt, "QUEUE_S", 0.0)
     with request() as counts:
         writer(BUMP), reader(READ)
         take, port = primary_pool.shared_pool.take, urlsplit(other.url).port

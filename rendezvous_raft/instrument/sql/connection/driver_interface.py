@@ -68,6 +68,11 @@ class Address(NamedTuple):
         return f"{self.host}:{self.port}/{self.database}"
 
     @property
+    def host_and_port(self) -> tuple[str, int]:
+        """The address without its database and role."""
+        return self.host, self.port
+
+    @property
     def place(self) -> str:
         """`host:port`, with one name for the local machine. Connection limits apply per place."""
         is_local = self.host in {"", "127.0.0.1", "::1"} or self.host[0] == "/"
@@ -111,8 +116,10 @@ class PeerState:
         """
         kind = statement.only_kind if statement else None
         if statement is None or kind in {Kind.COMMIT, Kind.ROLLBACK}:
-            self.settings_version += self._may_revert  # as after SET LOCAL
-            self._may_revert &= statement is None
+            if self._may_revert:
+                self.settings_version += 1
+            if statement is not None:  # The transaction has ended.
+                self._may_revert = False
         elif kind is not Kind.BEGIN and (statement.reads or not statement.is_plain_query):
             self.settings_version += 1
             self._may_revert = True

@@ -73,13 +73,13 @@ class InternalStatements:
         self._link, self._state = link, state
 
     @classmethod
-    def apart(cls, link: Link) -> InternalStatements:
-        """Returns an instance for a connection that Rendezvous has just opened.
+    def apart(cls, link: Link, catalog: Catalog | None = None) -> InternalStatements:
+        """Returns an instance for a connection that Rendezvous has opened.
 
-        Its catalog is empty, because a failover may have put another server at the address.
+        The default catalog is empty, because a failover may have put another server at the address.
         """
         state = TransactionState(is_mysql=link.dialect.is_mysql, was_used=False)
-        return cls(link, state, Catalog(link.dialect, ""))
+        return cls(link, state, catalog or Catalog(link.dialect, ""))
 
     def is_free(self) -> bool:
         """Returns whether the connection can run an internal statement now."""

@@ -6,7 +6,7 @@ server is trusted to be a primary for a few seconds at most, and is then checked
 
 For example, a Django project has the databases `default` and `replica`. `KnownPrimaries.targets`
 lists both, each with the factory that can log in there. `checkpoint_writer.py` finds that `default`
-is the primary, and notes that in `chosen`. `fallback/read.py` keeps a `Route` from `replica` to
+is the primary, and notes that in `chosen`. A fallback read keeps a `Route` from `replica` to
 `default`, with the replication proof and the back-off after a failure. `RouteAttempts` holds what
 concerns only one request, so that one request's timeout does not stop the others.
 

@@ -265,7 +265,7 @@ def addresses_in(options: Mapping[str, Any], *, is_mysql: bool) -> Iterator[Addr
 
 def _is_same_database(wanted: Address, own: Address) -> bool:
     """Compares host, port and database. A factory that names no database matches any."""
-    return wanted[:2] == own[:2] and own.database in {"", wanted.database}
+    return wanted.host_and_port == own.host_and_port and own.database in {"", wanted.database}
 
 
 def _has_ignored(wanted: Address, reached: Address, own: Address | None) -> bool:
@@ -274,8 +274,11 @@ def _has_ignored(wanted: Address, reached: Address, own: Address | None) -> bool
     `own` is the factory's own server, or None if the factory has several.
     """
     is_other_database = bool(wanted.database) and reached.database not in {"", wanted.database}
-    # The first two fields of an address are its host and port.
-    stayed_at_own_server = own is not None and reached[:2] == own[:2] and own[:2] != wanted[:2]
+    stayed_at_own_server = (
+        own is not None
+        and reached.host_and_port == own.host_and_port
+        and own.host_and_port != wanted.host_and_port
+    )
     return is_other_database or stayed_at_own_server
 
 

@@ -1,6 +1,6 @@
 """Proves that a replica follows a certain primary now, so that its reads may fall back there.
 
-`fallback/read.py` and `checkpoint_writer.py` call `as_replica` on the reader's connection, and then
+`fallback/` and `checkpoint_writer.py` call `as_replica` on the reader's connection, and then
 `Replica.follows` for each server that may be the primary.
 
 A read must never get another database's rows. For example, a shard is split by promoting a copy of

@@ -1,6 +1,6 @@
 """The pool of connections that Rendezvous opens to primaries, for fallback reads and checkpoints.
 
-`fallback/read.py` takes a connection to run a query whose replica lags. `checkpoint_writer.py`
+`fallback/attempt.py` takes a connection to run a query whose replica lags. `checkpoint_writer.py`
 takes one to commit a *checkpoint*, a marker without data that shows when a replica has caught up.
 
 `policy.py` decides when a connection opens or closes, and this module carries that out. The policy

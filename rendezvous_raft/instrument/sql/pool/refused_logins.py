@@ -138,7 +138,7 @@ def _may_use(rule: Rule, servers: list[Address]) -> bool:
     def may_be_primary(one: Address) -> bool:
         names = (name.rpartition("/")[0] or name for name in rule.servers)
         is_served = any(fnmatchcase(f"{one.host}:{one.port}", name) for name in names)
-        is_served |= rule.serves(one.server) or rule.primary_address == one[:2]
+        is_served |= rule.serves(one.server) or rule.primary_address == one.host_and_port
         return not one.host or (is_served and not is_named_as_replica(rule, one))
 
     return not servers or any(map(may_be_primary, servers))

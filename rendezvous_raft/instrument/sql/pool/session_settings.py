@@ -1,6 +1,6 @@
 """Copies the role and the settings of a replica's connection to a primary connection.
 
-`fallback/read.py` does this before it runs a query on the primary, on a connection that Rendezvous
+`fallback/attempt.py` does this before a query runs on the primary, on a connection that Rendezvous
 has opened. Such a fallback read must return what the replica would, had it caught up. So the read
 either runs with the same user, role and settings, or raises `ResultMayDiffer` and stays on the
 replica.
