@@ -51,7 +51,8 @@ _PLACES = {
     "instrument.queues": "instrument.warnings.unsupported_queues",
     "instrument.redis_commands": "instrument.redis.commands",
     "instrument.redis_connection": "instrument.redis.borrowed_connection",
-    "instrument.redis_markers": "instrument.redis.markers",
+    "instrument.redis_markers": "instrument.redis.markers instrument.redis.primary_history"
+    " instrument.redis.server_role",
     "instrument.redis_upstream": "instrument.redis.checkpoint_writer",
     "instrument.signatures": "instrument.patching.function_proxy",
     "instrument.sql.adapters.django": "instrument.sql.adapters.django_fallback",

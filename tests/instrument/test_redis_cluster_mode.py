@@ -17,7 +17,7 @@ from rendezvous_raft import DeadlineExceeded
 from rendezvous_raft.context import use_session
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule
-from rendezvous_raft.instrument.redis import markers as redis_markers
+from rendezvous_raft.instrument.redis.server_role import Role
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.stores.redis import RedisServer
 from rendezvous_raft.protocol import counters
@@ -189,9 +189,9 @@ def test_writes_to_an_unknown_number_of_shards_are_counted(
 
 def test_a_server_without_a_replication_id_may_hide_shards(shard, monkeypatch, caplog):
     """Stand-in for a proxy: the answers to INFO lose their replication id."""
-    read = redis_markers.Role.of
+    read = Role.of
     without_id = lambda answer: read(answer.replace(b"master_replid", b"hidden"))
-    monkeypatch.setattr(redis_markers.Role, "of", without_id)
+    monkeypatch.setattr(Role, "of", without_id)
     assert_counted(shard, monkeypatch, caplog)
 
 

@@ -44,7 +44,7 @@ from rendezvous_raft.instrument import (
     suppress,
 )
 from rendezvous_raft.instrument.outside_requests import OutsideInstrumentor
-from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule
+from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule, primary_history
 from rendezvous_raft.instrument.redis import markers as redis_markers
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.stores.redis import RedisServer
@@ -318,7 +318,7 @@ def test_one_failed_check_does_not_end_the_wait_of_a_read_that_may_proceed(serve
 
 
 def test_a_write_after_a_reset_succeeds_and_gets_its_marker(servers, connect):
-    redis_markers.history_of.cache_clear()  # so that a write asks for the notes
+    primary_history.history_of.cache_clear()  # so that a write asks for the notes
     RedisInstrumentor([SHOP], standalone=True).instrument()
     primary = connect(protocol=3)
     with use_session(new_request()):
@@ -458,7 +458,7 @@ def test_announcements_do_not_grow_with_writes(servers):
 
 
 def test_no_write_uses_a_counter_that_other_writers_may_delete():
-    history = redis_markers.PrimaryHistory()
+    history = primary_history.PrimaryHistory()
     history.give_back(counter := history.take(0))
     assert history.take(1) is counter
     history.give_back(counter)
@@ -472,7 +472,7 @@ def test_a_horizon_replaces_old_counters(servers, instrument):
     servers.pause()
     servers.primary.set(key, value)
     servers.primary.zadd(f"rendezvous:{counters.REGISTRY}", {"0" * 14: then_ms})
-    redis_markers.history_of.cache_clear()  # or it tidies only in a minute
+    primary_history.history_of.cache_clear()  # or it tidies only in a minute
     with instrument().request():
         servers.primary.set("a", 1)
     assert not servers.primary.exists(key)
@@ -490,7 +490,7 @@ def test_a_horizon_of_a_clock_that_was_ahead_covers_no_new_counter(servers, inst
     servers.primary.set(key, horizon.as_digits(int((time.time() + 86_400) * 1_000)))
     servers.pause()
     assert servers.replica.exists(key)
-    redis_markers.history_of.cache_clear()
+    primary_history.history_of.cache_clear()
     with instrument().request():
         servers.primary.set("a", 1)
         with pytest.raises(DeadlineExceeded):
@@ -597,7 +597,7 @@ def test_a_flush_leaves_the_markers_of_its_request(servers, connect, instrument,
 def test_a_replica_still_counts_as_lagging_after_a_flush_without_info(
     servers, connect, instrument, monkeypatch, request, flush, reconnects
 ):
-    monkeypatch.setattr("rendezvous_raft.instrument.redis.markers.NOTES_S", 0.0)
+    monkeypatch.setattr(primary_history, "NOTES_S", 0.0)
     # A replica that only lags does not report a broken link, as the paused one does.
     monkeypatch.setattr(
         "rendezvous_raft.instrument.redis.markers.DatabaseIdentity",
@@ -634,7 +634,7 @@ def test_a_read_is_counted_if_only_an_id_says_that_its_server_is_foreign(
     servers.primary.set(SHOP.prefix + counters.ORIGIN, "0123456789")
     servers.pause()
     servers.primary.flushall()
-    forget(redis_markers, dict)  # as in a new process
+    forget(primary_history, dict)  # as in a new process
     login = dict.fromkeys(("username", "password"), "blind")
     primary, replica = connect(0, **login), connect(1, **login)
     costs = Costs(monkeypatch, caplog)
@@ -781,7 +781,7 @@ def test_the_recipe_for_caches_stores_nothing_stale(
 def test_an_evicted_counter_costs_one_warning(servers, connect, request, monkeypatch, caplog):
     patches = RedisInstrumentor([replace(SHOP, **generated())], standalone=True)
     request.addfinalizer(patches.instrument().uninstrument)
-    redis_markers.history_of.cache_clear()  # The fixture has flushed the registry of counters.
+    primary_history.history_of.cache_clear()  # The fixture has flushed the registry of counters.
     with use_session(new_request()):
         servers.finish(connect().set("order", "book"))
         context = current_context()

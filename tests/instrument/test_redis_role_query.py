@@ -6,7 +6,7 @@ import pytest
 import redis
 
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
-from rendezvous_raft.instrument.redis.markers import RoleQuery
+from rendezvous_raft.instrument.redis.server_role import RoleQuery
 
 INFO, PONG, LOST, SILENT = b"role:slave", b"PONG", redis.ConnectionError, redis.TimeoutError
 

@@ -131,6 +131,11 @@ class BorrowedConnection:
             raise answer
         return answer
 
+    async def ask_all(self, commands: Sequence[Command], database: int | None) -> list[Any]:
+        """Runs commands in a database, in one round trip. Returns their answers or errors."""
+        await self.send([self.addressed(one, database) for one in commands])
+        return await self.receive(len(commands))
+
     async def send(self, commands: Sequence[Command]) -> None:
         """Sends commands. The caller must receive their answers."""
         if self.mode.is_occupied:

@@ -88,7 +88,7 @@ _MARKER_KEY = re.compile(
     r"stream:.+|.+-[0-9A-Z]{26}|counter:[0-9A-Z]{14}|note:(horizon|origin|counters)"
 )
 """Matches the keys that Rendezvous stores, after their prefix: the forms of markers, and three
-bookkeeping keys (`note:`). `markers.py` explains the counters and the notes."""
+bookkeeping keys (`note:`). `primary_history.py` explains the counters and the notes."""
 _ANY_KEY = frozenset(_READING_ANY_KEY.split())
 """The commands that may read keys which are not among their arguments."""
 _REPEATABLE = READS - _ANY_KEY - {"MEMORY", "OBJECT", "TOUCH", "WATCH", "XREAD"}

@@ -71,8 +71,10 @@ from rendezvous_raft.instrument.redis.commands import (
     text,
     words_of,
 )
-from rendezvous_raft.instrument.redis.markers import MarkerPlace, Role, RoleQuery, history_of
+from rendezvous_raft.instrument.redis.markers import MarkerPlace
+from rendezvous_raft.instrument.redis.primary_history import history_of, origin_command
 from rendezvous_raft.instrument.redis.sentinel import SentinelCoverage
+from rendezvous_raft.instrument.redis.server_role import Role, RoleQuery, is_cross_slot
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol import counters
 from rendezvous_raft.protocol.markers import (
@@ -461,7 +463,7 @@ class RedisInstrumentor(OrderedInstrumentor):
                 # Learn the server's identity. If this server has taken the writes itself, the read
                 # can proceed although the check has failed.
                 await self._role(borrowed, ROLE_S)
-                if redis_markers.is_cross_slot(error):
+                if is_cross_slot(error):
                     raise RuntimeError(NO_CLUSTER) from None
                 if isinstance(error, NoPermissionError):
                     raise RuntimeError(error) from None  # noqa: TRY004 - no retry can succeed
@@ -644,7 +646,7 @@ class _MarkerWriter:
             if self._announces:
                 own.append(redis_markers.announcement(branch_id, rule.service, place))
             if self._flushed_origin and not steps:  # the origin is that of the first rule
-                own.append(redis_markers.origin_command(place, self._flushed_origin))
+                own.append(origin_command(place, self._flushed_origin))
             for owner, earlier in self._restored:
                 if owner is rule:
                     key, value = counters.counter_of(earlier, place.prefix)
