@@ -3,7 +3,7 @@
 A *fresh read* must see everything that was committed before its request began. For such a read,
 `tracking/checkpoints.py` asks `RedisCheckpointWriter` for a *checkpoint*, a marker without data. A
 replica that has the checkpoint also has every earlier write, but only if the checkpoint comes from
-the replica's own primary. So the writer compares the replication ids (`Role.histories`) of both
+the replica's own primary. So the writer compares the replication ids of both
 servers, and repeats `INFO replication` in the checkpoint's packet to notice a failover.
 
 For example, a fresh read goes to a replica that names 10.0.1.20:6379 as its primary. The writer
@@ -67,7 +67,7 @@ class _PrimaryConnection:
         `note_answer` tells the waiting reads that the primary is alive, so that they keep waiting.
         """
         borrowed, place = BorrowedConnection(self.connection), MarkerPlace.of(rule)
-        history = history_of(f"{self.role.histories[0]}/{borrowed.database}")
+        history = history_of(self.role.identity(borrowed.database))
         await history.origin(borrowed, place, self.role)  # deletes old counters
         if borrowed.loss is not None:
             raise borrowed.loss
@@ -76,14 +76,15 @@ class _PrimaryConnection:
             raise NoCheckpoint(NO_CLUSTER)
         counter = history.take(now_ms := history.clock.now_ms())
         branch_id = branch_prefix(rule.service) + counter.advance(now_ms)
-        own = counter.commands(branch_id, place)
-        own = [borrowed.addressed(one, place.database) for one in own]
+        own = [
+            borrowed.addressed(one, place.database) for one in counter.commands(branch_id, place)
+        ]
         await borrowed.send([*own, ("INFO", "replication")])
         answer, *_, facts = await borrowed.receive(len(own) + 1)
         if isinstance(answer, Exception):
             raise answer
         role = Role.of(facts)
-        if role.is_replica or role.histories[:1] != self.role.histories[:1]:
+        if role.is_replica or role.replication_ids[:1] != self.role.replication_ids[:1]:
             raise NoCheckpoint("it is no longer the primary")  # Connections outlast a switchover.
         counter.listed_in.add(place)
         history.give_back(counter)
@@ -195,7 +196,7 @@ class RedisCheckpointWriter:
             if (result := await run(last, role_to_confirm)) is not None:
                 return result
         role = await self.ask_role()
-        if not role.histories:
+        if not role.replication_ids:
             raise NoCheckpoint("the server does not answer INFO replication")
         for connection in self._candidates(rule, role, timeout_s):
             primary = _PrimaryConnection(connection, clock.monotonic() + CHOICE_S)
@@ -230,12 +231,14 @@ class RedisCheckpointWriter:
 async def _role_of_primary(borrowed: BorrowedConnection, reader: Role) -> Role:
     """Returns the role of a server, or raises unless it is the primary of the reader's server."""
     role = Role.of(await borrowed.ask(("INFO", "replication")))
-    if role.is_replica or not role.histories:
+    if not role.is_primary:
         raise NoCheckpoint("it is a replica")
     # A promoted replica keeps the former replication id as its second id. A reader that has lost
     # the link to its primary may know only that former id.
-    is_followed = role.histories[0] == next(iter(reader.histories), "")
-    may_be_followed = reader.is_cut_off and not set(role.histories).isdisjoint(reader.histories)
+    is_followed = role.replication_ids[0] == next(iter(reader.replication_ids), "")
+    may_be_followed = reader.is_cut_off and not set(role.replication_ids).isdisjoint(
+        reader.replication_ids
+    )
     if not (is_followed or may_be_followed or borrowed.address == reader.primary):
         raise NoCheckpoint("it holds other data")
     return role

@@ -246,8 +246,14 @@ class RedisInstrumentor(OrderedInstrumentor):
 
     def _pipeline(self, original: Hook, store: Any, connection: Any, *arguments: Any) -> Any:
         commands = [words for words, _ in arguments[0]]
-        call = _Call(store, connection, commands, lambda used: original(store, used, *arguments))
-        call.is_batch, call.is_pipeline = True, original.__name__ == "_execute_pipeline"
+        call = _Call(
+            store,
+            connection,
+            commands,
+            send=lambda used: original(store, used, *arguments),
+            is_batch=True,
+            is_pipeline=original.__name__ == "_execute_pipeline",
+        )
         return self._begin(call)
 
     def _begin(self, call: _Call) -> Any:
@@ -371,23 +377,23 @@ class RedisInstrumentor(OrderedInstrumentor):
         """
         borrowed, peer = call.borrowed, self._peer(call.borrowed)
         marks_later = call.effects.may_block or peer.role.is_replica or borrowed.mode.is_occupied
-        marking = None
+        writer = None
         if not marks_later and CommandAppender.fits(call.connection):
-            marking = _MarkerWriter(self, call, peer, origin)
+            writer = _MarkerWriter(self, call, peer, origin)
         error: BaseException | None = None
         try:
-            result = call.send(marking.appender if marking else call.connection)
+            result = call.send(writer.appender if writer else call.connection)
             result = await result if call.is_async else result
         except BaseException as caught:
             error = caught
             raise
         finally:
             # The next command would take any unread answers for its own, so close the connection.
-            if not _is_answered(call, error) and (marking is None or marking.appender.is_sent):
+            if not _is_answered(call, error) and (writer is None or writer.appender.is_sent):
                 await borrowed.close()
             is_rejected = _is_rejected(call, error)
-            if marking is not None:
-                await marking.end_together(error, is_rejected=is_rejected)
+            if writer is not None:
+                await writer.end_together(error, is_rejected=is_rejected)
             elif not is_rejected:
                 # Ask a replica for its role again, because it may have been promoted.
                 if peer.role.is_replica and borrowed.is_connected:
@@ -395,12 +401,12 @@ class RedisInstrumentor(OrderedInstrumentor):
                     peer = self._peer(borrowed)
                     origin = await _prepare_write(call, session, peer)
                 if not peer.role.is_replica:
-                    marking = _MarkerWriter(self, call, peer, origin)
-                    await marking.end_afterwards(error)
+                    writer = _MarkerWriter(self, call, peer, origin)
+                    await writer.end_afterwards(error)
         if borrowed.loss and call.is_watching:
             raise borrowed.loss
-        if marking is not None:
-            await marking.write.confirm_async()
+        if writer is not None:
+            await writer.write.confirm_async()
             if call.checkpoint is not None:
                 call.checkpoint += call.written
         return result
@@ -423,12 +429,11 @@ class RedisInstrumentor(OrderedInstrumentor):
     async def _rules_for_any_key(self, call: _Call, named: list[Rule]) -> list[Rule]:
         """Returns the rules that a call waits for if it may read keys that it does not name."""
         rules = self.select(call.borrowed.server)
-        if rules and (call.effects.writes or call.effects.writes_any):
-            role = await self._role(call.borrowed, ROLE_S)
-            if role.histories and not role.is_replica:
-                # A wait could delay or fail this write on a primary. So the call waits only for the
-                # keys that it names, and for rules with `trust_connection = false`.
-                return [one for one in rules if one in named or not one.trust_connection]
+        may_write = call.effects.writes or call.effects.writes_any
+        if rules and may_write and (await self._role(call.borrowed, ROLE_S)).is_primary:
+            # A wait could delay or fail this write on a primary. So the call waits only for the
+            # keys that it names, and for rules with `trust_connection = false`.
+            return [one for one in rules if one in named or not one.trust_connection]
         return rules
 
     def _peer(self, borrowed: BorrowedConnection) -> _PeerState:
@@ -444,8 +449,8 @@ class RedisInstrumentor(OrderedInstrumentor):
         role = await self._role_queries[borrowed.address].ask(borrowed)
         peer = self._peer(borrowed)  # Sending INFO may have opened a new socket.
         peer.role, peer.asked_s = role, now_s
-        if role.histories:
-            peer.seen.identity = "" if role.is_replica else _identity(role, borrowed)
+        if role.replication_ids:
+            peer.seen.identity = "" if role.is_replica else role.identity(borrowed.database)
         elif not peer.seen.identity:
             # The server names no replication id, so this socket gets a random identity.
             # A failover ends the socket, and so changes the identity too.
@@ -484,11 +489,10 @@ class RedisInstrumentor(OrderedInstrumentor):
         async def has_lost(rule: Rule, branch_ids: Sequence[str]) -> bool:
             """Returns whether replication is unlikely to bring the missing markers."""
             role = await self._role(borrowed, ROLE_S)
-            is_primary = bool(role.histories) and not role.is_replica
-            return is_primary or await redis_markers.are_evicted(borrowed, rule, branch_ids)
+            return role.is_primary or await redis_markers.are_evicted(borrowed, rule, branch_ids)
 
         async def origin() -> str:
-            return _identity(await self._role(borrowed, ROLE_S), borrowed)
+            return (await self._role(borrowed, ROLE_S)).identity(borrowed.database)
 
         def checkpoint_writer() -> RedisCheckpointWriter:
             pool, ask_role = call.store.connection_pool, partial(self._role, borrowed, 0.0)
@@ -579,7 +583,7 @@ class _MarkerWriter:
         self._flushed_origin = origin if call.effects.flushes else ""
         self._restored = self.write.replaces if call.effects.flushes else ()
         """The markers that a flush deletes, although monitors may still probe for them."""
-        self._identity = _identity(peer.role, call.borrowed)
+        self._identity = peer.role.identity(call.borrowed.database)
         """The primary that a retry must find. Empty: a retry must not use the counter."""
         self._steps = self._plan(uses_counter=True)
         self.appender = CommandAppender(call.connection, _addressed(call.borrowed, self._steps))
@@ -682,7 +686,7 @@ async def _mark_on_new_connection(pool: Any, identity: str, steps: list[_Step]) 
     borrowed = BorrowedConnection(connection)
     try:
         await resolved(connection.connect())
-        if identity and _identity(await Role.ask(borrowed), borrowed) != identity:
+        if identity and (await Role.ask(borrowed)).identity(borrowed.database) != identity:
             raise redis.RedisError("the primary has changed, and may have lost the write")
         await _mark(borrowed, steps)
     finally:
@@ -751,8 +755,3 @@ async def _correct_size_or_random_key(call: _Call, answer: Any, prefixes: tuple[
     if own:
         return call.store.get_encoder().decode(random.choice(own))  # noqa: S311 - no secret
     return None if is_complete else answer
-
-
-def _identity(role: Role, borrowed: BorrowedConnection) -> str:
-    """Returns the server's replication id and the database, or "" if the server names no id."""
-    return f"{role.histories[0]}/{borrowed.database}" if role.histories else ""

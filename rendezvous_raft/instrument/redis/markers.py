@@ -108,11 +108,11 @@ def identity_of(
     """
     return DatabaseIdentity(
         kind="r",
-        servers=role.histories,
+        servers=role.replication_ids,
         database=str(borrowed.database if place.database is None else place.database),
         ids=[text(stored)] if stored else [],
         is_copy=role.is_cut_off,
-        may_lose_ids=role.is_replica or not role.histories,
+        may_lose_ids=role.is_replica or not role.replication_ids,
     )
 
 

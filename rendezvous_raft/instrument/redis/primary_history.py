@@ -91,7 +91,7 @@ class PrimaryHistory:
         """Whether the primary runs in cluster mode, and has not shown that it is the only shard."""
         self._idle: list[MarkerCounter] = []
         self._backoff = Backoff()
-        self._notes: dict[MarkerPlace, tuple[str, float]] = {}
+        self._origins: dict[MarkerPlace, tuple[str, float]] = {}
         """For each place, the origin of its writes, and when to read its notes again."""
 
     def take(self, now_ms: int) -> MarkerCounter:
@@ -114,7 +114,7 @@ class PrimaryHistory:
 
     def forget_notes(self) -> None:
         """Makes the next write read the notes again, because a flush deletes them."""
-        self._notes = {}
+        self._origins = {}
 
     async def origin(self, borrowed: BorrowedConnection, place: MarkerPlace, role: Role) -> str:
         """Returns the origin that a context names for a write. See `DatabaseIdentity.text`.
@@ -122,28 +122,28 @@ class PrimaryHistory:
         Once in `NOTES_S`, it also reads the notes again and deletes old counters. A failure does
         not raise, because the write that follows reports a broken connection.
         """
-        origin, due_s = self._notes.get(place, ("", 0.0))
+        origin, due_s = self._origins.get(place, ("", 0.0))
         if clock.monotonic() < due_s:
             return origin
         server = borrowed.address, borrowed.database, place
-        if not role.histories:
+        if not role.replication_ids:
             origin = _origins_without_info.get(server, origin)
         origin = origin or identity_of(borrowed, place, role, None).text
         due_s = clock.monotonic() + NOTES_S
-        # Store the origin now, so that concurrent writes do not read the notes too.
-        self._notes[place] = origin, due_s
+        # Concurrent writes use this preliminary origin, and so do not read the notes too.
+        self._origins[place] = origin, due_s
         try:
-            stored = await self._read_notes(borrowed, place, role, origin)
+            stored_id = await self._read_notes(borrowed, place, role, origin)
         except redis.RedisError:
-            self._notes[place] = origin, clock.monotonic() + self._backoff.note_failure()
-            return origin
-        self._backoff.note_success()
-        origin = identity_of(borrowed, place, role, stored).text
-        self._notes[place] = origin, due_s
-        if stored and not role.histories:
-            if len(_origins_without_info) >= HISTORIES_MAX:
-                _origins_without_info.clear()
-            _origins_without_info[server] = origin
+            due_s = clock.monotonic() + self._backoff.note_failure()
+        else:
+            self._backoff.note_success()
+            origin = identity_of(borrowed, place, role, stored_id).text
+            if stored_id and not role.replication_ids:
+                if len(_origins_without_info) >= HISTORIES_MAX:
+                    _origins_without_info.clear()
+                _origins_without_info[server] = origin
+        self._origins[place] = origin, due_s
         return origin
 
     async def _read_notes(
@@ -151,19 +151,21 @@ class PrimaryHistory:
     ) -> Any:
         """Returns the data's stored id. Updates `clock` and `is_sharded`, and deletes counters."""
         keys = [place.prefix + counters.ORIGIN, place.prefix + counters.HORIZON]
-        commands = [origin_command(place, "" if role.histories else origin), ("MGET", *keys)]
+        has_id = bool(role.replication_ids)
+        commands = [origin_command(place, "" if has_id else origin), ("MGET", *keys)]
         if role.has_info:
             commands.append(("INFO", "cluster"))
-        if role.histories:  # Proxies that know no INFO may hang up on TIME too.
+        if has_id:  # Proxies that know no INFO may hang up on TIME too.
             commands.append(("TIME",))
+        # `facts` has the answers to INFO and TIME, as far as they were sent.
         _, notes, *facts = await borrowed.ask_all(commands, place.database)
         is_cluster = is_cross_slot(notes) or any("cluster_enabled:1" in str(one) for one in facts)
-        self.is_sharded = is_cluster and not (role.histories and await is_only_shard(borrowed))
+        self.is_sharded = is_cluster and not (has_id and await is_only_shard(borrowed))
         if is_cross_slot(notes) and not self.is_sharded:
             notes = await get_each(borrowed, place, keys)
         if isinstance(notes, Exception):
             return None
-        has_time = role.histories and not isinstance(facts[-1], Exception)
+        has_time = has_id and not isinstance(facts[-1], Exception)
         now_ms = int(facts[-1][0]) * 1_000 if has_time else None
         stored_id, stored_horizon = notes[0], text(notes[1] or "")
         self.clock = ServerClock(now_ms)

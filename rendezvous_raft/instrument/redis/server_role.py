@@ -23,15 +23,15 @@ from rendezvous_raft.tracking.backoff import Backoff
 class Role(NamedTuple):
     """What a server has said about its replication."""
 
-    histories: tuple[str, ...] = ()
+    replication_ids: tuple[str, ...] = ()
     """The server's replication id, and its id before a failover. Empty if it names none."""
     is_replica: bool = False
     is_cut_off: bool = False
-    """Whether the server is a replica whose link is down. Its primary may have a newer history."""
+    """Whether the server is a replica whose link is down. Its primary may have a newer id."""
     primary: str = ""
     """`host:port` of the server that a replica follows."""
     has_info: bool = False
-    """Whether the server answers INFO. A proxy may do that without naming a history."""
+    """Whether the server answers INFO. A proxy may do that without naming a replication id."""
 
     @classmethod
     async def ask(cls, borrowed: BorrowedConnection) -> Role:
@@ -45,10 +45,23 @@ class Role(NamedTuple):
     def of(cls, answer: Any) -> Role:
         """Reads the answer to `INFO replication`."""
         facts = text(answer)
-        primary = ":".join(re.findall(r"master_(?:host|port):(\S+)", facts))
-        histories = [one for one in re.findall(r"master_replid2?:(\w+)", facts) if one.strip("0")]
-        is_cut_off = "master_link_status:down" in facts
-        return cls(tuple(histories), "role:slave" in facts, is_cut_off, primary, "role:" in facts)
+        ids = [one for one in re.findall(r"master_replid2?:(\w+)", facts) if one.strip("0")]
+        return cls(
+            replication_ids=tuple(ids),
+            is_replica="role:slave" in facts,
+            is_cut_off="master_link_status:down" in facts,
+            primary=":".join(re.findall(r"master_(?:host|port):(\S+)", facts)),
+            has_info="role:" in facts,
+        )
+
+    @property
+    def is_primary(self) -> bool:
+        """Whether the server is known to be a primary. An empty role is neither kind."""
+        return bool(self.replication_ids) and not self.is_replica
+
+    def identity(self, database: int) -> str:
+        """Returns the replication id with a database's number, or "" if the server names no id."""
+        return f"{self.replication_ids[0]}/{database}" if self.replication_ids else ""
 
 
 class RoleQuery:
@@ -94,7 +107,7 @@ async def is_only_shard(borrowed: BorrowedConnection) -> bool:
     """Returns whether a server in cluster mode replicates all keys in one order.
 
     A proxy can present several shards as one, and a counter on one of them proves nothing about
-    another, whatever its hash tag. So the server must also name one history of replication. A real
+    another, whatever its hash tag. So the server must also name one replication id. A real
     node stays safe when the cluster grows, because it refuses the keys of other shards.
     """
     try:
@@ -102,4 +115,4 @@ async def is_only_shard(borrowed: BorrowedConnection) -> bool:
         role, cluster = await borrowed.receive(2)  # The text of a refusal has neither fact.
     except redis.RedisError:
         return False
-    return bool(Role.of(role).histories) and "cluster_size:1" in text(cluster).split()
+    return bool(Role.of(role).replication_ids) and "cluster_size:1" in text(cluster).split()
