@@ -88,12 +88,9 @@ def _dump_job(_: object, original: Hook, *rest: Any, serializer: Any = None, **o
 
 async def _run_job(_: object, original: Hook, *arguments: Any, **options: Any) -> Any:
     """Runs a job, and afterwards leaves the request that `_load_job` has entered."""
-    token = _run.set(run := _Run())
-    try:
-        with run.blocks:
-            return await original(*arguments, **options)
-    finally:
-        _run.reset(token)
+    run = _Run()
+    with jobs.setting(_run, run), run.blocks:
+        return await original(*arguments, **options)
 
 
 def _load_job(

@@ -76,11 +76,8 @@ def _adding_context() -> Generator[None]:
     signals = sys.modules["django.db.models.signals"]
     signals.pre_save.connect(_before_insert, sender=model)  # Django ignores a repetition.
     signals.post_save.connect(_after_insert, sender=model)
-    token = _is_sending.set(True)
-    try:
+    with jobs.setting(_is_sending, True):
         yield
-    finally:
-        _is_sending.reset(token)
 
 
 def _insert(_: object, original: Hook, *arguments: Any, **options: Any) -> Any:

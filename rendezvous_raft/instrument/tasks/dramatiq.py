@@ -99,15 +99,13 @@ def _store(
     """
     with jobs.bookkeeping():
         if not _is_nested.get():
-            token = _is_nested.set(True)
             try:
                 ttl_ms = options["ttl"] if "ttl" in options else rest[-1]
-                backend.store_result(_end_of(message), jobs.end_to_send(), ttl_ms)
+                with jobs.setting(_is_nested, True):
+                    backend.store_result(_end_of(message), jobs.end_to_send(), ttl_ms)
             except Exception:  # noqa: BLE001 - any backend
                 jobs.confirm_own_writes()
                 jobs.report_lost_end()
-            finally:
-                _is_nested.reset(token)
         return original(backend, message, *rest, **options)
 
 
@@ -122,18 +120,13 @@ def _get(_: object, get: Hook, message: Any, **options: Any) -> Any:
     """
     if _is_nested.get():
         return get(message, **options)
-    token, has_ended = _is_nested.set(True), False
-    with jobs.bookkeeping():
+    with jobs.bookkeeping(), jobs.setting(_is_nested, True):
         try:
             result = get(message, **options)
-            has_ended = True
-        except sys.modules["dramatiq.results"].ResultFailure:
-            has_ended = True
+        except sys.modules["dramatiq.results"].ResultFailure:  # A task that fails has ended too.
+            jobs.learn_end(message.message_id, _find_end(get, message, options))
             raise
-        finally:
-            if has_ended:
-                jobs.learn_end(message.message_id, _find_end(get, message, options))
-            _is_nested.reset(token)
+        jobs.learn_end(message.message_id, _find_end(get, message, options))
     return result
 
 

@@ -13,8 +13,6 @@ which it receives as `original`. `Always` marks the hooks that also run outside 
 from __future__ import annotations
 
 import json
-from collections.abc import Generator
-from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
@@ -31,27 +29,13 @@ brace, so the last byte shows whether there are fields."""
 _STORED = "_rendezvous_fields"
 """The attribute of a task or a result that Huey has loaded, with the context fields."""
 
-_outgoing: ContextVar[list[jobs.Fields] | None] = ContextVar("rendezvous_huey_out", default=None)
+# The serializer's hooks cannot tell whether their object is a task, a result or something else. So
+# the hooks that know it share these lists with them.
+_outgoing: ContextVar[list[Any] | None] = ContextVar("rendezvous_huey_out", default=None)
 """The fields for the next object to serialize. `_serialize` removes them from the list, so fields
 that remain show that the application's serializer has bypassed the hook."""
 _incoming: ContextVar[list[jobs.Fields] | None] = ContextVar("rendezvous_huey_in", default=None)
 """The fields of each object that the serializer has read."""
-
-
-@contextmanager
-def _passing(
-    way: ContextVar[list[jobs.Fields] | None], *fields: jobs.Fields
-) -> Generator[list[jobs.Fields]]:
-    """Shares a list of fields with `_serialize` or `_deserialize` during the block.
-
-    Those hooks cannot tell whether their object is a task, a result or something else.
-    """
-    passed = list(fields)
-    token = way.set(passed)
-    try:
-        yield passed
-    finally:
-        way.reset(token)
 
 
 def _serialize(_: object, original: Hook, serializer: object, data: object) -> Any:
@@ -75,7 +59,7 @@ def _deserialize(_: object, original: Hook, serializer: object, data: Any) -> An
 def _dump_task(_: object, original: Hook, huey: Any, task: object) -> Any:
     """Serializes a task with the context. A task that the scheduler sends again keeps its own."""
     fields = jobs.fields_to_send(getattr(task, _STORED, None))
-    with _passing(_outgoing, fields) as left:
+    with jobs.setting(_outgoing, [fields]) as left:
         data = original(huey, task)
     if fields and left:
         warn_not_covered(f"Huey's serializer {type(huey.serializer).__name__}")
@@ -83,7 +67,7 @@ def _dump_task(_: object, original: Hook, huey: Any, task: object) -> Any:
 
 
 def _load_task(_: object, original: Hook, huey: object, data: object) -> Any:
-    with _passing(_incoming) as found:
+    with jobs.setting(_incoming, []) as found:
         task = original(huey, data)
     if not hasattr(task, _STORED):  # Both the sender's and the receiver's rule have this hook.
         setattr(task, _STORED, jobs.own_fields(found[-1]) if found else {})
@@ -107,7 +91,7 @@ def _execute(
 
 
 def _put_result(_: object, original: Hook, *arguments: Any, **options: Any) -> Any:
-    with _passing(_outgoing, {jobs.AT_END: jobs.end_to_send()}) as left, jobs.bookkeeping():
+    with jobs.setting(_outgoing, [{jobs.AT_END: jobs.end_to_send()}]) as left, jobs.bookkeeping():
         answer = original(*arguments, **options)
     if left:
         jobs.report_lost_end()
@@ -116,7 +100,7 @@ def _put_result(_: object, original: Hook, *arguments: Any, **options: Any) -> A
 
 def _get_result(_: object, original: Hook, result: Any, *arguments: Any, **options: Any) -> Any:
     """Reads a result, and keeps its context on the object, because Huey deletes what it reads."""
-    with _passing(_incoming) as found, jobs.bookkeeping():
+    with jobs.setting(_incoming, []) as found, jobs.bookkeeping():
         value = original(result, *arguments, **options)
     if found:
         setattr(result, _STORED, found[-1])
@@ -127,7 +111,7 @@ def _get_result(_: object, original: Hook, result: Any, *arguments: Any, **optio
 
 def _get(_: object, original: Hook, huey: object, key: object, *rest: Any, **options: Any) -> Any:
     """Reads a result of a chord or of Django's tasks, or a value of the application."""
-    with _passing(_incoming) as found:
+    with jobs.setting(_incoming, []) as found:
         value = original(huey, key, *rest, **options)
     end = found[-1].get(jobs.AT_END) if found else None
     # The application's values have no end context. If a chord's result has none, `learn_end` gets

@@ -31,7 +31,7 @@ from collections.abc import Generator, Iterable, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from rendezvous_raft.client import evidence
@@ -69,6 +69,7 @@ AT_END = "rendezvous_end"
 """The field of a result, or of a task that has run, with the context at the end of the task."""
 
 Fields = Mapping[str, Any]
+ValueT = TypeVar("ValueT")
 
 _outage = ClusterOutages()
 _confirmers: set[int] = set()
@@ -200,15 +201,21 @@ def learn_end(task_id: object, text: object) -> None:
 
 
 @contextmanager
+def setting(variable: ContextVar[ValueT], value: ValueT) -> Generator[ValueT]:
+    """Sets a context variable during the block, through which one hook informs an inner one."""
+    token = variable.set(value)
+    try:
+        yield value
+    finally:
+        variable.reset(token)
+
+
+@contextmanager
 def bookkeeping() -> Generator[None]:
     """Turns the instrumentation of datastores off while a queue works on its own data."""
     outer = _application_suppresses.get()
-    token = _application_suppresses.set(is_suppressed() if outer is None else outer)
-    try:
-        with suppress():
-            yield
-    finally:
-        _application_suppresses.reset(token)
+    with setting(_application_suppresses, is_suppressed() if outer is None else outer), suppress():
+        yield
 
 
 def as_bookkeeping(_: object, original: Hook, /, *arguments: Any, **options: Any) -> Any:
@@ -222,12 +229,8 @@ def as_application(_: object, original: Hook, /, *arguments: Any, **options: Any
     outer = _application_suppresses.get()
     if outer is None:
         return original(*arguments, **options)
-    nesting, switch = _application_suppresses.set(None), suppressed.set(outer)
-    try:
+    with setting(_application_suppresses, None), setting(suppressed, outer):
         return original(*arguments, **options)
-    finally:
-        suppressed.reset(switch)
-        _application_suppresses.reset(nesting)
 
 
 def _await_registrations(session: Session) -> None:
