@@ -131,18 +131,12 @@ class OrderedInstrumentor(Instrumentor):
         """Returns the rules for the named data on a server. Without names, any data is meant."""
         if server in self._whole and self._served_by is self.rules and not tracks_any():
             return self._whole[server].copy()
-        return self._select_by_names(server, names)
-
-    def _select_by_names(self, server: str, names: Iterable[str] | None) -> list[Rule]:
-        """Does the work of `select` without the fast path, and fills the caches.
-
-        The fast path stays off while the warnings of misspelled patterns need to see every call.
-        """
         if self._served_by is not self.rules or len(self._served) >= SERVERS_MAX:
             self._served, self._whole, self._served_by = {}, {}, self.rules
         if (served := self._served.get(server)) is None or self._unmatched_servers.is_watching:
             served = self._served[server] = self.rules_of(server) if served is None else served
             self._note_server(server, served)
+        # The fast path stays off while the warnings of misspelled patterns need to see every call.
         is_watching = self._unmatched.is_watching or self._unmatched_servers.is_watching
         if not is_watching and all(one.is_whole for one in served):
             self._whole[server] = served

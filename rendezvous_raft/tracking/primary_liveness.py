@@ -20,7 +20,7 @@ import os
 import socket
 import struct
 import sys
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from concurrent import futures
 from contextlib import suppress as ignore
 from typing import Any
@@ -32,6 +32,25 @@ EXTENSION_S_MAX = 5.0
 allows for 16 more round trips of 300 ms."""
 _TCP_INFO = struct.Struct("52xI72xQ")
 """The fields `tcpi_last_data_recv`, in milliseconds, and `tcpi_bytes_received`."""
+
+
+def start_login(log_in: Callable[[], Any]) -> futures.Future[Any]:
+    """Calls a function in a new thread, with the caller's context. Returns its future result.
+
+    Raises:
+        RuntimeError: The process is exiting, or has too many threads.
+    """
+    login: futures.Future[Any] = futures.Future()
+    login.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            login.set_result(log_in())
+        except Exception as error:  # noqa: BLE001 - the reader gets it
+            login.set_exception(error)
+
+    process.start_thread("connect", run, keeps_context=True)
+    return login
 
 
 async def wait_for_login(

@@ -34,10 +34,9 @@ from pymongo.topology_description import TOPOLOGY_TYPE
 from rendezvous_raft.instrument.mongodb.markers import DatabaseNotes, MarkerCollection
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.ids import branch_prefix
-from rendezvous_raft.system import process
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.checkpoints import note_answer
-from rendezvous_raft.tracking.primary_liveness import EXTENSION_S_MAX, wait_for_login
+from rendezvous_raft.tracking.primary_liveness import EXTENSION_S_MAX, start_login, wait_for_login
 from rendezvous_raft.tracking.read_source import NoCheckpoint
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 
@@ -201,24 +200,16 @@ async def _in_background(
     Raises `NetworkTimeout` if the server sends nothing for `timeout_s`. The work then continues.
     """
     result: Future[ResultT] | asyncio.Task[ResultT]
-
-    def run() -> None:
-        try:
-            result.set_result(run_now(work))
-        except Exception as error:  # noqa: BLE001 - the reader gets it
-            result.set_exception(error)
-
     if isinstance(client, AsyncMongoClient):
         _tasks.add(result := asyncio.create_task(work))
         result.add_done_callback(_forget)
     else:
-        result = Future()
         try:
-            process.start_thread("connect", run, keeps_context=True)
+            result = start_login(partial(run_now, work))
         except RuntimeError:  # The process is exiting, or has too many threads.
             with timeout(timeout_s):
                 return await work
-    # `wait_for_login` suits any work: it waits while the server keeps sending data.
+    # The functions for logins suit any work. This waits while the server keeps sending data.
     if not await wait_for_login(result, *address, timeout_s):
         raise NetworkTimeout(f"no primary has answered within {timeout_s:g} s")
     return result.result()

@@ -279,23 +279,26 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             member = await primary_of(client)
             await self._wait(call, client, member, session, selector)
         if call.effects.written and (member.description.is_writable or call.effects.is_forwarded):
-            writes, concern = call.writes, call.write_concern
-            if session is not None and session.in_transaction:
-                writes = self._transactions.setdefault(session, _Writes())
-                if writes.finalizer is None:
-                    writes.finalizer = finalize(session, _abandon, writes, os.getpid())
-                    writes.finalizer.atexit = False
-                concern = session._transaction.opts.write_concern  # noqa: SLF001
-            writes.client = client
-            writes.member = member if member.description.is_writable else await primary_of(client)
-            writes.attempts += 1
-            w = getattr(concern, "document", {}).get("w")
-            await self._begin(writes, call.effects.written, w)
-            # The writes of a transaction stay uncommitted after this call returns.
-            if writes is not call.writes:
-                for write in writes.by_database.values():
-                    write.stays_open()
+            await self._before_write(call, client, member, session)
         return member
+
+    async def _before_write(self, call: _Call, client: Any, member: Any, session: Any) -> None:
+        """Begins the branches of a call, or adds them to those of the call's transaction."""
+        writes, concern = call.writes, call.write_concern
+        if in_transaction := session is not None and session.in_transaction:
+            writes = self._transactions.setdefault(session, _Writes())
+            if writes.finalizer is None:
+                writes.finalizer = finalize(session, _abandon, writes, os.getpid())
+                writes.finalizer.atexit = False
+            concern = session._transaction.opts.write_concern  # noqa: SLF001
+        writes.client = client
+        writes.member = member if member.description.is_writable else await primary_of(client)
+        writes.attempts += 1
+        await self._begin(writes, call.effects.written, getattr(concern, "document", {}).get("w"))
+        # The writes of a transaction stay uncommitted after this call returns.
+        if in_transaction:
+            for write in writes.by_database.values():
+                write.stays_open()
 
     async def _wait(
         self, call: _Call, client: Any, member: Any, session: Any, selector: Any
@@ -332,8 +335,13 @@ class MongoDbInstrumentor(OrderedInstrumentor):
                 return False
             return await self._has_live_primary(client, member, left_s)
 
-        more = {"snapshot": snapshot, "is_replica": partial(_is_replica, member, selector)}
-        source = self._source(markers, is_majority=is_majority, move=fall_back, **more)
+        source = self._source(
+            markers,
+            is_majority=is_majority,
+            snapshot=snapshot,
+            move=fall_back,
+            is_replica=partial(_is_replica, member, selector),
+        )
         return await self.reader.wait(rules, source, is_async=isinstance(client, AsyncMongoClient))
 
     async def _has_live_primary(self, client: Any, reader: Any, left_s: float) -> bool:
@@ -366,11 +374,17 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         is_on_primary = markers.member.description.server_type == SERVER_TYPE.RSPrimary
         # A majority read lags on the primary too, so waiting helps there as it does on a secondary.
         seen.is_primary = is_on_primary and not is_majority
-        more |= {"witness": seen, "explain": markers.explain}
-        more["upstream"] = partial(
-            MongoDbCheckpointWriter, markers, is_majority, self._clients, self._notes_of
+        return Source(
+            server=address,
+            look=markers.find_markers,
+            origin=markers.origin_text,
+            witness=seen,
+            explain=markers.explain,
+            upstream=partial(
+                MongoDbCheckpointWriter, markers, is_majority, self._clients, self._notes_of
+            ),
+            **more,
         )
-        return Source(address, markers.find_markers, markers.origin_text, **more)
 
     def _seen_markers(self, markers: MarkerCollection, *, is_behind: bool = False) -> SeenMarkers:
         """Returns the markers that the current request has seen on a member.

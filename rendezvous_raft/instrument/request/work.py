@@ -335,29 +335,25 @@ class Work:
         current_jobs = _jobs_in(request)  # a worker must not wait for its own job
         # A failed job must not delay each request for as long as the cookie lasts. So a cookie's
         # open job that is older than `RECENT_S` is abandoned: it times out without a wait.
-        old_ms = int((clock.time() - RECENT_S) * 1_000) if is_cookie else 0
+        too_old = horizon.as_digits(int((clock.time() - RECENT_S) * 1_000) if is_cookie else 0)
         abandoned: list[str] = []
 
-        def is_needed(job: str) -> bool:
+        def is_needed(branch: BranchDescription) -> bool:
+            if branch.service != self.name:
+                return False
             # `covered` returns those of the ids that were created up to the given time.
-            old_jobs = horizon.covered([job], horizon.as_digits(old_ms))
-            abandoned.extend(old_jobs)
-            return not old_jobs and job not in current_jobs
-
-        def selects(branch: BranchDescription) -> bool:
-            return branch.service == self.name and is_needed(branch.branch_id)
+            abandoned.extend(old_jobs := horizon.covered([branch.branch_id], too_old))
+            return not old_jobs and branch.branch_id not in current_jobs
 
         # The cluster may not know the `unacknowledged` jobs yet, so the wait must require their
         # registration. A placeholder stands for ids that did not fit into the context.
         pending = [
             one for one in request.unacknowledged if self._is_own(one) or is_placeholder(one)
         ]
-        required = set(pending).difference(
-            current_jobs, horizon.covered(pending, horizon.as_digits(old_ms))
-        )
+        required = set(pending).difference(current_jobs, horizon.covered(pending, too_old))
         try:
             waiter = cluster_client.close_waiter(is_async=is_async)
-            await waiter.wait(request, required, selects, deadline_s - clock.monotonic())
+            await waiter.wait(request, required, is_needed, deadline_s - clock.monotonic())
         except RendezvousError as error:
             return error
         if not abandoned:

@@ -46,7 +46,6 @@ from rendezvous_raft.instrument.sql.connection.login_factories import RepeatedCa
 from rendezvous_raft.instrument.sql.connection.marker_table import explain, origin_of_write, tidy
 from rendezvous_raft.instrument.sql.connection.replication_proof import ProofResult, Replica
 from rendezvous_raft.instrument.sql.connection.tracked_connection import OwningInstrumentor
-from rendezvous_raft.instrument.sql.connection.transaction_state import TransactionState
 from rendezvous_raft.instrument.sql.language.catalog import DatabaseFacts, Rows
 from rendezvous_raft.instrument.sql.language.dialects import literals
 from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted, is_full
@@ -214,13 +213,14 @@ class SqlCheckpointWriter:
         own_identity, began_s = self._tracked.peer.seen.identity, clock.monotonic()
         self._timeout_s = checkpoints.ANSWER_S
         has_other_writer = is_silent = False
-        for target in self._untried(targets):
-            if not (has_other_writer or is_silent) and self._is_named(rule, target):
-                try:
-                    writer_identity = await self._on(target, lambda one: one.require_writes(rule))
-                    has_other_writer = writer_identity != own_identity
-                except NoCheckpoint as error:
-                    is_silent = error.is_silent
+        for target in self._untried(one for one in targets if self._is_named(rule, one)):
+            try:
+                identity = await self._on(target, lambda one: one.require_writes(rule))
+                has_other_writer = identity != own_identity
+            except NoCheckpoint as error:
+                is_silent = error.is_silent
+            if has_other_writer or is_silent:
+                break
         if has_other_writer:
             named.backoff.note_success()
         else:
@@ -363,8 +363,8 @@ class SqlCheckpointWriter:
         # A login that has worked may be used again, so remember only those that have failed.
         self._tried &= {(one.address.server, one.factory.user) for one in failures}
         for target in self._untried(sorted(self._candidates(rule), key=order)):
-            silent = {one.address[:2] for one in failures if failures[one].is_silent}
-            if target in failures or target.address[:2] in silent:
+            silent = {one.address.host_and_port for one in failures if failures[one].is_silent}
+            if target in failures or target.address.host_and_port in silent:
                 continue
             # A full primary is no sign of a failover. Searching its replicas would take their
             # connections just when the application needs the most.
@@ -492,6 +492,8 @@ class SqlCheckpointWriter:
                     checkpoints.note_answer()
                 self._tried.add(login)
                 with primary.within(timeout_s):
+                    if not (primary.link.dialect.is_mysql or primary.link.has_autocommit()):
+                        await primary.link.use_autocommit()  # before the first statement
                     if not (is_stuck := await self._is_stuck(primary)):
                         result = await self._run(primary, step)
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
@@ -511,8 +513,6 @@ class SqlCheckpointWriter:
     async def _is_stuck(self, primary: PrimaryConnection) -> bool:
         """Returns whether a checkpoint that has timed out may still be waiting on the server."""
         link, server = primary.link, primary.address.server
-        if not (link.dialect.is_mysql or link.has_autocommit()):
-            await link.use_autocommit()  # before the connection's first statement
         if server in self._known.abandoned:
             query = _STUCK_IN_MYSQL if link.dialect.is_mysql else _STUCK_IN_POSTGRES
             # The minimum age keeps the healthy statements of other processes from counting.
@@ -529,8 +529,7 @@ class SqlCheckpointWriter:
         if not primary.is_admitted:
             await _admit(primary)
         catalog = owner.catalog(link.dialect, owner.tracked(link).address)
-        state = TransactionState(is_mysql=link.dialect.is_mysql, was_used=False)
-        internal = InternalStatements(link, state, catalog)
+        internal = InternalStatements.apart(link, catalog)
         result = await step(_Candidate(primary, internal))
         if internal.fatal is not None and result is None:
             raise internal.fatal
@@ -545,11 +544,11 @@ class _Candidate(NamedTuple):
 
     async def require_writes(self, rule: Rule) -> str:
         """Returns the server's identity. Raises `NoCheckpoint` unless the server takes writes."""
-        if await _takes_writes(self.internal):
-            return self.primary.identity
         # A proxy may send queries to a replica and writes to the primary. `reaches_primary` tests
         # that with an empty INSERT. Without `insists`, it does not repeat a refused INSERT.
-        if self.primary.is_pooled and await self.internal.reaches_primary(rule, insists=False):
+        if await _takes_writes(self.internal) or (
+            self.primary.is_pooled and await self.internal.reaches_primary(rule, insists=False)
+        ):
             return self.primary.identity
         raise NoCheckpoint("it is a replica")
 
@@ -557,9 +556,9 @@ class _Candidate(NamedTuple):
         """Raises `NoCheckpoint` unless the server takes writes, and follows no other server."""
         await self.require_writes(rule)
         internal = self.internal
-        if (await internal.facts()).is_subscriber:
-            raise NoCheckpoint("it is a replica")
-        if internal.dialect.is_mysql and await replication_proof.as_replica(internal, rule):
+        if (await internal.facts()).is_subscriber or (
+            internal.dialect.is_mysql and await replication_proof.as_replica(internal, rule)
+        ):
             raise NoCheckpoint("it is a replica")
 
     async def commit(self, rule: Rule) -> tuple[str, str]:

@@ -175,16 +175,17 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
     yield psycopg.BaseConnection, "__init__", _open
     # `psycopg.connect` is an alias of the original `Connection.connect`, so it needs its own hook.
     yield psycopg, "connect", partial(_connect, psycopg.Connection)
+    yield psycopg.Cursor, "execute", _execute
+    yield psycopg.AsyncCursor, "execute", partial(_call_async, _query)
     # `a` is the letter that tells `__aenter__` from `__enter__`. It is empty without asyncio.
-    for prefix, a, call, stream, copy_ in (
-        ("", "", _call, _stream, _copy),
-        ("Async", "a", _call_async, _stream_async, _copy_async),
+    for prefix, a, call, stream, copy_, close in (
+        ("", "", _call, _stream, _copy, _close),
+        ("Async", "a", _call_async, _stream_async, _copy_async, _close_async),
     ):
         connection, cursor, named, block, pipeline = (
             getattr(psycopg, prefix + name)
             for name in ("Connection", "Cursor", "ServerCursor", "Transaction", "Pipeline")
         )
-        yield cursor, "execute", partial(call, _query) if a else _execute
         yield cursor, "executemany", partial(call, partial(_query, is_many=True))
         yield named, "execute", partial(call, partial(_query, is_lazy=True))
         yield cursor, "stream", stream
@@ -192,7 +193,7 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
         for name in _ENDS:
             yield connection, name, partial(call, partial(_end, name))
         yield connection, "connect", partial(_connect, connection)
-        yield connection, "close", _close_async if a else _close
+        yield connection, "close", close
         yield block, f"__{a}enter__", partial(call, _enter_block)
         yield block, f"__{a}exit__", partial(call, _exit_block)
         yield pipeline, "sync", partial(call, _synchronize)

@@ -24,15 +24,14 @@ async def resolve(
     """Tells `owner`, which matches servers to rules, the real name of a connection's database."""
     server = tracked.address.server
     place = server.rpartition("/")[0]
-    if not (internal.dialect.is_mysql or server in owner.real_names or owner.rules_of(server)):
-        patterns = (one.rpartition("/")[0] for rule in owner.rules for one in rule.servers)
-        if any(fnmatchcase(place, pattern) for pattern in patterns):
-            if tracked.state.is_open or not internal.is_free():
-                # The connection is busy, or has a transaction that may concern no rule. A later
-                # call asks.
-                return
-            if rows := await internal.ask("SELECT current_database()::text"):
-                owner.note_real_name(server, f"{place}/{rows[0][0]}")
-                # The next call looks the rules up again, with the real name.
-                tracked.rules = None
+    is_resolved = internal.dialect.is_mysql or server in owner.real_names or owner.rules_of(server)
+    places_of_rules = (one.rpartition("/")[0] for rule in owner.rules for one in rule.servers)
+    if not is_resolved and any(fnmatchcase(place, pattern) for pattern in places_of_rules):
+        if tracked.state.is_open or not internal.is_free():
+            # The connection is busy, or has a transaction that may concern no rule. A later call
+            # asks.
+            return
+        if rows := await internal.ask("SELECT current_database()::text"):
+            owner.note_real_name(server, f"{place}/{rows[0][0]}")
+            tracked.rules = None  # The next call looks the rules up again, with the real name.
     tracked.may_be_alias = False

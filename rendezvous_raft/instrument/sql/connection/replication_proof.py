@@ -395,14 +395,11 @@ class _Standby(Replica):
         This serves where a server hides its log position. If one hides these values too, the check
         passes.
         """
-        if not (of_standby := await self._internal.ask_if_allowed(_HISTORY)):
-            return
-        if not (of_primary := await ask_primary(_HISTORY)):
-            return
-        system, timeline = of_standby[0]
-        primary_system, primary_timeline = of_primary[0]
-        if system != primary_system or int(timeline) > int(primary_timeline):
-            raise NotItsPrimary(_OTHER_HISTORY)
+        of_standby = await self._internal.ask_if_allowed(_HISTORY)
+        if of_standby and (of_primary := await ask_primary(_HISTORY)):
+            (system, timeline), (primary_system, primary_timeline) = of_standby[0], of_primary[0]
+            if system != primary_system or int(timeline) > int(primary_timeline):
+                raise NotItsPrimary(_OTHER_HISTORY)
 
 
 class _MysqlReplica(Replica):

@@ -158,8 +158,8 @@ class TransactionState:
             if status is Status.BUSY and not self._is_mysql:
                 self.may_have_committed |= ends or had_autocommit
                 self.is_open, ends = True, False
-            self.is_open &= not ends
-            self.is_open |= error is None and kinds[-1] is Kind.BEGIN
+            has_begun = error is None and kinds[-1] is Kind.BEGIN
+            self.is_open = has_begun or (self.is_open and not ends)
         else:
             self.is_open = status is not Status.IDLE
             ends = not self.is_open or (error is None and not _ENDS.isdisjoint(kinds))
@@ -264,11 +264,12 @@ class TransactionState:
         """Records MySQL's SET TRANSACTION in `for_next`, until a transaction has used it."""
         words, kind = statement.words, statement.only_kind
         if kind is Kind.SETTING and {"set", "transaction"} <= words and "global" not in words:
-            for word, (setting, choice) in _CHARACTERISTICS.items() if error is None else ():
-                if word in words and "session" in words:
+            chosen = [_CHARACTERISTICS[word] for word in _CHARACTERISTICS if word in words]
+            if error is None and "session" in words:
+                for setting, _ in chosen:
                     self.for_next.pop(setting, None)
-                elif word in words:
-                    self.for_next[setting] = choice
+            elif error is None:
+                self.for_next.update(chosen)
         elif kind is Kind.SETTING or (kind is Kind.QUERY and not statement.reads):
             return  # The statement begins no transaction.
         elif error is None or error_code(error) not in MYSQL_EARLY_ERRORS:

@@ -167,29 +167,21 @@ class PrimaryConnection(policy.Slot):
         self.close()
         new = PrimaryConnection(self.address, self.loop, kind=self.kind, budget=self.budget)
         new.reopen, new.factory = partial(target.factory.open, target.address), target.factory
-        login = new._begin_login(timeout_s)
-        callers_context = copy_context()
-        has_timed_out = False
+        login, callers_context = new._begin_login(timeout_s), copy_context()
 
-        def end_abandoned_login(_: object) -> None:
-            if login.cancelled() or login.exception() is not None:  # noqa: LOG004 - no logger
-                return  # The login has opened no connection.
-            if has_timed_out:
-                callers_context.run(keep, new)
-            else:
-                callers_context.run(new.close)
+        def hand_over(take: Callable[[PrimaryConnection], None], _login: object) -> None:
+            if not login.cancelled() and login.exception() is None:  # noqa: LOG004 - no logger
+                callers_context.run(take, new)
 
         try:
-            has_timed_out = not await wait_for_login(login, *target.address[:2], timeout_s)
-            if has_timed_out:
-                raise TimeoutError
-        except BaseException:
-            # After a timeout, the login continues, because it can serve a later read. After any
-            # other interruption, such as a cancelled task, nobody wants the connection.
-            if not has_timed_out:
-                login.cancel()
-            login.add_done_callback(end_abandoned_login)
+            is_in_time = await wait_for_login(login, *target.address.host_and_port, timeout_s)
+        except BaseException:  # After a cancellation, for example, nobody wants the connection.
+            login.cancel()
+            login.add_done_callback(partial(hand_over, PrimaryConnection.close))
             raise
+        if not is_in_time:  # The login continues, because it can serve a later read.
+            login.add_done_callback(partial(hand_over, keep))
+            raise TimeoutError
         try:
             login.result()
         except Exception as error:
@@ -214,20 +206,9 @@ class PrimaryConnection(policy.Slot):
             async with asyncio.timeout(timeout_s + primary_liveness.EXTENSION_S_MAX + LOGIN_S_MAX):
                 await connect()
 
-        def in_thread() -> None:
-            try:
-                run_now(connect())
-            except Exception as error:  # noqa: BLE001 - the reader gets it
-                login.set_exception(error)
-            else:
-                login.set_result(None)
-
         if self.loop is not None:
             return self.loop.create_task(in_task())
-        login: Future[None] = Future()
-        login.set_running_or_notify_cancel()
-        process.start_thread("connect", in_thread, keeps_context=True)
-        return login
+        return primary_liveness.start_login(lambda: run_now(connect()))
 
     def note_backend(self, backend: str) -> None:
         """Notes the backend's id. An id that differs from the handshake's reveals a pooler."""

@@ -259,12 +259,11 @@ class PrimaryPool:
         Without an address, it closes all idle connections, and forgets which servers were full.
         """
         self._close(lambda one: address in (None, one.address))
-        if address is not None:
-            return
-        self._vacated_until_s, self._paused_until_s = {}, {}
-        with self._lock:
-            used = {one.budget for one in self._all}
-            self._budgets = {key: budget for key, budget in self._budgets.items() if budget in used}
+        if address is None:
+            self._vacated_until_s, self._paused_until_s = {}, {}
+            with self._lock:
+                used = {one.budget for one in self._all}
+                self._budgets = {key: one for key, one in self._budgets.items() if one in used}
 
     def leave_to_parent(self) -> None:
         """Empties the pool in a forked child.
