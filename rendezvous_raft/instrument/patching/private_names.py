@@ -44,6 +44,8 @@ PRIVATE_NAMES = {
         "psycopg:Pipeline": "_conn",
         "psycopg:Transaction": "_outer_transaction",
     },
+    # psycopg declares the attribute, and psycopg_pool sets it. It has no hooks, and no adapter.
+    "psycopg_pool": {"psycopg:Connection": "_pool"},
     "pymongo": {
         "pymongo:InsertOne": "_namespace",
         **{f"pymongo.synchronous.{one.format('')}": _MONGODB[one] for one in _MONGODB},
@@ -90,8 +92,8 @@ def _has(owner: object, name: str) -> bool:
         return True
     if inspect.ismodule(owner):
         return False
-    # A class does not know the attributes that its methods assign, but its source shows them.
-    assignment = re.compile(rf"\bself\.{name}\b(:[^=\n]+)? = ")
+    # A class does not know the attributes that its methods assign or declare, but its source does.
+    assignment = re.compile(rf"\bself\.{name}(: \S| = )")
     for kind in getattr(owner, "__mro__", ()):
         path = Path(getattr(sys.modules.get(kind.__module__), "__file__", None) or "")
         if path.suffix in {".py", ".pyc"}:

@@ -94,7 +94,7 @@ for module in sys.argv[1:]:
 @pytest.mark.long
 def test_each_adapter_stays_off_with_one_warning(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
-    modules = [one for one in PRIVATE_NAMES if one != "MySQLdb"]
+    modules = [one for one in PRIVATE_NAMES if one not in {"MySQLdb", "psycopg_pool"}]
     command = [sys.executable, "-c", EACH_IN_A_CHILD, "", *modules]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

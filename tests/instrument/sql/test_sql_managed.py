@@ -35,6 +35,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from support.generated_rules import fix_backoffs
 from support.process_state import replace_constant
 from support.waiting import until_sync
+from test_private_names import remove
 
 from rendezvous_raft.instrument import checkpoint, fresh
 from rendezvous_raft.instrument.sql import checkpoint_writer
@@ -499,6 +500,33 @@ def test_a_creator_that_borrows_from_a_pool_leaves_the_pool_its_connections(rig,
     assert len(borrowed) == 1
     assert rig.done(pool.fetchval("SHOW default_transaction_read_only")) == "off"
     rig.done(pool.close())
+
+
+@pytest.mark.parametrize("name", ["_pool", "_renamed"])
+@using(["postgresql+psycopg"])
+def test_psycopg_pool_keeps_its_connections_even_if_it_renames_its_mark(
+    rig, start, monkeypatch, tmp_path, caplog, name
+):
+    class Pool:
+        """A stand-in for psycopg_pool, which lends the connection itself, and marks it."""
+
+        def lend(self):
+            lent.append(connection := psycopg.connect(rig.servers.urls["eu"]))
+            rig.callback(connection.close)
+            setattr(connection, name, self)
+            return connection
+
+        def putconn(self, connection):
+            lent.remove(connection)
+
+    if is_renamed := name != "_pool":
+        remove(monkeypatch, "psycopg:Connection", "_pool", tmp_path)
+    reader, lent = start()(rig.servers.urls["us"]), []
+    _unused = engine_of(rig, Pool().lend)
+    with request(), fresh():
+        assert reader(READ)[0] == ROWS
+    assert lent == []
+    assert caplog.text.count("lacks the private name _pool") == is_renamed
 
 
 @pytest.mark.parametrize("is_option", [False, True])

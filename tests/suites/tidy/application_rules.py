@@ -27,6 +27,7 @@ GUARDED_IN_PLACE = {
     f"{PACKAGE}/instrument/mongodb/checkpoint_writer.py": {"_loop"},
     f"{PACKAGE}/instrument/patching/patcher.py": {"_self_wrapper"},
     f"{ADAPTERS}/mysqldb.py": {"_mysql"},  # Without it, the adapter does not load.
+    f"{ADAPTERS}/sqlalchemy_engines.py": {"_proxied"},
     f"{PACKAGE}/shims/sql_django.py": {"_commit"},
     f"{PACKAGE}/shims/sql_sessions.py": {"_connections"},
     f"{PACKAGE}/system/stream_polling.py": {"grpc._common"},
@@ -62,7 +63,7 @@ def private_names(tree: Tree) -> Iterator[Finding]:
     allowed = OF_NAMED_TUPLES | {name for names in lists for name in names.split()}
     # SQLAlchemy's adapters pass each name as a text to a guard of sqlalchemy_private_names.py.
     of_sqlalchemy = [one for one in sources if "/sqlalchemy" in one.path]
-    checked = {text for one in of_sqlalchemy for text in _texts(one.nodes)}
+    checked = {text for one in of_sqlalchemy for text in _texts_outside_lookups(one)}
     for source in sources:
         # An adapter handles a driver's objects, whose names may equal ours by chance.
         own = set(_defined(source)) if source.within(ADAPTERS) else ours
@@ -88,6 +89,16 @@ def private_modules(tree: Tree) -> Iterator[Finding]:
 def _texts(nodes: Iterable[ast.AST]) -> list[str]:
     constants = (one.value for one in nodes if isinstance(one, ast.Constant))
     return [one for one in constants if isinstance(one, str)]
+
+
+def _texts_outside_lookups(source: Source) -> list[str]:
+    """Leaves out the name in `getattr(x, "name")`, which is a use and not a guard."""
+    lookups = {
+        node.args[1]
+        for node in source.nodes
+        if isinstance(node, ast.Call) and getattr(node.func, "id", "") in {"getattr", "setattr"}
+    }
+    return _texts(node for node in source.nodes if node not in lookups)
 
 
 def _defined(source: Source) -> Iterator[str]:

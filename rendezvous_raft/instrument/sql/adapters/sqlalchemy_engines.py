@@ -27,6 +27,7 @@ from sqlalchemy.engine import Engine
 from sqlalchemy.pool import NullPool, Pool, StaticPool
 from sqlalchemy.pool import base as pool_base
 
+from rendezvous_raft.instrument.patching import private_names
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters.mysql import redirected_mysql
 from rendezvous_raft.instrument.sql.adapters.sqlalchemy_private_names import (
@@ -43,7 +44,7 @@ from rendezvous_raft.instrument.sql.connection.login_factories import (
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
 from rendezvous_raft.instrument.sql.pool.refused_logins import log_in
 from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS, unwrapped
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.sync_async import ResultT, run_now
 
@@ -52,6 +53,7 @@ _DRIVERS_WITH_ADAPTER = {name.lower() for name in DRIVERS}
 _engines: WeakKeyDictionary[Engine, None] = WeakKeyDictionary()
 """All engines of the application, the oldest first."""
 _factories: WeakKeyDictionary[Pool, _EngineFactory] = WeakKeyDictionary()
+_log = Logger("rendezvous_raft.instrument.patcher")  # users configure this name
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
@@ -92,7 +94,7 @@ class _EngineFactory(MapperFactory):
     def __init__(self, engine: Any) -> None:
         dialect, creator, url = engine.dialect, engine.pool._creator, engine.url
         super().__init__(is_mysql=dialect.name != "postgresql", is_async=dialect.is_async)
-        self._pool = ref(engine.pool)
+        self._engine_pool = ref(engine.pool)
         driver_call = _call_of_default_creator(creator)
         self.is_opaque = driver_call is None
         # The password is left out, because it may be an object that fetches a secret when read.
@@ -104,10 +106,12 @@ class _EngineFactory(MapperFactory):
         }
         self._arguments, self._options = driver_call or ((), of_url)
         # Rendezvous must not get a connection that the application also uses.
-        shares_connections = self.is_opaque and (
-            isinstance(engine.pool, StaticPool) or _calls_getconn(creator)
+        may_share = self.is_opaque and (
+            isinstance(engine.pool, StaticPool)
+            or _calls_getconn(creator)
+            or (dialect.driver == "psycopg" and not _can_recognise_borrowed())
         )
-        self.is_usable = dialect.driver in _DRIVERS_WITH_ADAPTER and not shares_connections
+        self.is_usable = dialect.driver in _DRIVERS_WITH_ADAPTER and not may_share
 
     def options(self) -> dict[str, Any]:
         return dict(self._options)
@@ -117,7 +121,7 @@ class _EngineFactory(MapperFactory):
 
     def _connect(self, address: Address | None) -> Link | None:
         """Opens a connection. Returns None if the creator has only borrowed one from a pool."""
-        pool: Any = self._pool()
+        pool: Any = self._engine_pool()
         if pool is None:
             return None
         # Creators and listeners expect the pool's record of the new connection.
@@ -197,6 +201,20 @@ def _calls_getconn(creator: Any) -> bool:
     """
     names_in_code = creator.__code__.co_names if hasattr(creator, "__code__") else ()
     return getattr(creator, "__name__", "") == "getconn" or "getconn" in names_in_code
+
+
+def _can_recognise_borrowed() -> bool:
+    """Returns whether `_connect` can tell a connection of psycopg_pool. Otherwise it warns."""
+    try:
+        private_names.require("psycopg_pool")
+    except RuntimeError:
+        _log.warn_once(
+            "This version of psycopg lacks the private name _pool, so fallback reads and fresh"
+            " reads cannot log in through an engine's creator. Upgrade Rendezvous, or install an"
+            " earlier version of psycopg"
+        )
+        return False
+    return True
 
 
 def _note_engine(_: object, original: Hook, /, *arguments: Any, **options: Any) -> Any:
