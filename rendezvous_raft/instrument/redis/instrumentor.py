@@ -220,13 +220,12 @@ class RedisInstrumentor(OrderedInstrumentor):
         super().uninstrument()
         self._primaries.close()
 
-    async def checkpoint(self, target: object) -> bool:
+    async def checkpoint(self, target: Any) -> bool:
         """Sends a PING that gets markers as a write does. Returns whether a rule has applied."""
         rules: list[Rule] = []
         is_pipeline = isinstance(target, redis.client.Pipeline | redis.asyncio.client.Pipeline)
-        store: Any = target
         if isinstance(target, redis.Redis | redis.asyncio.Redis) and not is_pipeline:
-            await resolved(store.execute_command("PING", **{_CHECKPOINT: (self, rules)}))
+            await resolved(target.execute_command("PING", **{_CHECKPOINT: (self, rules)}))
         return bool(rules)
 
     def _create_pool(self, original: Hook, pool: Any, /, *arguments: Any, **options: Any) -> None:
@@ -236,10 +235,13 @@ class RedisInstrumentor(OrderedInstrumentor):
     def _command(
         self, original: Hook, store: Any, connection: Any, /, *arguments: Any, **options: Any
     ) -> Any:
-        def send(used: Any) -> Any:
-            return original(store, used, *arguments, **options)
-
-        call = _Call(store, connection, (arguments[1:],), send)
+        # The first argument is the command's name, and the others are its words.
+        call = _Call(
+            store,
+            connection,
+            commands=(arguments[1:],),
+            send=lambda used: original(store, used, *arguments, **options),
+        )
         if _CHECKPOINT in options and options[_CHECKPOINT][0] is self:
             call.checkpoint = options.pop(_CHECKPOINT)[1]
         return self._begin(call)

@@ -36,9 +36,7 @@ from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection import database_aliases, marker_table, two_phase
 from rendezvous_raft.instrument.sql.connection.driver_interface import Link, PeerState, Status
-from rendezvous_raft.instrument.sql.connection.internal_statements import (
-    ALREADY_FAILED,
-)
+from rendezvous_raft.instrument.sql.connection.internal_statements import ALREADY_FAILED
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
 from rendezvous_raft.instrument.sql.connection.no_write_proof import PossibleWrite
 from rendezvous_raft.instrument.sql.connection.tracked_connection import OwningInstrumentor
@@ -126,29 +124,16 @@ class Call:
         state.has_commit_probe = False
         is_usable = self._link.status() not in {Status.FAILED, Status.LOST}
         if is_usable and not is_suppressed():
-            self._link.is_preparing = True
             try:
-                # A pooler may offer the database under a name that no rule has.
-                if self.tracked.may_be_alias:
-                    await database_aliases.resolve(self._owner, self.tracked, self._internal)
-                if self._owner.reader.observes:
-                    observations.name_data(statements.first_table(self._text))
-                if self._session is not None:
-                    await self._prepare(statement, self._session)
-                if statement.reads and (self._session is None or self._session.unprotected):
-                    await self._count_read(statement)
+                await self._before_statement(statement)
             except BaseException:
-                self._link.is_preparing = False
                 if not state.is_open:
                     state.snapshot = Snapshot()
-                    if (
-                        self._link.status() is Status.OPEN
-                        or self._marker_check.has_begun_transaction
-                    ):
+                    is_open = self._link.status() is Status.OPEN
+                    if is_open or self._marker_check.has_begun_transaction:
                         await self._link.end("ROLLBACK")
-                if self._internal.fatal is None:
+                if self._internal.fatal is None:  # A fatal error is raised below.
                     raise
-            self._link.is_preparing = False
         if self.tracked.writes and state.commits(statement):
             await self._add_committing_request()
             if self._internal.is_free():
@@ -176,26 +161,9 @@ class Call:
             await link.end("COMMIT")
         writes = list(tracked.writes.values())
         if statement is None:
-            outcome = self._state.observe(link.status())
+            self._conclude(self._state.observe(link.status()))
         else:
-            if self._is_many and self._had_autocommit and not self._state.is_open:
-                self._state.may_have_committed = True
-            was_partial = self._state.may_have_committed
-            outcome = self._state.advance(
-                statement,
-                error,
-                link.status(),
-                had_autocommit=self._had_autocommit,
-                has_autocommit=link.has_autocommit(),
-            )
-            if error is None:
-                self._note_effects(statement)
-                if Kind.PREPARE in statement.kinds and outcome is not WriteOutcome.ROLLED_BACK:
-                    is_partial = was_partial or Kind.COMMIT in statement.kinds
-                    await self._note_first_phase(statement, is_partial=is_partial)
-                elif statement.only_kind in _SECOND_PHASE:
-                    await self._note_second_phase(statement)
-        self._conclude(outcome)
+            self._conclude(await self._after_statement(statement, error))
         # The writes that remain belong to a transaction that is still open.
         for write in tracked.writes.values():
             write.stays_open()
@@ -232,7 +200,23 @@ class Call:
 
     # Before the call
 
-    async def _prepare(self, statement: Statement, session: Session) -> None:
+    async def _before_statement(self, statement: Statement) -> None:
+        """Protects the statement of a request, and reports a read that no request protects."""
+        self._link.is_preparing = True
+        try:
+            # A pooler may offer the database under a name that no rule has.
+            if self.tracked.may_be_alias:
+                await database_aliases.resolve(self._owner, self.tracked, self._internal)
+            if self._owner.reader.observes:
+                observations.name_data(statements.first_table(self._text))
+            if self._session is not None:
+                await self._protect(statement, self._session)
+            if statement.reads and (self._session is None or self._session.unprotected):
+                await self._count_read(statement)
+        finally:
+            self._link.is_preparing = False
+
+    async def _protect(self, statement: Statement, session: Session) -> None:
         """Waits for what the statement reads, and begins the branches of what it writes."""
         tracked, state, internal = self.tracked, self._state, self._internal
         begins_snapshot = Kind.BEGIN in statement.kinds and "snapshot" in statement.words
@@ -341,10 +325,9 @@ class Call:
         """Returns False for the writes of a migration, which may lack or drop the marker table."""
         if not session.is_lasting:  # Only a script, which has no request, runs migrations.
             return True
-        is_migration = Kind.DEFINITION in statement.kinds and _FILLS_TABLE.isdisjoint(
-            statement.words
-        )
-        return not is_migration and (await self._internal.facts()).may_mark
+        if Kind.DEFINITION in statement.kinds and _FILLS_TABLE.isdisjoint(statement.words):
+            return False
+        return (await self._internal.facts()).may_mark
 
     async def _count_read(self, statement: Statement) -> None:
         """Reports a read that no request's context protects, because it may be stale.
@@ -430,6 +413,29 @@ class Call:
 
     # After the call
 
+    async def _after_statement(
+        self, statement: Statement, error: BaseException | None
+    ) -> WriteOutcome:
+        """Updates the connection's state, and returns what has become of its writes."""
+        if self._is_many and self._had_autocommit and not self._state.is_open:
+            self._state.may_have_committed = True
+        was_partial = self._state.may_have_committed
+        outcome = self._state.advance(
+            statement,
+            error,
+            self._link.status(),
+            had_autocommit=self._had_autocommit,
+            has_autocommit=self._link.has_autocommit(),
+        )
+        if error is None:
+            self._note_effects(statement)
+            if Kind.PREPARE in statement.kinds and outcome is not WriteOutcome.ROLLED_BACK:
+                is_partial = was_partial or Kind.COMMIT in statement.kinds
+                await self._note_first_phase(statement, is_partial=is_partial)
+            elif statement.only_kind in _SECOND_PHASE:
+                await self._note_second_phase(statement)
+        return outcome
+
     def _note_effects(self, statement: Statement) -> None:
         """Updates what is cached about the schema, the variables and the current database."""
         tracked, kind = self.tracked, statement.only_kind
@@ -455,14 +461,13 @@ class Call:
         if not (tracked.writes and state.prepares(statement)):
             return
         writes, tracked.writes = list(tracked.writes.values()), {}
+        name, number = statement.subject, self._transaction_id
         tracked.prepared = PreparedTransaction(
             self._link,
             writes,
             identity=(await self._internal.facts()).identity,
-            name=statement.subject,
-            # The subject is the transaction's name in quotes.
-            number=self._transaction_id
-            or await two_phase.transaction_id(self._internal, statement.subject[1:-1]),
+            name=name,
+            number=number or await two_phase.transaction_id(self._internal, name[1:-1]),
             is_marked=self._is_marked,
             is_partial=is_partial,
         )
@@ -481,11 +486,9 @@ class Call:
         elif session is not None or not is_commit:
             await two_phase.catch_up(session if is_commit else None, is_async=self._link.is_async)
         # A transaction also belongs to the request that commits it, as a coordinator does.
-        if (
-            is_commit
-            and session is not None
-            and (rules := self._owner.select(tracked.address.server))
-        ):
+        if session is None or not is_commit:
+            return
+        if rules := self._owner.select(tracked.address.server):
             internal = self._internal
             access = await internal.catalog.access_of(statements.UNKNOWN, rules, internal.ask)
             if access.written:
