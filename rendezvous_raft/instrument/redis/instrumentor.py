@@ -71,8 +71,10 @@ from rendezvous_raft.instrument.redis.commands import (
     text,
     words_of,
 )
-from rendezvous_raft.instrument.redis.markers import MarkerPlace, Role, RoleQuery, history_of
+from rendezvous_raft.instrument.redis.markers import MarkerPlace
+from rendezvous_raft.instrument.redis.primary_history import history_of, origin_command
 from rendezvous_raft.instrument.redis.sentinel import SentinelCoverage
+from rendezvous_raft.instrument.redis.server_role import Role, RoleQuery, is_cross_slot
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol import counters
 from rendezvous_raft.protocol.markers import (
@@ -218,13 +220,12 @@ class RedisInstrumentor(OrderedInstrumentor):
         super().uninstrument()
         self._primaries.close()
 
-    async def checkpoint(self, target: object) -> bool:
+    async def checkpoint(self, target: Any) -> bool:
         """Sends a PING that gets markers as a write does. Returns whether a rule has applied."""
         rules: list[Rule] = []
         is_pipeline = isinstance(target, redis.client.Pipeline | redis.asyncio.client.Pipeline)
-        store: Any = target
         if isinstance(target, redis.Redis | redis.asyncio.Redis) and not is_pipeline:
-            await resolved(store.execute_command("PING", **{_CHECKPOINT: (self, rules)}))
+            await resolved(target.execute_command("PING", **{_CHECKPOINT: (self, rules)}))
         return bool(rules)
 
     def _create_pool(self, original: Hook, pool: Any, /, *arguments: Any, **options: Any) -> None:
@@ -234,18 +235,27 @@ class RedisInstrumentor(OrderedInstrumentor):
     def _command(
         self, original: Hook, store: Any, connection: Any, /, *arguments: Any, **options: Any
     ) -> Any:
-        def send(used: Any) -> Any:
-            return original(store, used, *arguments, **options)
-
-        call = _Call(store, connection, (arguments[1:],), send)
+        # The first argument is the command's name, and the others are its words.
+        call = _Call(
+            store,
+            connection,
+            commands=(arguments[1:],),
+            send=lambda used: original(store, used, *arguments, **options),
+        )
         if _CHECKPOINT in options and options[_CHECKPOINT][0] is self:
             call.checkpoint = options.pop(_CHECKPOINT)[1]
         return self._begin(call)
 
     def _pipeline(self, original: Hook, store: Any, connection: Any, *arguments: Any) -> Any:
         commands = [words for words, _ in arguments[0]]
-        call = _Call(store, connection, commands, lambda used: original(store, used, *arguments))
-        call.is_batch, call.is_pipeline = True, original.__name__ == "_execute_pipeline"
+        call = _Call(
+            store,
+            connection,
+            commands,
+            send=lambda used: original(store, used, *arguments),
+            is_batch=True,
+            is_pipeline=original.__name__ == "_execute_pipeline",
+        )
         return self._begin(call)
 
     def _begin(self, call: _Call) -> Any:
@@ -369,23 +379,23 @@ class RedisInstrumentor(OrderedInstrumentor):
         """
         borrowed, peer = call.borrowed, self._peer(call.borrowed)
         marks_later = call.effects.may_block or peer.role.is_replica or borrowed.mode.is_occupied
-        marking = None
+        writer = None
         if not marks_later and CommandAppender.fits(call.connection):
-            marking = _MarkerWriter(self, call, peer, origin)
+            writer = _MarkerWriter(self, call, peer, origin)
         error: BaseException | None = None
         try:
-            result = call.send(marking.appender if marking else call.connection)
+            result = call.send(writer.appender if writer else call.connection)
             result = await result if call.is_async else result
         except BaseException as caught:
             error = caught
             raise
         finally:
             # The next command would take any unread answers for its own, so close the connection.
-            if not _is_answered(call, error) and (marking is None or marking.appender.is_sent):
+            if not _is_answered(call, error) and (writer is None or writer.appender.is_sent):
                 await borrowed.close()
             is_rejected = _is_rejected(call, error)
-            if marking is not None:
-                await marking.end_together(error, is_rejected=is_rejected)
+            if writer is not None:
+                await writer.end_together(error, is_rejected=is_rejected)
             elif not is_rejected:
                 # Ask a replica for its role again, because it may have been promoted.
                 if peer.role.is_replica and borrowed.is_connected:
@@ -393,12 +403,12 @@ class RedisInstrumentor(OrderedInstrumentor):
                     peer = self._peer(borrowed)
                     origin = await _prepare_write(call, session, peer)
                 if not peer.role.is_replica:
-                    marking = _MarkerWriter(self, call, peer, origin)
-                    await marking.end_afterwards(error)
+                    writer = _MarkerWriter(self, call, peer, origin)
+                    await writer.end_afterwards(error)
         if borrowed.loss and call.is_watching:
             raise borrowed.loss
-        if marking is not None:
-            await marking.write.confirm_async()
+        if writer is not None:
+            await writer.write.confirm_async()
             if call.checkpoint is not None:
                 call.checkpoint += call.written
         return result
@@ -421,12 +431,11 @@ class RedisInstrumentor(OrderedInstrumentor):
     async def _rules_for_any_key(self, call: _Call, named: list[Rule]) -> list[Rule]:
         """Returns the rules that a call waits for if it may read keys that it does not name."""
         rules = self.select(call.borrowed.server)
-        if rules and (call.effects.writes or call.effects.writes_any):
-            role = await self._role(call.borrowed, ROLE_S)
-            if role.histories and not role.is_replica:
-                # A wait could delay or fail this write on a primary. So the call waits only for the
-                # keys that it names, and for rules with `trust_connection = false`.
-                return [one for one in rules if one in named or not one.trust_connection]
+        may_write = call.effects.writes or call.effects.writes_any
+        if rules and may_write and (await self._role(call.borrowed, ROLE_S)).is_primary:
+            # A wait could delay or fail this write on a primary. So the call waits only for the
+            # keys that it names, and for rules with `trust_connection = false`.
+            return [one for one in rules if one in named or not one.trust_connection]
         return rules
 
     def _peer(self, borrowed: BorrowedConnection) -> _PeerState:
@@ -442,8 +451,8 @@ class RedisInstrumentor(OrderedInstrumentor):
         role = await self._role_queries[borrowed.address].ask(borrowed)
         peer = self._peer(borrowed)  # Sending INFO may have opened a new socket.
         peer.role, peer.asked_s = role, now_s
-        if role.histories:
-            peer.seen.identity = "" if role.is_replica else _identity(role, borrowed)
+        if role.replication_ids:
+            peer.seen.identity = "" if role.is_replica else role.identity(borrowed.database)
         elif not peer.seen.identity:
             # The server names no replication id, so this socket gets a random identity.
             # A failover ends the socket, and so changes the identity too.
@@ -461,7 +470,7 @@ class RedisInstrumentor(OrderedInstrumentor):
                 # Learn the server's identity. If this server has taken the writes itself, the read
                 # can proceed although the check has failed.
                 await self._role(borrowed, ROLE_S)
-                if redis_markers.is_cross_slot(error):
+                if is_cross_slot(error):
                     raise RuntimeError(NO_CLUSTER) from None
                 if isinstance(error, NoPermissionError):
                     raise RuntimeError(error) from None  # noqa: TRY004 - no retry can succeed
@@ -482,11 +491,10 @@ class RedisInstrumentor(OrderedInstrumentor):
         async def has_lost(rule: Rule, branch_ids: Sequence[str]) -> bool:
             """Returns whether replication is unlikely to bring the missing markers."""
             role = await self._role(borrowed, ROLE_S)
-            is_primary = bool(role.histories) and not role.is_replica
-            return is_primary or await redis_markers.are_evicted(borrowed, rule, branch_ids)
+            return role.is_primary or await redis_markers.are_evicted(borrowed, rule, branch_ids)
 
         async def origin() -> str:
-            return _identity(await self._role(borrowed, ROLE_S), borrowed)
+            return (await self._role(borrowed, ROLE_S)).identity(borrowed.database)
 
         def checkpoint_writer() -> RedisCheckpointWriter:
             pool, ask_role = call.store.connection_pool, partial(self._role, borrowed, 0.0)
@@ -577,7 +585,7 @@ class _MarkerWriter:
         self._flushed_origin = origin if call.effects.flushes else ""
         self._restored = self.write.replaces if call.effects.flushes else ()
         """The markers that a flush deletes, although monitors may still probe for them."""
-        self._identity = _identity(peer.role, call.borrowed)
+        self._identity = peer.role.identity(call.borrowed.database)
         """The primary that a retry must find. Empty: a retry must not use the counter."""
         self._steps = self._plan(uses_counter=True)
         self.appender = CommandAppender(call.connection, _addressed(call.borrowed, self._steps))
@@ -644,7 +652,7 @@ class _MarkerWriter:
             if self._announces:
                 own.append(redis_markers.announcement(branch_id, rule.service, place))
             if self._flushed_origin and not steps:  # the origin is that of the first rule
-                own.append(redis_markers.origin_command(place, self._flushed_origin))
+                own.append(origin_command(place, self._flushed_origin))
             for owner, earlier in self._restored:
                 if owner is rule:
                     key, value = counters.counter_of(earlier, place.prefix)
@@ -680,7 +688,7 @@ async def _mark_on_new_connection(pool: Any, identity: str, steps: list[_Step]) 
     borrowed = BorrowedConnection(connection)
     try:
         await resolved(connection.connect())
-        if identity and _identity(await Role.ask(borrowed), borrowed) != identity:
+        if identity and (await Role.ask(borrowed)).identity(borrowed.database) != identity:
             raise redis.RedisError("the primary has changed, and may have lost the write")
         await _mark(borrowed, steps)
     finally:
@@ -749,8 +757,3 @@ async def _correct_size_or_random_key(call: _Call, answer: Any, prefixes: tuple[
     if own:
         return call.store.get_encoder().decode(random.choice(own))  # noqa: S311 - no secret
     return None if is_complete else answer
-
-
-def _identity(role: Role, borrowed: BorrowedConnection) -> str:
-    """Returns the server's replication id and the database, or "" if the server names no id."""
-    return f"{role.histories[0]}/{borrowed.database}" if role.histories else ""

@@ -1,6 +1,6 @@
 """Proves that a replica follows a certain primary now, so that its reads may fall back there.
 
-`fallback/read.py` and `checkpoint_writer.py` call `as_replica` on the reader's connection, and then
+`fallback/` and `checkpoint_writer.py` call `as_replica` on the reader's connection, and then
 `Replica.follows` for each server that may be the primary.
 
 A read must never get another database's rows. For example, a shard is split by promoting a copy of
@@ -395,14 +395,11 @@ class _Standby(Replica):
         This serves where a server hides its log position. If one hides these values too, the check
         passes.
         """
-        if not (of_standby := await self._internal.ask_if_allowed(_HISTORY)):
-            return
-        if not (of_primary := await ask_primary(_HISTORY)):
-            return
-        system, timeline = of_standby[0]
-        primary_system, primary_timeline = of_primary[0]
-        if system != primary_system or int(timeline) > int(primary_timeline):
-            raise NotItsPrimary(_OTHER_HISTORY)
+        of_standby = await self._internal.ask_if_allowed(_HISTORY)
+        if of_standby and (of_primary := await ask_primary(_HISTORY)):
+            (system, timeline), (primary_system, primary_timeline) = of_standby[0], of_primary[0]
+            if system != primary_system or int(timeline) > int(primary_timeline):
+                raise NotItsPrimary(_OTHER_HISTORY)
 
 
 class _MysqlReplica(Replica):
