@@ -146,7 +146,6 @@ class QueueServer:
         """Handles the completions that are ready, and decides who reads the queue next."""
         is_woken = event is not None
         try:
-            self._slice_end_s = None
             if self._new:
                 self._follow_blocked_calls()
             if self._finished:
@@ -165,6 +164,7 @@ class QueueServer:
                     is_woken = False
                     self._send_finished()
         finally:
+            self._slice_end_s = None  # The next slice begins with the postponed handlers.
             if quiet_turns < QUIET_TURNS or self._postponed:
                 self.loop.call_soon(self._turn, None, quiet_turns + 1)
             elif self.operations:
