@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-import datetime as dt
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
 
 from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.protocol.policies import OnMissing, OnTimeout, Seconds
 
-Seconds: TypeAlias = float | dt.timedelta
-"""A duration: a number of seconds, or a `timedelta`."""
-
-OnTimeout: TypeAlias = Literal["raise", "proceed"]
-"""What a wait does if the data is not visible in time; see `wait_request`."""
-OnMissing: TypeAlias = Literal["raise", "proceed"]
-"""What a wait does without a context; see `wait_request`."""
+__all__ = [
+    "AttemptEnded",
+    "AttemptStarted",
+    "BranchSpec",
+    "CloseSpec",
+    "Hooks",
+    "MemberSpec",
+    "OnMissing",
+    "OnTimeout",
+    "Seconds",
+]
 
 
 @dataclass(frozen=True, slots=True)

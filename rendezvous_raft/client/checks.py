@@ -1,18 +1,16 @@
-"""Checks the arguments of calls and rules, and fills in what the current context knows.
+"""Checks the arguments of calls, and fills in what the current context knows.
 
 It loads neither gRPC nor protobuf.
 """
 
 from __future__ import annotations
 
-import datetime as dt
 import inspect
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from typing import Any, TypeVar, cast
 
-from rendezvous_raft.client.arguments import Seconds
 from rendezvous_raft.context import (
     REVISION_MAX,
     Session,
@@ -21,13 +19,14 @@ from rendezvous_raft.context import (
     process_uses_contexts,
 )
 from rendezvous_raft.errors import InvalidArgument
+from rendezvous_raft.protocol.policies import Seconds
+from rendezvous_raft.protocol.policies import check_policy as check_policy  # noqa: PLC0414
+from rendezvous_raft.protocol.policies import check_seconds as check_seconds  # noqa: PLC0414
+from rendezvous_raft.protocol.policies import check_timeout as check_timeout  # noqa: PLC0414
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 MISTAKES = (TypeError, ValueError, AttributeError, KeyError)
 """What an argument of a wrong type causes."""
-SECONDS_MAX = 1_000_000_000
-"""Longest duration that a caller may give, about 30 years. gRPC computes deadlines as nanoseconds
-since 1970 in 64 bits; a longer duration overflows and looks like a deadline in the past."""
 WAIT_MARGIN_S_MIN = 1.0
 WAIT_MARGIN_S_MAX = 5.0
 
@@ -144,45 +143,6 @@ def identity_number(cluster_identity: str, name: str = "cluster_identity") -> in
         return int(check_cluster_identity(cluster_identity) or "0", 16)
     except InvalidArgument as error:
         raise InvalidArgument.for_field(name, error.message.partition(": ")[2]) from None
-
-
-def check_policy(name: str, value: object) -> None:
-    """Checks an argument of the type `OnMissing` or `OnTimeout`.
-
-    Raises:
-        InvalidArgument: It has another value.
-    """
-    if not isinstance(value, str) or value not in {"raise", "proceed"}:
-        raise InvalidArgument.for_field(name, 'must be "raise" or "proceed"')
-
-
-def check_seconds(name: str, value: Seconds) -> float:
-    """Returns a duration in seconds.
-
-    Raises:
-        InvalidArgument: It is negative, not a number, or longer than `SECONDS_MAX`.
-    """
-    number = value.total_seconds() if isinstance(value, dt.timedelta) else value
-    try:
-        is_in_range = 0 <= number <= SECONDS_MAX
-    except TypeError:
-        reason = f"must be a number of seconds or a timedelta, not {type(value).__name__}"
-        raise InvalidArgument.for_field(name, reason) from None
-    if not is_in_range:
-        raise InvalidArgument.for_field(name, f"must be 0 to {SECONDS_MAX} seconds")
-    return float(number)
-
-
-def check_timeout(name: str, value: Seconds) -> float:
-    """Returns a timeout in seconds.
-
-    Raises:
-        InvalidArgument: It is 0, negative, not a number, or longer than `SECONDS_MAX`.
-    """
-    number = check_seconds(name, value)
-    if number == 0:
-        raise InvalidArgument.for_field(name, "must be more than 0 seconds")
-    return number
 
 
 def optional_seconds(name: str, value: Seconds | None) -> float | None:

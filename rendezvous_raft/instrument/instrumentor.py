@@ -24,7 +24,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from rendezvous_raft.context import current_session
-from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.patching.patcher import (
     Always,
     Hook,
@@ -32,13 +31,9 @@ from rendezvous_raft.instrument.patching.patcher import (
     LibraryPatcher,
     Patcher,
 )
-from rendezvous_raft.instrument.request.cluster_client import (
-    NEEDS_CLUSTER,
-    is_standalone,
-    use_clients,
-)
+from rendezvous_raft.instrument.request.cluster_client import is_standalone, use_clients
 from rendezvous_raft.instrument.request.incoming import use_shards_of
-from rendezvous_raft.instrument.rule import NO_REGIONS, Rule
+from rendezvous_raft.instrument.rule import Rule, check_mode
 from rendezvous_raft.instrument.warnings.unmatched_patterns import UnmatchedPatterns
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations, unprotected
@@ -133,17 +128,7 @@ class Instrumentor(Patcher):
     @classmethod
     def check_rule(cls, rule: Rule, *, standalone: bool) -> None:
         """Raises `InvalidArgument` if a rule cannot work in this mode, standalone or not."""
-        if not standalone and rule.regions is NO_REGIONS:
-            raise InvalidArgument("missing the field regions, which a cluster needs")
-        # `fresh` makes a request see all earlier commits, which needs a check for a marker.
-        if rule.fresh and not cls.works_standalone:
-            raise InvalidArgument.for_field("fresh", "works only with SQL, Redis and MongoDB")
-        if standalone and not cls.works_standalone:
-            cause = "only monitors can tell when a write to this datastore is visible"
-            raise InvalidArgument.for_field(rule.service, NEEDS_CLUSTER.format(cause))
-        if standalone and not rule.trust_connection:
-            cause = "reads then rely on the monitors"
-            raise InvalidArgument.for_field("trust_connection = false", NEEDS_CLUSTER.format(cause))
+        check_mode(rule, standalone=standalone, works_standalone=cls.works_standalone)
 
     def uninstrument(self) -> None:
         """Restores the driver's functions, and reports the patterns that have matched nothing."""

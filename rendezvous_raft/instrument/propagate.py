@@ -24,24 +24,24 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from copy import copy
-from dataclasses import dataclass
 from fnmatch import translate
 from inspect import signature
 from typing import Any
 
 from rendezvous_raft.context import use_context
-from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import tasks
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks, Library, LibraryPatcher
 from rendezvous_raft.instrument.request import holds
 from rendezvous_raft.instrument.request.cluster_client import is_standalone
-from rendezvous_raft.instrument.rule import check_switches
+from rendezvous_raft.instrument.rule_types.context import Propagation, check_mode
 from rendezvous_raft.instrument.transports import http_clients, kafka, threads
 from rendezvous_raft.propagation import context_fields, context_headers, message_attributes
 from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async
 from rendezvous_raft.settings.urls import split_url
+
+__all__ = ["ContextInstrumentor", "Propagation"]
 
 Pattern = re.Pattern[str]
 HTTP_CLIENTS = frozenset(http_clients.SENDERS)
@@ -49,52 +49,6 @@ SENDS = {"Publish", "SendMessage"}
 """The operations of SNS and SQS that send one message."""
 BATCHES = {"PublishBatch": "PublishBatchRequestEntries", "SendMessageBatch": "Entries"}
 """The operations that send several, and their argument with the messages."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Propagation:
-    """A `[[propagate]]` rule: which client libraries send the context, and to which hosts.
-
-    Raises:
-        InvalidArgument: A client is unknown, or hosts are missing.
-    """
-
-    clients: Sequence[str]
-    """The libraries, by their names on PyPI."""
-    hosts: Sequence[str] = ()
-    """Names of the hosts that may see the context, with `*` and `?`. Needed for HTTP and gRPC."""
-    baggage: bool = False
-    """Whether calls to these hosts also have the context in their W3C baggage."""
-    hold: bool = False
-    """Whether to delay an HTTP call to any other host, such as a webhook, until the writes of the
-    request are visible in all regions, for at most `hold_timeout`."""
-    hold_hosts: Sequence[str] | None = None
-    """The other hosts to which `hold` applies, with `*` and `?`. None: all."""
-    hold_timeout: float = holds.TIMEOUT_S
-    """How many seconds the calls of one request may be delayed in total. They then leave, although
-    the writes may not be visible."""
-
-    def __post_init__(self) -> None:
-        for name in ("clients", "hosts"):
-            if not isinstance(getattr(self, name), list | tuple):
-                raise InvalidArgument.for_field(name, "must be a list of names")
-        if not self.clients or set(self.clients) - CLIENTS.keys():
-            raise InvalidArgument.for_field("clients", f"must be among {', '.join(CLIENTS)}")
-        check_switches(self, "baggage", "hold")
-        if self.baggage and not self.hosts:
-            raise InvalidArgument.for_field("baggage", "needs hosts, to whose calls it applies")
-        holds.check_fields(self.hold, "hold_hosts", self.hold_hosts, self.hold_timeout)
-        if any(re.search(r"[/@]|^[^:]*:[^:]*$", host) for host in self.hold_hosts or ()):
-            raise InvalidArgument.for_field("hold_hosts", "must have no scheme, port or path")
-        if self.hold and HTTP_CLIENTS.isdisjoint(self.clients):
-            raise InvalidArgument.for_field(
-                "hold", "needs requests or httpx in clients, or aiohttp, urllib or urllib3"
-            )
-        need_hosts = {"grpcio"} if self.hold else {"grpcio", *HTTP_CLIENTS}
-        if not self.hosts and need_hosts & set(self.clients):
-            raise InvalidArgument.for_field(
-                "hosts", 'must name the hosts of your services, for example ["*.internal"]'
-            )
 
 
 class ContextInstrumentor(LibraryPatcher):
@@ -123,8 +77,7 @@ class ContextInstrumentor(LibraryPatcher):
     @classmethod
     def check_rule(cls, rule: Propagation, *, standalone: bool) -> None:
         """Raises `InvalidArgument` for `hold` in a process without a cluster."""
-        if standalone and rule.hold:
-            raise InvalidArgument.for_field("hold", holds.NEEDS_CLUSTER)
+        check_mode(rule, standalone=standalone)
 
     def libraries(self) -> Mapping[str, Library]:
         """Returns the hooks of the clients that the rules name, bound to the trusted hosts."""

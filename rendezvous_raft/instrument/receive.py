@@ -23,118 +23,28 @@ and chooses the request for each call or message. `serving` makes that request c
 
 from __future__ import annotations
 
-import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial, wraps
 from inspect import isawaitable, signature
 from typing import Any, get_args
 
-from rendezvous_raft.client import evidence
-from rendezvous_raft.client.arguments import OnMissing, OnTimeout
-from rendezvous_raft.client.checks import check_policy, check_timeout
 from rendezvous_raft.context import CONTEXT_HEADER, entered_session, serving
-from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import tasks
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks, Library, LibraryPatcher
 from rendezvous_raft.instrument.request import holds
 from rendezvous_raft.instrument.request.cluster_client import is_standalone
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
-from rendezvous_raft.instrument.rule import check_switches
+from rendezvous_raft.instrument.rule_types.context import Reception, check_mode
 from rendezvous_raft.instrument.transports import kafka
 from rendezvous_raft.propagation import asgi, wsgi
-from rendezvous_raft.propagation.cookie import BrowserCookie
-from rendezvous_raft.propagation.edge import Callers
+from rendezvous_raft.protocol.policies import Callers
 
-SECRET_VARIABLE = "RENDEZVOUS_COOKIE_SECRET"  # noqa: S105 - only its name
-SECRET_LENGTH_MIN = 16
-"""A user who has one signed cookie could guess a shorter secret, and then forge cookies."""
+__all__ = ["ReceiverInstrumentor", "Reception"]
+
 ALL_ATTRIBUTES = {"All", ".*"}
 """Names that make SQS return all attributes of a message."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Reception:
-    """A `[[receive]]` rule: which libraries receive the context, and how requests begin.
-
-    Raises:
-        InvalidArgument: A library is unknown, or a field has another type.
-    """
-
-    libraries: Sequence[str] | None = None
-    """The libraries, by their names on PyPI. None: all that the application uses."""
-    start_requests: bool = False
-    """Whether calls, tasks and Kafka messages without a context start a request. Use it in services
-    that users call directly. If another service calls without a context, the new request does not
-    wait for that service's writes."""
-    on_missing: OnMissing = "proceed"
-    """What to do without a context, except in calls that start a request. See `receiving`."""
-    contexts_from: Callers = "anybody"
-    """Whose calls may bring a context. `"private"`: those without a public IP address, also in the
-    headers of proxies. `"nobody"`: only the signed cookie is accepted, and the token that replaces
-    it for clients without cookies."""
-    cookie: bool = False
-    """Whether a cookie lets the next requests of a browser wait for its writes."""
-    cookie_secret: str = field(default="", repr=False)
-    """The secret that signs the cookie, which all servers of a site must share. If it is empty, the
-    variable `RENDEZVOUS_COOKIE_SECRET` applies."""
-    cookie_timeout: float = 2.0
-    """How many seconds a request waits for the writes in its cookie before it proceeds."""
-    cookie_max_age: float = 60.0
-    """For how many seconds after a write the cookie makes the browser's requests wait for it."""
-    cookie_fallback_secret: str = field(default="", repr=False)
-    """The secret to use if neither `cookie_secret` nor the variable is set. `rendezvous init`
-    generates one."""
-    on_timeout: OnTimeout = "raise"
-    """What a read in an HTTP request or gRPC call does if the writes are not known to be visible.
-    `"proceed"`: it may return stale data. `"raise"`: the `on_timeout` of the datastore's rule
-    decides, as it does for tasks and messages."""
-    hold: bool = False
-    """Whether to delay a response until the writes of its call are visible in all regions, for at
-    most `hold_timeout`."""
-    hold_paths: Sequence[str] | None = None
-    """The HTTP paths or gRPC methods to which `hold` applies, with `*` and `?`. None: all."""
-    hold_timeout: float = holds.TIMEOUT_S
-    """After how many seconds a delayed response leaves, although its writes may not be visible."""
-
-    def __post_init__(self) -> None:
-        check_switches(self, "start_requests", "cookie", "hold")
-        check_policy("on_missing", self.on_missing)
-        check_policy("on_timeout", self.on_timeout)
-        if self.contexts_from not in get_args(Callers):
-            choices = ", ".join(get_args(Callers))
-            raise InvalidArgument.for_field("contexts_from", f"must be one of {choices}")
-        holds.check_fields(self.hold, "hold_paths", self.hold_paths, self.hold_timeout)
-        if any(not path.startswith(("/", "*")) for path in self.hold_paths or ()):
-            raise InvalidArgument.for_field("hold_paths", 'must begin with "/", as in "/api/*"')
-        self.browser_cookie()  # checks its fields
-        if self.libraries is None:
-            return
-        if not isinstance(self.libraries, list | tuple) or set(self.libraries) - RECEIVERS.keys():
-            names = ", ".join(RECEIVERS)
-            raise InvalidArgument.for_field("libraries", f"must be a list with any of {names}")
-
-    def browser_cookie(self) -> BrowserCookie | None:
-        """Returns the cookie that the fields describe, or None if it is turned off."""
-        if not self.cookie:
-            return None
-        if not self.start_requests:
-            raise InvalidArgument.for_field("cookie", "needs start_requests = true")
-        secret = self.cookie_secret or os.getenv(SECRET_VARIABLE) or self.cookie_fallback_secret
-        if len(secret) < SECRET_LENGTH_MIN:
-            raise InvalidArgument.for_field(
-                "cookie",
-                f"needs a secret of at least {SECRET_LENGTH_MIN} characters in {SECRET_VARIABLE} or"
-                " cookie_secret, the same on all servers. `openssl rand -hex 16` prints one",
-            )
-        return BrowserCookie(
-            secret=secret,
-            timeout_s=check_timeout("cookie_timeout", self.cookie_timeout),
-            max_age_s=check_timeout("cookie_max_age", self.cookie_max_age),
-            is_standalone=is_standalone(),
-            on_unsent=_count_unsent_cookie,
-        )
 
 
 class ReceiverInstrumentor(LibraryPatcher):
@@ -159,8 +69,7 @@ class ReceiverInstrumentor(LibraryPatcher):
     @classmethod
     def check_rule(cls, rule: Reception, *, standalone: bool) -> None:
         """Raises `InvalidArgument` for `hold` in a process without a cluster."""
-        if standalone and rule.hold:
-            raise InvalidArgument.for_field("hold", holds.NEEDS_CLUSTER)
+        check_mode(rule, standalone=standalone)
 
     def libraries(self) -> Mapping[str, Library]:
         """Returns the hooks of each library, bound to the merged rules that name the library."""
@@ -303,11 +212,3 @@ RECEIVERS: dict[str, Hooks] = {
     **kafka.RECEIVERS,
 }
 """The hooks of each library. Their first argument is the library's `IncomingPolicy`."""
-
-
-def _count_unsent_cookie() -> None:
-    """Increments `rendezvous_reads_without_evidence_total` if a response cannot fit its cookie.
-
-    The user's next read may then be stale, but cannot notice that itself.
-    """
-    evidence.count(evidence.Reason.COOKIE)

@@ -13,17 +13,31 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase, translate
+from typing import TYPE_CHECKING
 
-from rendezvous_raft.client.arguments import OnTimeout
-from rendezvous_raft.client.checks import check_seconds
-from rendezvous_raft.context import Session
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.tracking.read_source import WhenLate
-from rendezvous_raft.tracking.waits import WaitBeforeRead
+from rendezvous_raft.protocol.policies import (
+    OnTimeout,
+    WhenLate,
+    check_policy,
+    check_seconds,
+)
+from rendezvous_raft.system.manual import locate
+
+if TYPE_CHECKING:  # checking a rule needs neither
+    from rendezvous_raft.context import Session
+    from rendezvous_raft.tracking.waits import WaitBeforeRead
 
 EVERYTHING = ("*",)
 NO_REGIONS = ("local",)
 """The `regions` of a rule that names none, which only a standalone process accepts."""
+HOLD_TIMEOUT_S = 5.0
+"""The default timeout of a request's holds, so that a stuck replica cannot block it for ever."""
+_GUIDE = locate("deploy/README.md").replace("{", "{{").replace("}", "}}")
+NEEDS_CLUSTER = (
+    "needs a cluster, because {}. Remove it, or set standalone = false and see " + _GUIDE
+)
+HOLD_NEEDS_CLUSTER = NEEDS_CLUSTER.format("only monitors see the replicas of all regions")
 
 _is_address = re.compile(r"(?!.*://)[^@*\s]+:([0-9]{1,5})").fullmatch
 
@@ -96,7 +110,7 @@ class Rule:
         if self.when_late not in {"wait", "primary"}:
             raise InvalidArgument.for_field("when_late", 'must be "wait" or "primary"')
         self._check_freshness()
-        self.gate()  # checks the rest
+        check_policy("on_timeout", self.on_timeout)
         pattern = re.compile("|".join(map(translate, self.patterns)))
         object.__setattr__(self, "_match", pattern.match)
 
@@ -138,13 +152,10 @@ class Rule:
         return (host.strip("[]"), int(port)) if self.primary else None
 
     def gate(self, region: str = "") -> WaitBeforeRead:
-        """Returns the settings of the wait that precedes a read by a client in `region`.
+        """Returns the settings of the wait that precedes a read by a client in `region`."""
+        from rendezvous_raft.tracking.read_source import gate_of  # noqa: PLC0415 - loads slowly
 
-        If `regions` lacks that region, the client must be reading from another one. The wait is
-        then for all regions.
-        """
-        region = region if region in self.regions else ""
-        return WaitBeforeRead((self.service,), self.on_timeout, region=region)
+        return gate_of(self, region)
 
     def _check_freshness(self) -> None:
         for name in ("fresh_paths", "fresh_tasks"):
@@ -167,6 +178,24 @@ class Rule:
             raise InvalidArgument.for_field(
                 "primary", "must be host:port, without a scheme, a user or a database"
             )
+
+
+def check_mode(rule: Rule, *, standalone: bool, works_standalone: bool) -> None:
+    """Raises `InvalidArgument` if a rule cannot work in this mode, standalone or not.
+
+    `works_standalone` says whether the datastore's readers can check for markers themselves.
+    """
+    if not standalone and rule.regions is NO_REGIONS:
+        raise InvalidArgument("missing the field regions, which a cluster needs")
+    # `fresh` makes a request see all earlier commits, which needs a check for a marker.
+    if rule.fresh and not works_standalone:
+        raise InvalidArgument.for_field("fresh", "works only with SQL, Redis and MongoDB")
+    if standalone and not works_standalone:
+        cause = "only monitors can tell when a write to this datastore is visible"
+        raise InvalidArgument.for_field(rule.service, NEEDS_CLUSTER.format(cause))
+    if standalone and not rule.trust_connection:
+        cause = "reads then rely on the monitors"
+        raise InvalidArgument.for_field("trust_connection = false", NEEDS_CLUSTER.format(cause))
 
 
 def check_switches(rule: object, *names: str) -> None:

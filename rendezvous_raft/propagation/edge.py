@@ -17,15 +17,13 @@ import re
 from collections.abc import Iterable
 from functools import lru_cache
 from ipaddress import ip_address
-from typing import Literal
 
 from rendezvous_raft.context import RendezvousContext
 from rendezvous_raft.propagation.calls import IncomingCall
 from rendezvous_raft.propagation.dropped_contexts import report_drop
 from rendezvous_raft.propagation.header_limits import size_of, space_beside
+from rendezvous_raft.protocol.policies import Callers
 
-Callers = Literal["anybody", "private", "nobody"]
-"""Whose contexts a service trusts, from the widest choice to the narrowest."""
 ADDRESS_HEADERS = ("forwarded", "x-forwarded-for", "x-real-ip")
 """The headers in which proxies name their callers."""
 ADDRESSES_BYTES_MAX = 1_024

@@ -22,19 +22,17 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Literal, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 from rendezvous_raft.client.arguments import OnTimeout
 from rendezvous_raft.context import Session
 from rendezvous_raft.errors import DeadlineExceeded
+from rendezvous_raft.protocol.policies import WhenLate
 from rendezvous_raft.tracking.decision import Policy
 from rendezvous_raft.tracking.waits import WaitBeforeRead
 
 MARKERS_PER_CHECK_MAX = 500
 """Branch ids in one query. This bounds the size of a statement, and what a connection remembers."""
-
-WhenLate: TypeAlias = Literal["wait", "primary"]
-"""What a read does while its replica lacks a write."""
 
 
 class RuleSettings(Protocol):
@@ -64,7 +62,17 @@ class RuleSettings(Protocol):
     @property
     def fresh_tasks(self) -> Sequence[str] | None: ...
     def is_fresh_for(self, session: Session) -> bool: ...
-    def gate(self, region: str = "") -> WaitBeforeRead: ...
+
+
+def gate_of(rule: RuleSettings, region: str) -> WaitBeforeRead:
+    """Returns the settings of the wait that precedes a read by a client in `region`.
+
+    If the rule's `regions` lack that region, the client must be reading from another one. The wait
+    is then for all regions.
+    """
+    return WaitBeforeRead(
+        (rule.service,), rule.on_timeout, region=region if region in rule.regions else ""
+    )
 
 
 def policy_of(rule: RuleSettings, *, request_proceeds: bool = False) -> Policy:

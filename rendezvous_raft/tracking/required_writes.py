@@ -56,6 +56,7 @@ from rendezvous_raft.tracking.read_source import (
     AbsenceReason,
     NoCheckpoint,
     RuleSettings,
+    gate_of,
     policy_of,
 )
 from rendezvous_raft.tracking.required_checkpoints import CheckpointCause
@@ -394,7 +395,7 @@ class RequiredWrites:
 
     async def _granted(self, cluster: ClusterAccess, timeout_s: float, *, continues: bool) -> int:
         """Waits for the service's branches to close, and returns the revision, or raises."""
-        gate = self._rule.gate(cluster.client.region)
+        gate = gate_of(self._rule, cluster.client.region)
         with use_session(self.session):
             ask = gate.ask_async if cluster.is_async else gate.ask
             result = await resolved(ask(cluster.client, timeout_s, continues=continues))
@@ -405,7 +406,7 @@ class RequiredWrites:
         from rendezvous_raft.client.results import ScopeDescription  # noqa: PLC0415 - loads slowly
 
         client, service = cluster.client, self._rule.service
-        region = self._rule.gate(client.region).region or ""
+        region = gate_of(self._rule, client.region).region or ""
         required = sorted(self._unacknowledged) if self._has_unnamed else []
         answer = NodeAnswer(self.session.min_revision, self._unacknowledged)
         branches: list[BranchDescription] = []

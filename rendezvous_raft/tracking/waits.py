@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.arguments import OnMissing, OnTimeout
-from rendezvous_raft.client.checks import check_policy
 from rendezvous_raft.context import entered_session
 from rendezvous_raft.errors import (
     InvalidArgument,
@@ -24,6 +23,7 @@ from rendezvous_raft.errors import (
     RequestNotFound,
     VisibilityUnknown,
 )
+from rendezvous_raft.protocol.policies import check_policy
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client

@@ -30,10 +30,11 @@ from weakref import WeakValueDictionary
 import redis
 
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
-from rendezvous_raft.instrument.redis.markers import MarkerPlace, find_markers
+from rendezvous_raft.instrument.redis.markers import find_markers
 from rendezvous_raft.instrument.redis.primary_history import history_of
 from rendezvous_raft.instrument.redis.server_role import Role
 from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.rule_types.redis import MarkerPlace
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import NO_CLUSTER
 from rendezvous_raft.system import clock

@@ -47,7 +47,6 @@ from redis.exceptions import ExecAbortError, NoPermissionError, NoScriptError, R
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.context import Session, current_session
-from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source
 from rendezvous_raft.instrument.patching import private_names
 from rendezvous_raft.instrument.patching.patcher import Always, Hook
@@ -71,18 +70,15 @@ from rendezvous_raft.instrument.redis.commands import (
     text,
     words_of,
 )
-from rendezvous_raft.instrument.redis.markers import MarkerPlace
 from rendezvous_raft.instrument.redis.primary_history import history_of, origin_command
 from rendezvous_raft.instrument.redis.sentinel import SentinelCoverage
 from rendezvous_raft.instrument.redis.server_role import Role, RoleQuery, is_cross_slot
 from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.rule_types.redis import MarkerPlace, RedisRule
 from rendezvous_raft.protocol import counters
 from rendezvous_raft.protocol.markers import (
     COUNTED,
-    MARKER_PREFIX,
-    MARKER_TTL_S,
     NO_CLUSTER,
-    check_marker_ttl,
 )
 from rendezvous_raft.system import clock, once
 from rendezvous_raft.system.callers import place_in_application
@@ -106,30 +102,6 @@ _CHECKPOINTING = CommandEffects(writes_any=True, is_unrepeatable=True)
 """Treats a checkpoint's PING as a write to any key, so that it gets a marker for each rule."""
 _UNPROVEN = object()
 """Replaces the result of a read that may have missed a write. None would be a valid result."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RedisRule(Rule):
-    """A `Rule` for Redis."""
-
-    prefix: str = MARKER_PREFIX
-    """What the keys of markers begin with. The monitors need the same value."""
-    marker_database: int | None = None
-    """The database for the markers, which the monitors watch. None: that of the client."""
-    marker_ttl: float = MARKER_TTL_S
-    """Seconds after its last write at which a counter expires. Writers may delete it earlier."""
-    _place: MarkerPlace = field(init=False, repr=False, compare=False)
-
-    def __post_init__(self) -> None:
-        Rule.__post_init__(self)
-        prefix: object = self.prefix
-        if not isinstance(prefix, str) or not prefix:
-            raise InvalidArgument.for_field("prefix", "must be text, as in the monitor's settings")
-        database = self.marker_database
-        if database is not None and (type(database) is not int or database < 0):
-            raise InvalidArgument.for_field("marker_database", "must be the number of a database")
-        check_marker_ttl(self.marker_ttl)
-        object.__setattr__(self, "_place", MarkerPlace(prefix, database, int(self.marker_ttl)))
 
 
 @dataclass(slots=True)

@@ -15,37 +15,21 @@ A *place* is the prefix and the database in which a rule stores its markers.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import redis
 
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.redis.commands import Command, text
 from rendezvous_raft.instrument.redis.server_role import Role, is_cross_slot, is_only_shard
+from rendezvous_raft.instrument.rule_types.redis import MarkerPlace
 from rendezvous_raft.protocol import counters
-from rendezvous_raft.protocol.markers import MARKER_PREFIX, MARKER_TTL_S, marker_key, stream_key
+from rendezvous_raft.protocol.markers import marker_key, stream_key
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 
 STREAM_ENTRIES_MAX = 1_000
 """Bounds the stream that announces markers to monitors. Monitors find trimmed ones by polling."""
-
-
-class MarkerPlace(NamedTuple):
-    """Where a rule stores its markers, and for how long."""
-
-    prefix: str
-    database: int | None
-    """None stands for the database that the connection uses."""
-    ttl_s: int
-
-    @classmethod
-    def of(cls, rule: Any) -> MarkerPlace:
-        """Returns the place of a `RedisRule`, or the default for another rule."""
-        return getattr(rule, "_place", _DEFAULT_PLACE)
-
-
-_DEFAULT_PLACE = MarkerPlace(MARKER_PREFIX, None, int(MARKER_TTL_S))
 
 
 def lone_marker(branch_id: str, place: MarkerPlace) -> Command:

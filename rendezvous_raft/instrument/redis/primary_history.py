@@ -37,8 +37,9 @@ import redis
 
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.redis.commands import Command, text
-from rendezvous_raft.instrument.redis.markers import MarkerPlace, get_each, identity_of
+from rendezvous_raft.instrument.redis.markers import get_each, identity_of
 from rendezvous_raft.instrument.redis.server_role import Role, is_cross_slot, is_only_shard
+from rendezvous_raft.instrument.rule_types.redis import MarkerPlace
 from rendezvous_raft.protocol import counters, horizon
 from rendezvous_raft.system import clock, process
 from rendezvous_raft.tracking.backoff import Backoff

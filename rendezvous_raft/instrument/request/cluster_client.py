@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 
 from rendezvous_raft.context.session import onlookers
 from rendezvous_raft.settings import inputs
-from rendezvous_raft.system.manual import locate
 from rendezvous_raft.tracking.close_waits import CloseWaiter
 
 if TYPE_CHECKING:  # they load gRPC
@@ -23,10 +22,6 @@ if TYPE_CHECKING:  # they load gRPC
 
 STANDALONE_VARIABLE = "RENDEZVOUS_STANDALONE"
 REGISTER_ALL_VARIABLE = "RENDEZVOUS_REGISTER_ALL"
-_GUIDE = locate("deploy/README.md").replace("{", "{{").replace("}", "}}")
-NEEDS_CLUSTER = (
-    "needs a cluster, because {}. Remove it, or set standalone = false and see " + _GUIDE
-)
 
 _waiters: dict[bool, CloseWaiter] = {}
 """The waiter for asyncio under True, and the synchronous one under False."""

@@ -20,13 +20,13 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.client.checks import check_seconds, check_timeout
 from rendezvous_raft.context import RendezvousContext, Session, current_session
 from rendezvous_raft.context.lineage import CUT_OFF, UNREPORTED
 from rendezvous_raft.context.session import EarlierRequests
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.instrument.request import cluster_client
-from rendezvous_raft.instrument.rule import is_name_list
+from rendezvous_raft.instrument.rule import HOLD_NEEDS_CLUSTER, HOLD_TIMEOUT_S
+from rendezvous_raft.protocol.policies import check_seconds
 from rendezvous_raft.system import clock, once, tracing
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.blocks import is_tracked
@@ -37,15 +37,12 @@ from rendezvous_raft.tracking.writes import recent_writes
 if TYPE_CHECKING:
     from rendezvous_raft.client.results import BranchDescription
 
-TIMEOUT_S = 5.0
-"""The default timeout of a request's holds, so that a stuck replica cannot block it for ever."""
-NEEDS_CLUSTER = cluster_client.NEEDS_CLUSTER.format("only monitors see the replicas of all regions")
 NO_REQUEST = "hold() was called outside of a request. In a thread, use bind_context"
 UNCOMMITTED = "its own transaction is still open. Commit before the response, the call or hold()"
 _INCOMPLETE = "the cookie or the context does not name all recent requests of the user"
 
 
-def hold(timeout: float = TIMEOUT_S) -> bool:
+def hold(timeout: float = HOLD_TIMEOUT_S) -> bool:
     """Blocks until the writes of the current request are visible in all regions.
 
     Call it after the commit, and before you tell somebody who gets no context, for example by mail
@@ -61,7 +58,7 @@ def hold(timeout: float = TIMEOUT_S) -> bool:
     return _of_request(timeout).wait()
 
 
-async def hold_async(timeout: float = TIMEOUT_S) -> bool:  # noqa: ASYNC109 - it does not raise
+async def hold_async(timeout: float = HOLD_TIMEOUT_S) -> bool:  # noqa: ASYNC109 - it does not raise
     """Does the same as `hold`, without blocking the event loop."""
     return await _of_request(timeout).wait_async()
 
@@ -71,17 +68,6 @@ def _of_request(timeout: float) -> Hold:
     if not isinstance(given, int | float):
         raise InvalidArgument.for_field("timeout", "must be a number of seconds")
     return Hold(current_session(), check_seconds("timeout", max(timeout, 0)))
-
-
-def check_fields(is_on: object, field: str, patterns: object, timeout: float) -> None:
-    """Raises `InvalidArgument` for a mistake in the patterns of a hold or in `hold_timeout`."""
-    check_timeout("hold_timeout", timeout)
-    if patterns is None:
-        return
-    if not (is_name_list(patterns) and patterns):
-        raise InvalidArgument.for_field(field, "must be a list of one or more patterns")
-    if not is_on:
-        raise InvalidArgument.for_field(field, "needs hold = true")
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +154,7 @@ class Hold:
     async def _find_problem(self, session: Session, deadline_s: float, *, is_async: bool) -> str:
         """Waits for the branches to close. Returns why writes may not be visible, or ""."""
         if cluster_client.is_standalone():
-            return f"hold() {NEEDS_CLUSTER}"
+            return f"hold() {HOLD_NEEDS_CLUSTER}"
         named = {*session.markers, *session.unacknowledged} - self._inherited
         uncommitted = {one for one in named if recent_writes.is_open(one, session)}
 

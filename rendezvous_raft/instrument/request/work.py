@@ -29,7 +29,6 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.arguments import BranchSpec, OnTimeout
-from rendezvous_raft.client.checks import check_policy, check_timeout
 from rendezvous_raft.context import Session, entered_session, use_session
 from rendezvous_raft.context.value import is_placeholder
 from rendezvous_raft.errors import (
@@ -39,9 +38,11 @@ from rendezvous_raft.errors import (
     VisibilityUnknown,
 )
 from rendezvous_raft.instrument.request import cluster_client
+from rendezvous_raft.instrument.rule import NEEDS_CLUSTER
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.limits import NAME_BYTES_MAX, REQUIRED_BRANCHES_MAX
+from rendezvous_raft.protocol.policies import check_policy, check_timeout
 from rendezvous_raft.system import Logger, clock, tracing
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.decision import RECENT_S
@@ -156,9 +157,7 @@ class Work:
         check_policy("on_timeout", on_timeout)
         if cluster_client.is_standalone():
             cause = "a worker leaves no marker that a reader could look for"
-            raise InvalidArgument.for_field(
-                f"Work({name!r})", cluster_client.NEEDS_CLUSTER.format(cause)
-            )
+            raise InvalidArgument.for_field(f"Work({name!r})", NEEDS_CLUSTER.format(cause))
         self.name = name
         self._timeout_s, self._on_timeout = check_timeout("timeout", timeout), on_timeout
 

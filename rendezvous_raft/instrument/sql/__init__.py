@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
+from rendezvous_raft.instrument.rule_types.sql import SqlRule
 from rendezvous_raft.instrument.sql.instrumentors import MysqlInstrumentor, PostgresInstrumentor
-from rendezvous_raft.instrument.sql.language.catalog import SqlRule
 
 __all__ = ["MysqlInstrumentor", "PostgresInstrumentor", "SqlRule"]

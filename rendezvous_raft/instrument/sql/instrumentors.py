@@ -26,12 +26,12 @@ from rendezvous_raft.instrument.patching import private_names, versions
 from rendezvous_raft.instrument.patching.imports import after_import, forget
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, check_hooks
 from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.rule_types.sql import SqlRule
 from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link
 from rendezvous_raft.instrument.sql.connection.known_primaries import KnownPrimaries
 from rendezvous_raft.instrument.sql.connection.login_factories import Factory
 from rendezvous_raft.instrument.sql.connection.tracked_connection import OwningInstrumentor
-from rendezvous_raft.instrument.sql.language.catalog import SqlRule
 from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
 from rendezvous_raft.shims.sql_drivers import of_this_thread, packages_of, unwrapped
 

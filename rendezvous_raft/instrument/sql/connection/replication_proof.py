@@ -52,9 +52,10 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.rule_types.sql import SqlRule
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
-from rendezvous_raft.instrument.sql.language.catalog import Ask, SqlRule
+from rendezvous_raft.instrument.sql.language.catalog import Ask
 from rendezvous_raft.instrument.sql.language.dialects import batches, is_plain, literals
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import clock

@@ -15,12 +15,11 @@ may be deleted.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.rule_types.sql import SqlRule
 from rendezvous_raft.instrument.sql.language.dialects import (
     COMMIT_ORDER,
     ISOLATION,
@@ -50,29 +49,6 @@ _Names = dict[str, tuple[Sequence[str], str]]
 """For each word, the tables of that name, and letters for its hidden effects. `r`: using it reads
 other tables. `c`: changing it changes other tables. `w`: calling it writes. `x`: calling it may run
 code with other privileges."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SqlRule(Rule):
-    """A `Rule` for SQL. Its patterns are tables: `posts` or `blog.posts`."""
-
-    schema: str = ""
-    """The marker table's schema, or its database in MySQL. Needed if there are several marker
-    tables."""
-    pairs: Sequence[Sequence[str]] = ()
-    """Which replica follows which primary, each as `["primary:port", "replica:port"]`. It allows
-    primary fallback where Rendezvous cannot learn that from the servers."""
-
-    def __post_init__(self) -> None:
-        Rule.__post_init__(self)
-        if type(self.schema) is not str or not self.schema.isprintable():
-            raise InvalidArgument.for_field("schema", "must be the name of a schema")
-        if not (isinstance(self.pairs, list | tuple) and all(map(_is_pair, self.pairs))):
-            raise InvalidArgument.for_field(
-                "pairs",
-                'must be a list such as [["primary:5432", "replica:5432"]], without a scheme, a'
-                " user or a database",
-            )
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,12 +266,6 @@ class Catalog:
                     for schema, table in rows
                 )
         return known.get(patterns, True)
-
-
-def _is_pair(pair: object) -> bool:
-    if not isinstance(pair, list | tuple) or len(pair) != 2:
-        return False
-    return all(type(one) is str and re.fullmatch(r"(?!.*://)[^@*\s]+:\d{1,5}", one) for one in pair)
 
 
 def _is_galera(variables: Mapping[str, str]) -> bool:
