@@ -26,8 +26,8 @@ from rendezvous_raft.monitor.runner import build_probe
 from rendezvous_raft.monitor.settings import WatchConfig
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.markers import DOCTOR_PREFIX
-from rendezvous_raft.settings.datastores import Server
 from rendezvous_raft.settings.inputs import suggestion
+from rendezvous_raft.settings.servers import Server
 
 ANSWER_TIMEOUT_S = 10.0
 AS_APPLICATION = (

@@ -8,7 +8,8 @@ from dataclasses import replace
 from urllib.parse import parse_qsl, quote, unquote
 
 from rendezvous_raft.settings import inputs
-from rendezvous_raft.settings.datastores import DATASTORES, DEFAULT_PORTS, Server
+from rendezvous_raft.settings.datastores import DATASTORES, DEFAULT_PORTS
+from rendezvous_raft.settings.servers import Server
 from rendezvous_raft.settings.urls import normalize_url, split_url
 
 __all__ = [

@@ -17,7 +17,7 @@ from rendezvous_raft.monitor.primaries import DATABASES, SLOW_TIMEOUT_S, Databas
 from rendezvous_raft.monitor.publications import WouldStopSubscribers
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.markers import DOCTOR_PREFIX, MARKER_TABLE
-from rendezvous_raft.settings.datastores import Server
+from rendezvous_raft.settings.servers import Server
 from rendezvous_raft.settings.urls import split_url
 
 POLL_INTERVAL_S = 0.05

@@ -29,7 +29,7 @@ from rendezvous_raft.protocol.markers import (
     MARKER_TTL_S,
     Layout,
 )
-from rendezvous_raft.settings.datastores import Server
+from rendezvous_raft.settings.servers import Server
 from rendezvous_raft.settings.urls import normalize_url
 
 SQL_KINDS = [kind for kind, one in DATABASES.items() if one.has_tables]

@@ -26,7 +26,7 @@ from rendezvous_raft.monitor.pacing import Wakeup, raise_if_cancelled
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError
 from rendezvous_raft.monitor.primaries import connected
 from rendezvous_raft.protocol.markers import CHECKPOINT_PREFIX
-from rendezvous_raft.settings.datastores import Server
+from rendezvous_raft.settings.servers import Server
 from rendezvous_raft.settings.urls import hide_passwords
 from rendezvous_raft.types import BranchId
 

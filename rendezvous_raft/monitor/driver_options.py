@@ -14,7 +14,7 @@ from pkgutil import resolve_name
 from typing import Any
 from urllib.parse import parse_qsl, unquote
 
-from rendezvous_raft.settings.datastores import Server
+from rendezvous_raft.settings.servers import Server
 from rendezvous_raft.settings.urls import split_url
 
 _OF_FRAMEWORKS = (

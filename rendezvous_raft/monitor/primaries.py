@@ -25,7 +25,8 @@ from rendezvous_raft.monitor.driver_options import connect_arguments, redis_tls_
 from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.protocol import markers
 from rendezvous_raft.protocol.markers import MARKER_TABLE, Layout
-from rendezvous_raft.settings.datastores import DATASTORES, Server
+from rendezvous_raft.settings.datastores import DATASTORES
+from rendezvous_raft.settings.servers import Server
 from rendezvous_raft.settings.urls import hide_passwords, redis_error_text, split_url
 
 TIMEOUT_S = 10

@@ -19,7 +19,7 @@ from rendezvous_raft.instrument.sql.language.dialects import MYSQL, POSTGRES
 from rendezvous_raft.monitor.driver_options import connect_arguments
 from rendezvous_raft.monitor.primaries import TIMEOUT_S, is_replica_set, marker_table, redis_client
 from rendezvous_raft.protocol.markers import DOCTOR_PREFIX, MARKER_PREFIX, MARKER_TABLE
-from rendezvous_raft.settings.datastores import Server
+from rendezvous_raft.settings.servers import Server
 
 KEY_TTL_S = 3_600
 """How long the key that a rehearsal writes stays in Redis."""

@@ -24,8 +24,8 @@ from rendezvous_raft.admin.trial import creation_command
 from rendezvous_raft.instrument.automatic import INSTRUMENTORS
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.monitor.primaries import DATABASES
-from rendezvous_raft.settings.datastores import Server
 from rendezvous_raft.settings.inputs import PREFIX
+from rendezvous_raft.settings.servers import Server
 
 MAPPERS = ("django", "sqlalchemy")
 UNTRIED = "no library could be tried"

@@ -28,7 +28,7 @@ from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.monitor.primaries import is_replica_set, one_line
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import IdFactory
-from rendezvous_raft.settings.datastores import Server
+from rendezvous_raft.settings.servers import Server
 from rendezvous_raft.tracking.wait_budget import read_state_of
 
 HELD_S = 0.05

@@ -31,7 +31,7 @@ from rendezvous_raft.protocol.markers import (
     MYSQL_UNSAFE_TABLES,
     Layout,
 )
-from rendezvous_raft.settings.datastores import Server
+from rendezvous_raft.settings.servers import Server
 from rendezvous_raft.settings.urls import unreadable_files
 from rendezvous_raft.types import BranchId
 
