@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import is_dataclass
 from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
@@ -276,6 +275,8 @@ def _instrumentors_of_other_packages() -> dict[str, str]:
 
 def _arguments(rule_type: type, entry: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the fields of a rule in the types that its class declares."""
+    from dataclasses import is_dataclass  # noqa: PLC0415 - most processes create no rule
+
     try:
         types = get_type_hints(rule_type)
     except NameError:  # its module imports a type only for type checkers

@@ -7,7 +7,7 @@ package adds a probe with an entry point in the group `rendezvous_probe`
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 DEFAULT_PORTS = {"redis": 6379, "postgres": 5432, "mysql": 3306, "mongodb": 27017}
 """The kinds of datastores whose replicas apply changes in order."""
@@ -16,8 +16,7 @@ MONITOR_FILE = "rendezvous-monitor.toml"
 """The settings of the monitors, which `rendezvous init` writes and `rendezvous doctor` reads."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Datastore:
+class Datastore(NamedTuple):
     """The parts of this package that serve one kind of datastore."""
 
     probe: str

@@ -15,7 +15,6 @@ import json
 import logging
 import os
 import re
-import tomllib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import StrEnum
@@ -59,8 +58,8 @@ VARIABLES = frozenset(
     }
 )
 """The variables of all programs, without `PREFIX`. One shell often serves several of them."""
-_OF_COMMAND = re.compile(
-    r"""( DEMO | DEV | DOCTOR | INIT | RUN | VERSION | WATCH
+_OF_COMMAND = r"""(?x)
+        ( DEMO | DEV | DOCTOR | INIT | RUN | VERSION | WATCH
         | BENCH_(CEILINGS|FAILOVER|GATEWAY|MEMORY|PATH|POST_NOTIFICATION|REPLICATE|SOCIAL)
         | BENCH_(HOOKS|IDLE|MARKERS|PLACEMENT|SIZING|STATE|THROUGHPUT|WAIT) | SCALE_(PLAN|RUN)
         | BRANCH_(CLOSE|REGISTER) | CERT_(CREATE|REVOKE|SHOW) | CHECK_(HEALTH|PERF)
@@ -72,9 +71,7 @@ _OF_COMMAND = re.compile(
         | SERVER_(REJOIN|RUN) | SERVICE_(FORGET|LIST) | SNAPSHOT_(INSPECT|RESTORE|SAVE|TAKE)
         | SHARD_(ADD|DRAIN|LIST|REMOVE)
         | WAL_(INSPECT|VERIFY)
-        )_""",
-    re.VERBOSE,
-)
+        )_"""
 """Each flag of a command has a variable: `RENDEZVOUS_DEV_NODES`. The command line checks these."""
 SYNONYMS = (
     ("postgres", "postgresql", "pg"),
@@ -136,6 +133,8 @@ def read_text(file: Path) -> str:
 
 def read_toml(file: Path) -> dict[str, Any]:
     """Returns the content of a TOML file. An error names its line, but never quotes it."""
+    import tomllib  # noqa: PLC0415 - a client reads only variables
+
     text = read_text(file)
     try:
         return tomllib.loads(text)
@@ -198,6 +197,8 @@ def parse_duration(text: str, *, unit: str) -> float:
 def parse_list(text: str) -> list[str]:
     """Reads `a, b` or `["a", "b"]`. A comma within a URL does not end it."""
     if is_quoted_list(text):
+        import tomllib  # noqa: PLC0415 - see `read_toml`
+
         for parse in (json.loads, lambda array: tomllib.loads(f"list = {array}")["list"]):
             with suppress(ValueError, RecursionError):
                 return [str(item) for item in parse(text)]
@@ -319,7 +320,8 @@ def warn_of_unknown_variables(
             continue
         name = variable.removeprefix(PREFIX)
         first, _, rest = name.partition("_")
-        if name.partition("__")[0] in known or bool(_OF_COMMAND.match(name)) == (of_flags is None):
+        is_known = name.partition("__")[0] in known
+        if is_known or bool(re.match(_OF_COMMAND, name)) == (of_flags is None):
             continue
         is_of_table = first in {"LIMITS", "TIMERS"}
         advice = suggestion(name.upper(), [f"{first}__{rest}"] if is_of_table else known, PREFIX)

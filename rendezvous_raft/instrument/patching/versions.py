@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from rendezvous_raft.system import Logger, once
 
@@ -49,8 +49,7 @@ OLDEST = {
 _log = Logger("rendezvous_raft.instrument.patcher")  # users configure this name
 
 
-@dataclass(frozen=True, slots=True)
-class AdapterCheck:
+class AdapterCheck(NamedTuple):
     """Whether the adapter of an installed library loads."""
 
     library: str
