@@ -10,7 +10,6 @@ import re
 import sys
 from importlib import import_module
 from itertools import pairwise
-from pathlib import Path
 
 from rendezvous_raft.settings.datastores import DATASTORES, MONITOR_FILE
 from rendezvous_raft.settings.inputs import find_keyword, read_text
@@ -64,6 +63,10 @@ OPTIONS_WITH_VALUES = {"-o", "--output", "--endpoints", "--tls-ca", "--tls-cert"
 def main() -> None:
     """Runs the command line."""
     command, arguments = _split(sys.argv[1:])
+    if command == "run":
+        from rendezvous_raft.cli.launch import try_launch  # noqa: PLC0415
+
+        try_launch(arguments)
     if not command and {"-h", "--help", "--version"} & {*arguments} and not _has_click():
         from rendezvous_raft.cli.without_click import describe  # noqa: PLC0415
 
@@ -134,7 +137,7 @@ def _kinds_in_settings(arguments: list[str], file: str) -> list[str]:
         if option in {"-c", "--config", "--monitors"}:
             file = value
     try:
-        text = read_text(Path(file))
+        text = read_text(file)
     except (OSError, ValueError):
         return []  # the command reports that, once it can run
     return re.findall(r"""(?im)^[^#\n]*?\bkind\s*=\s*["'](\w+)""", text)

@@ -7,13 +7,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from rendezvous_raft.settings.inputs import parse_list
+from rendezvous_raft.settings.inputs import DEFAULT_ENDPOINTS, parse_list
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 
 if TYPE_CHECKING:
     from rendezvous_raft import AsyncClient
 
-DEFAULT_ENDPOINTS = "127.0.0.1:7600"
 Note = Callable[[str], None]
 """Receives a sentence about the progress of an operation."""
 

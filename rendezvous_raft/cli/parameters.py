@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 from typing import Any, Literal
 
-from rendezvous_raft.admin.target import DEFAULT_ENDPOINTS
 from rendezvous_raft.settings import inputs
+from rendezvous_raft.settings.inputs import DEFAULT_ENDPOINTS
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

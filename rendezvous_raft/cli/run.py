@@ -5,20 +5,18 @@ from __future__ import annotations
 import os
 import shutil
 from dataclasses import asdict, dataclass
-from importlib.util import find_spec
 from pathlib import Path
 from typing import NoReturn
 
 from rendezvous_raft.admin.failures import Cause, OperationFailed
 from rendezvous_raft.cli.declaration import Command, parameter
+from rendezvous_raft.cli.launch import environment_for
 from rendezvous_raft.cli.observe import fork_observed
 from rendezvous_raft.cli.session import Session, examples
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument.automatic import RULES_FILE, RULES_VARIABLE, load_rules
+from rendezvous_raft.instrument.automatic import RULES_FILE, RULES_VARIABLE, check_rules
+from rendezvous_raft.settings import inputs
 from rendezvous_raft.tracking import observations
-
-STARTUP = "rendezvous_raft.instrument.startup.sitecustomize"
-"""The module that instruments each Python process of the application."""
 
 
 @dataclass(frozen=True)
@@ -56,19 +54,14 @@ class Run(Command):
     def execute(self, session: Session) -> NoReturn:
         """Replaces this process by the application. To observe, it replaces a child instead."""
         try:
-            load_rules(self.rules)
+            check_rules(self.rules)
         except InvalidArgument as error:
             new = "run `rendezvous init --standalone --apply-schema PRIMARY_URL`, or give --rules"
             next_step = "correct the file" if os.path.lexists(self.rules) else new
             raise OperationFailed(error.message, next_step=next_step, cause=Cause.USAGE) from None
         settings = {"endpoints": session.endpoints, "region": self.region, **asdict(session.tls)}
-        environment = {
-            **os.environ,
-            **{f"RENDEZVOUS_{name.upper()}": value for name, value in settings.items() if value},
-            "RENDEZVOUS_AUTO": "1",
-            RULES_VARIABLE: str(self.rules.absolute()),
-            "PYTHONPATH": os.pathsep.join(filter(None, [_startup(), os.environ.get("PYTHONPATH")])),
-        }
+        variables = {inputs.PREFIX + name.upper(): value for name, value in settings.items()}
+        environment = environment_for(str(self.rules), variables)
         program = self.command[0]
         # For a command that cannot be run, there is an error and no summary.
         if (self.observe or observations.is_on()) and shutil.which(program):
@@ -81,10 +74,3 @@ class Run(Command):
                 next_step="check the command after the options",
                 cause=Cause.USAGE,
             ) from None
-
-
-def _startup() -> str:
-    spec = find_spec(STARTUP)
-    assert spec is not None  # noqa: S101 - for the type checker
-    assert spec.origin is not None  # noqa: S101
-    return str(Path(spec.origin).parent)

@@ -33,8 +33,7 @@ from rendezvous_raft.cli.output import (
     wrapped,
 )
 from rendezvous_raft.cli.parameters import CONNECTION_OPTIONS, OUTPUT_OPTIONS, Parameter
-from rendezvous_raft.settings.inputs import parse_list
-from rendezvous_raft.settings.urls import hide_passwords
+from rendezvous_raft.settings.inputs import parse_endpoints
 from rendezvous_raft.system.manual import locate
 
 with suppress(ImportError):
@@ -94,7 +93,7 @@ class Session(Target):
         """Returns a copy with the value of a shared option. Raises `ValueError` for a wrong one."""
         match field:
             case "endpoints":
-                value = _endpoints(value)
+                value = parse_endpoints(value)
             case "output":
                 value = OutputFormat(value)
             case "tls_ca" | "tls_cert" | "tls_key":
@@ -187,14 +186,6 @@ def _store(ctx: click.Context, param: click.Parameter, value: object) -> None:
         ctx.obj = session.with_option(field, value)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
-
-
-def _endpoints(text: str) -> str:
-    if not (endpoints := parse_list(text)):
-        raise ValueError("give at least one HOST:PORT")
-    if hide_passwords(text) != text:
-        raise ValueError("give HOST:PORT of Rendezvous nodes, not the URL of a datastore")
-    return ",".join(endpoints)
 
 
 def run(

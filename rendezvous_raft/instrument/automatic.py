@@ -23,8 +23,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
-from pathlib import Path
+from importlib.util import find_spec
 from pkgutil import resolve_name
 from threading import Lock
 from typing import TYPE_CHECKING, Any, get_type_hints
@@ -34,10 +35,12 @@ from rendezvous_raft.instrument.patching import versions
 from rendezvous_raft.instrument.patching.imports import after_import, watch_package
 from rendezvous_raft.instrument.warnings import unsupported_libraries, unsupported_queues
 from rendezvous_raft.settings import inputs
-from rendezvous_raft.settings.datastores import DATASTORES
+from rendezvous_raft.settings.datastores import DATASTORES, DEFAULT_PORTS
 from rendezvous_raft.system import Logger
 
-if TYPE_CHECKING:  # it loads the client, which most processes do not need
+if TYPE_CHECKING:  # most processes need neither
+    from pathlib import Path
+
     from rendezvous_raft.instrument.patching.patcher import Patcher
 
 GROUP = "rendezvous_instrumentor"
@@ -79,6 +82,16 @@ INSTRUMENTORS = {
 }
 """For each table, its instrumentor and the modules of its libraries. The instrumentor loads after
 the first import of one of these modules. Instrumentors of other packages load at startup."""
+_RULE_TYPES = {
+    **dict.fromkeys(("dynamodb", "mongodb", "s3"), "rendezvous_raft.instrument.rule:Rule"),
+    **dict.fromkeys(
+        ("mysql", "postgres", "sqlalchemy"), "rendezvous_raft.instrument.rule_types.sql:SqlRule"
+    ),
+    "propagate": "rendezvous_raft.instrument.rule_types.context:Propagation",
+    "receive": "rendezvous_raft.instrument.rule_types.context:Reception",
+    "redis": "rendezvous_raft.instrument.rule_types.redis:RedisRule",
+}
+"""The `rule_type` of each of `INSTRUMENTORS`, which loads much faster than the instrumentor."""
 _DRIVERS = {
     "dynamodb": "botocore",
     "mongodb": "pymongo",
@@ -116,6 +129,27 @@ def load_rules(file: Path) -> list[tuple[type[Patcher], list[Any]]]:
     return [table for table in _load_tables(file).values() if table is not None]
 
 
+def check_rules(file: Path | str) -> None:
+    """Finds the mistakes that `load_rules` finds, without importing the instrumented libraries.
+
+    It loads an instrumentor only if another package provides it, or if its library is missing.
+
+    Raises:
+        InvalidArgument: See `load_rules`.
+    """
+    switches, tables = _read(file)
+    environ = _environ_of(switches)
+    for name, entries in tables.items():
+        if name not in _RULE_TYPES or (name in _DRIVERS and not find_spec(_DRIVERS[name])):
+            with suppress(_Unloadable):
+                _load_table(file, name, entries, environ)
+            continue
+        _check_form(file, name, entries)
+        _rules_of(
+            file, name, entries, environ, (resolve_name(_RULE_TYPES[name]), _mode_check(name))
+        )
+
+
 def check_adapters(rules_file: Path) -> list[versions.AdapterCheck]:
     """Loads the adapter of each installed library that the rules instrument.
 
@@ -147,7 +181,7 @@ def instrument_process(environ: Mapping[str, str] = os.environ) -> None:
             or a mistake in another package's table. A mistake in a table of `INSTRUMENTORS` is
             raised later, by the import of the table's library.
     """
-    file = Path(environ.get(RULES_VARIABLE) or RULES_FILE)
+    file = environ.get(RULES_VARIABLE) or RULES_FILE
     switches, tables = _read(file)
     for name, is_on in switches.items():
         variable = inputs.PREFIX + name.upper()
@@ -171,7 +205,7 @@ def _track_outside() -> None:
     resolve_name("rendezvous_raft.instrument.outside_requests:OutsideInstrumentor")(()).instrument()
 
 
-def _instrument_once(file: Path, name: str, entries: Any) -> Callable[[], None]:
+def _instrument_once(file: Path | str, name: str, entries: Any) -> Callable[[], None]:
     """Returns a function that instruments the libraries of a table when it is first called."""
     # The first call takes this lock and never releases it, so all other calls return.
     first_call = Lock()
@@ -194,11 +228,10 @@ def _instrument_once(file: Path, name: str, entries: Any) -> Callable[[], None]:
     return instrument
 
 
-def _load_tables(file: Path) -> dict[str, tuple[type[Patcher], list[Any]] | None]:
+def _load_tables(file: Path | str) -> dict[str, tuple[type[Patcher], list[Any]] | None]:
     """Returns the instrumentor and rules of each table, or None for a table that cannot load."""
     switches, tables = _read(file)
-    variable = inputs.PREFIX + "STANDALONE"
-    environ = {variable: os.environ.get(variable) or str(switches.get("standalone", False))}
+    environ = _environ_of(switches)
     loaded: dict[str, tuple[type[Patcher], list[Any]] | None] = {}
     for name, entries in tables.items():
         try:
@@ -208,7 +241,23 @@ def _load_tables(file: Path) -> dict[str, tuple[type[Patcher], list[Any]] | None
     return loaded
 
 
-def _read(file: Path) -> tuple[dict[str, bool], dict[str, Any]]:
+def _environ_of(switches: Mapping[str, bool]) -> dict[str, str]:
+    """Returns the variable for the switch `standalone`, as the application will have it."""
+    variable = inputs.PREFIX + "STANDALONE"
+    return {variable: os.environ.get(variable) or str(switches.get("standalone", False))}
+
+
+def _mode_check(name: str) -> Callable[..., None]:
+    """Returns the function that the `check_rule` of a table's instrumentor calls."""
+    from rendezvous_raft.instrument import rule  # noqa: PLC0415 - most processes create no rule
+    from rendezvous_raft.instrument.rule_types import context  # noqa: PLC0415
+
+    if name in {"propagate", "receive"}:
+        return context.check_mode
+    return partial(rule.check_mode, works_standalone=name in {*DEFAULT_PORTS, "sqlalchemy"})
+
+
+def _read(file: Path | str) -> tuple[dict[str, bool], dict[str, Any]]:
     """Returns the switches and the tables of a file."""
     try:
         tables = inputs.with_known_keys(inputs.read_toml(file), [*SWITCHES, *INSTRUMENTORS])
@@ -217,12 +266,12 @@ def _read(file: Path) -> tuple[dict[str, bool], dict[str, Any]]:
     except (InvalidArgument, OSError, ValueError) as error:
         raise InvalidArgument.for_field(str(file), str(error)) from error
     if not any(tables.values()):
-        _log.warning("%s has no rules, so no write is tracked and no read waits", file)
+        _log.warn_once("%s has no rules, so no write is tracked and no read waits", str(file))
     return switches, DEFAULTS | tables
 
 
 def _load_table(
-    file: Path, name: str, entries: Any, environ: Mapping[str, str]
+    file: Path | str, name: str, entries: Any, environ: Mapping[str, str]
 ) -> tuple[type[Patcher], list[Any]]:
     """Imports the instrumentor of a table, and returns it with the table's checked rules."""
     import_paths = {known: place for known, (place, _) in INSTRUMENTORS.items()}
@@ -233,8 +282,7 @@ def _load_table(
         known = ", ".join(f"[[{known}]]" for known in sorted(import_paths))
         advice = inputs.suggestion(name, [*import_paths, *SWITCHES])
         raise InvalidArgument.for_field(place, f"is unknown; there is {known}{advice}")
-    if not isinstance(entries, list) or not all(isinstance(one, dict) for one in entries):
-        raise InvalidArgument.for_field(place, f"must be written as [[{name}]]")
+    _check_form(file, name, entries)
     try:
         if name in _DRIVERS:
             versions.check_version(_DRIVERS[name])
@@ -247,12 +295,30 @@ def _load_table(
         raise InvalidArgument.for_field(
             place, f"needs the module {error.name}, which is not installed"
         ) from error
+    kind = patcher_type.rule_type, getattr(patcher_type, "check_rule", None)
+    return patcher_type, _rules_of(file, name, entries, environ, kind)
+
+
+def _check_form(file: Path | str, name: str, entries: object) -> None:
+    if not isinstance(entries, list) or not all(isinstance(one, dict) for one in entries):
+        raise InvalidArgument.for_field(f"{file}: {name}", f"must be written as [[{name}]]")
+
+
+def _rules_of(
+    file: Path | str,
+    name: str,
+    entries: Any,
+    environ: Mapping[str, str],
+    kind: tuple[type, Callable[..., None] | None],
+) -> list[Any]:
+    """Returns the checked rules of a table. `kind` has their `rule_type` and `check_rule`."""
+    rule_type, check = kind
     rules = []
     standalone = inputs.is_switched_on(inputs.PREFIX + "STANDALONE", environ)
     for number, entry in enumerate(entries, 1):
         try:
-            rules.append(patcher_type.rule_type(**_arguments(patcher_type.rule_type, entry)))
-            if check := getattr(patcher_type, "check_rule", None):
+            rules.append(rule_type(**_arguments(rule_type, entry)))
+            if check:
                 check(rules[-1], standalone=standalone)
         except (InvalidArgument, TypeError, ValueError) as error:
             # A TypeError names a field that is missing or unknown.
@@ -262,8 +328,8 @@ def _load_table(
         # An empty `service` is only a warning. Markers work without that name, so an error could
         # stop an application that works.
         if getattr(rules[-1], "service", None) == "":
-            _log.warning(_NO_SERVICE, file, number, name)
-    return patcher_type, rules
+            _log.warn_once(_NO_SERVICE, str(file), number, name)
+    return rules
 
 
 def _instrumentors_of_other_packages() -> dict[str, str]:

@@ -6,25 +6,29 @@ chosen, such as that of a service.
 
 The functions raise `ValueError` with a message that continues the name of the setting.
 """
+# ruff: noqa: PLC0415 - each process of an application loads this module, and uses little of it
 
 from __future__ import annotations
 
 import codecs
 import functools
-import json
 import logging
 import os
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import StrEnum
-from pathlib import Path
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, Union, get_args, get_origin
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Union, get_args, get_origin
 
 from rendezvous_raft.settings.urls import NEXT_URL, hide_passwords
 
+if TYPE_CHECKING:
+    from pathlib import Path
+
 PREFIX = "RENDEZVOUS_"
+DEFAULT_ENDPOINTS = "127.0.0.1:7600"
+"""The node that a command calls if no flag or variable names one."""
 VARIABLES = frozenset(
     {
         # The SDK
@@ -96,26 +100,26 @@ _MS_BY_UNIT = {
     **dict.fromkeys(("d", "day", "days"), 86_400_000),
 }
 _NUMBER = r"[0-9]{1,20}(?:\.[0-9]{0,20})?|\.[0-9]{1,20}"
-_DURATION_PART = re.compile(rf"({_NUMBER})\s*([a-z]+)\s*")
+_DURATION_PART = rf"({_NUMBER})\s*([a-z]+)\s*"
 _WORDS_FOR_SECONDS = frozenset(
     {"after", "s", "seconds", "timeout", "ttl", "age", "lifetime", "wait"}
 )
-_BEFORE_URL = re.compile(rf"{NEXT_URL}|,\s*$")
-_IN_BRACKETS = re.compile(r"\[((?:[^\[\]]|\[[^\[\]]*\])*)\]")
+_BEFORE_URL = rf"{NEXT_URL}|,\s*$"
+_IN_BRACKETS = r"\[((?:[^\[\]]|\[[^\[\]]*\])*)\]"
 _OF_KUBERNETES = re.compile(r"_SERVICE_(HOST$|PORT)|_PORT($|_\d)")
 """Kubernetes sets such variables in every pod, for a service whose name begins with ours."""
 
 _log = logging.getLogger(__name__)
 
 
-def read_text(file: Path) -> str:
+def read_text(file: Path | str) -> str:
     """Returns the text of a file in UTF-8, or in UTF-16 as PowerShell writes it.
 
     Raises:
         OSError: The file cannot be read.
         ValueError: It is too large, or has another encoding.
     """
-    with expand_path(file).open("rb") as stream:
+    with open(os.path.expanduser(file), "rb") as stream:  # noqa: PTH111, PTH123 - without pathlib
         content = stream.read(FILE_BYTES_MAX + 1)
     if len(content) > FILE_BYTES_MAX:
         raise ValueError(f"is larger than {FILE_BYTES_MAX >> 20} MiB; is it the right file?")
@@ -131,9 +135,9 @@ def read_text(file: Path) -> str:
     return re.sub(r"(?m)^\ufeff+", "", re.sub(r"\r\n?", "\n", text))
 
 
-def read_toml(file: Path) -> dict[str, Any]:
+def read_toml(file: Path | str) -> dict[str, Any]:
     """Returns the content of a TOML file. An error names its line, but never quotes it."""
-    import tomllib  # noqa: PLC0415 - a client reads only variables
+    import tomllib
 
     text = read_text(file)
     try:
@@ -148,6 +152,8 @@ def read_toml(file: Path) -> dict[str, Any]:
 
 def expand_path(path: str | os.PathLike[str]) -> Path:
     """Replaces a leading `~` by the home directory. A shell does that only for whole words."""
+    from pathlib import Path
+
     return Path(os.path.expanduser(path))  # noqa: PTH111 - pathlib raises for an unknown user
 
 
@@ -186,10 +192,11 @@ def parse_duration(text: str, *, unit: str) -> float:
         raise ValueError(f"a text of {len(typed)} characters is not a duration such as 5s or 1m30s")
     if re.fullmatch(rf"\+?({_NUMBER})(e[+-]?[0-9]{{1,2}})?", typed.replace("_", "")):
         return float(typed)
-    parts = _DURATION_PART.findall(typed)
-    if not parts or _DURATION_PART.sub("", typed) or any(u not in _MS_BY_UNIT for _, u in parts):
+    parts = re.findall(_DURATION_PART, typed)
+    rest = re.sub(_DURATION_PART, "", typed)
+    if not parts or rest or any(u not in _MS_BY_UNIT for _, u in parts):
         raise ValueError(f"{hide_passwords(text)!r} is not a duration such as 500ms, 5s or 1m30s")
-    from decimal import Decimal  # noqa: PLC0415 - loads slowly
+    from decimal import Decimal
 
     return float(sum(Decimal(count) * _MS_BY_UNIT[u] for count, u in parts) / _MS_BY_UNIT[unit])
 
@@ -197,18 +204,28 @@ def parse_duration(text: str, *, unit: str) -> float:
 def parse_list(text: str) -> list[str]:
     """Reads `a, b` or `["a", "b"]`. A comma within a URL does not end it."""
     if is_quoted_list(text):
-        import tomllib  # noqa: PLC0415 - see `read_toml`
+        import json
+        import tomllib
 
         for parse in (json.loads, lambda array: tomllib.loads(f"list = {array}")["list"]):
             with suppress(ValueError, RecursionError):
                 return [str(item) for item in parse(text)]
         raise ValueError('must be a list such as a,b or ["a", "b"]')
-    if "," in text and (inner := _IN_BRACKETS.fullmatch(text.strip())):
+    if "," in text and (inner := re.fullmatch(_IN_BRACKETS, text.strip())):
         text = inner[1]  # a shell or systemd has removed the quotes
     # A password may have commas, and `hide_passwords` would not recognize its pieces.
     is_url = "://" in text or hide_passwords(text) != text
-    parts = _BEFORE_URL.split(text) if is_url else text.split(",")
+    parts = re.split(_BEFORE_URL, text) if is_url else text.split(",")
     return [part.strip() for part in parts if part.strip()]
+
+
+def parse_endpoints(text: str) -> str:
+    """Reads a list of nodes, and returns it as `host:port,host:port`."""
+    if not (endpoints := parse_list(text)):
+        raise ValueError("give at least one HOST:PORT")
+    if hide_passwords(text) != text:
+        raise ValueError("give HOST:PORT of Rendezvous nodes, not the URL of a datastore")
+    return ",".join(endpoints)
 
 
 def is_quoted_list(text: str) -> bool:
@@ -267,7 +284,8 @@ def convert(name: str, value: Any, annotation: Any) -> Any:
             return [convert(name, item, arguments[0]) for item in items]
     if kind is bool and isinstance(value, str | int):
         return parse_bool(str(value))
-    if kind is Path and isinstance(value, str | Path):
+    is_path = isinstance(kind, type) and issubclass(kind, os.PathLike)
+    if is_path and isinstance(value, str | os.PathLike):
         return expand_path(value)
     if not isinstance(value, str):
         return value
@@ -289,7 +307,7 @@ def time_unit(name: str) -> str:
 
 def suggestion(typed: str, names: Iterable[str], prefix: str = "") -> str:
     """Returns the end of a message that offers the most similar name, if there is one."""
-    import difflib  # noqa: PLC0415 - every process would load it, and only mistakes need it
+    import difflib
 
     similar = difflib.get_close_matches(typed, list(names), n=1, cutoff=0.7)
     return f"; did you mean {prefix}{similar[0]}?" if similar else ""

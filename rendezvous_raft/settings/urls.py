@@ -3,14 +3,21 @@
 People paste passwords with `@`, `/`, `?` or `#` into URLs. A driver then takes a piece of the
 password for the host or the port, and prints it in its errors. So `normalize_url` escapes the
 password before a driver sees it, and `hide_passwords` does not rely on a URL being well-formed.
+
+Each process of an application loads this module, and few use it. So its patterns compile at their
+first use.
 """
+# ruff: noqa: PLC0415 - `urllib.parse` loads slowly
 
 from __future__ import annotations
 
 import os
 import re
 from collections.abc import Callable
-from urllib.parse import SplitResult, quote, unquote_plus, urlsplit
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from urllib.parse import SplitResult
 
 MASK = "********"
 
@@ -20,14 +27,14 @@ NEXT_URL = r"(?<![\s,;])[\s,;]+(?=(?:[\w-]+=)?[A-Za-z][\w+]*://)"
 _HIDDEN_NAME = (
     r"pass(?:word|wd|phrase)?|pwd|auth|secret|token|(?:access|api|secret)_?key|Properties"
 )
-_SECRET_OPTION = re.compile(rf"(?:{_HIDDEN_NAME})\s*(?:=|%3D)\s*", re.IGNORECASE)
-_NO_PORT = re.compile(r"://[^\s/:?#\[]*:(?!(?:[0-9]{0,5}|PORT)(?:[/?,]|[^\w%]{0,16}(?:\s|$)))")
+_SECRET_OPTION = rf"(?i)(?:{_HIDDEN_NAME})\s*(?:=|%3D)\s*"
+_NO_PORT = r"://[^\s/:?#\[]*:(?!(?:[0-9]{0,5}|PORT)(?:[/?,]|[^\w%]{0,16}(?:\s|$)))"
 """A colon that no port follows. So a password follows, whose `@` is missing or escaped."""
-_SQL_DRIVER = re.compile(r"^(postgres|postgresql|mysql|mariadb)\+\w+$")
-_URL = re.compile(r"([A-Za-z][\w+.-]*)://(.*)", re.DOTALL)
+_SQL_DRIVER = r"^(postgres|postgresql|mysql|mariadb)\+\w+$"
+_URL = r"(?s)([A-Za-z][\w+.-]*)://(.*)"
 _HOST = r"(?:\[[\w:.%]+\]|[\w.%-]*)(?::[0-9]{0,5})?"
-_OPTION_WITH_AT = re.compile(
-    rf"[?&]\w*(?:{_HIDDEN_NAME}|user|name|host|url|options|role|file|certs?|key|ca)=", re.IGNORECASE
+_OPTION_WITH_AT = (
+    rf"(?i)[?&]\w*(?:{_HIDDEN_NAME}|user|name|host|url|options|role|file|certs?|key|ca)="
 )
 """An option whose value may have an `@`, such as `?user=me@example`."""
 _FILE_OPTIONS = (
@@ -45,9 +52,8 @@ def hide_passwords(text: str) -> str:
     In doubt, it hides too much: all before the last `@`, and all after `password=`.
     """
     at = text.rfind("@")
-    secrets = [
-        one.end() for one in (_SECRET_OPTION.search(text), _NO_PORT.search(text, at + 1)) if one
-    ]
+    found = re.search(_SECRET_OPTION, text), re.compile(_NO_PORT).search(text, at + 1)
+    secrets = [one.end() for one in found if one]
     shown, end = (text[: min(secrets)], MASK) if secrets else (text, "")
     start = re.search("://|:", shown[: max(at, 0)])
     if start is None or (text.count("@") == 1 and "://USER:PASSWORD@" in text):
@@ -71,13 +77,14 @@ def hide_secrets(setting: object, name: str = "") -> object:
         case list() | tuple():
             return [hide_secrets(value, name) for value in setting]
         case str() if setting:
-            return MASK if _SECRET_OPTION.search(f"{name}=") else hide_passwords(setting)
+            return MASK if re.search(_SECRET_OPTION, f"{name}=") else hide_passwords(setting)
         case _:
             return setting
 
 
 def replace_files(url: str, replace: Callable[[str, str], str | None]) -> str:
     """Calls `replace` with each option that names a file, and its path. None keeps the path."""
+    from urllib.parse import quote, unquote_plus
 
     def replaced(found: re.Match[str]) -> str:
         path = replace(found[1], unquote_plus(found[2]).strip())
@@ -111,6 +118,8 @@ def split_url(url: str) -> SplitResult:
     Raises:
         ValueError: A host is malformed.
     """
+    from urllib.parse import urlsplit
+
     found = re.match(r"([^/?#]*//)([^/?#]*)", url)
     if found is None or "," not in found[2]:
         return urlsplit(url)
@@ -129,16 +138,16 @@ def normalize_url(text: str) -> str:
         ValueError: It is unclear where the password ends, or the text has several URLs. The message
             has no part of the URL.
     """
-    match = _URL.fullmatch(text.strip())
+    match = re.fullmatch(_URL, text.strip())
     if match is None:
         return text
     if re.search(NEXT_URL, match[2]):  # a driver would connect to one of them, and say nothing
         raise ValueError(f"give each URL as an entry of its own; {_ESCAPE_ADVICE}")
-    scheme = _SQL_DRIVER.sub(r"\1", match[1].lower())
+    scheme = re.sub(_SQL_DRIVER, r"\1", match[1].lower())
     credentials, place = _split_credentials(match[2], needs_user=not scheme.startswith("redis"))
     if not _begins_with_host(place):
         raise ValueError(f"the URL has no valid host and port; {_ESCAPE_ADVICE}")
-    if option := _SECRET_OPTION.search(place):
+    if option := re.search(_SECRET_OPTION, place):
         tail = place[option.end() :]
         if not all(re.match(r"\w+=|$", field) for field in tail.split("&")[1:]):
             raise ValueError(f"an option of the URL is not NAME=VALUE; {_ESCAPE_ADVICE}")
@@ -159,9 +168,9 @@ def _split_credentials(rest: str, *, needs_user: bool) -> tuple[str, str]:
         return credentials, place
     if not _begins_with_host(place):  # so the / or ? is a part of the password
         credentials, _, place = rest.rpartition("@")
-        if not _OPTION_WITH_AT.search(credentials):
+        if not re.search(_OPTION_WITH_AT, credentials):
             return credentials, place
-    elif _OPTION_WITH_AT.search(place.partition("@")[0]):
+    elif re.search(_OPTION_WITH_AT, place.partition("@")[0]):
         return credentials, place
     # A wrong guess would send the password to another host.
     raise ValueError(f"it is unclear where the host of the URL begins; {_ESCAPE_ADVICE}")
@@ -175,4 +184,6 @@ def _begins_with_host(place: str) -> bool:
 
 def _escape(text: str) -> str:
     """Escapes all special characters, except for the escapes that are there."""
+    from urllib.parse import quote
+
     return quote(re.sub(r"%(?![0-9A-Fa-f]{2})", "%25", text), safe="%")

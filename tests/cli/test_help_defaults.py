@@ -11,11 +11,11 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from rendezvous_raft.admin.target import DEFAULT_ENDPOINTS
 from rendezvous_raft.cli.app import COMMANDS, app
 from rendezvous_raft.cli.cert import DEFAULT_CLUSTER_ID
 from rendezvous_raft.cli.options import DurationType
 from rendezvous_raft.cli.settings import SettingsCommand
+from rendezvous_raft.settings.inputs import DEFAULT_ENDPOINTS
 from rendezvous_raft.settings.node import NodeConfig
 
 REQUIRED = {

@@ -13,9 +13,9 @@ from collections.abc import Mapping
 from functools import wraps
 from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
-from pathlib import Path
 from typing import Any
 
+HERE = os.path.dirname(__file__)  # noqa: PTH120 - pathlib would slow down each start
 LIBRARIES = frozenset(
     {"MySQLdb", "asyncpg", "psycopg", "psycopg2", "pymongo", "pymysql", "redis", "sqlalchemy"}
     | {"aio_pika", "aiokafka", "boto3", "confluent_kafka", "kombu", "pynamodb", "stomp"}
@@ -44,11 +44,11 @@ class Reminder:
 
 def run_hidden_module() -> None:
     """Runs the environment's own `sitecustomize`, which this file hides from Python."""
-    here = Path(__file__).parent
-    own = [(index, entry) for index, entry in enumerate(sys.path) if Path(entry) == here]
+    here = os.path.normpath(HERE)
+    own = [(index, one) for index, one in enumerate(sys.path) if os.path.normpath(one) == here]
     # The hidden module may search for another `sitecustomize` too. If it found this file, the two
     # would run each other endlessly.
-    sys.path[:] = [entry for entry in sys.path if Path(entry) != here]
+    sys.path[:] = [entry for entry in sys.path if os.path.normpath(entry) != here]
     try:
         spec = PathFinder.find_spec(__name__, sys.path)
         if spec is not None and spec.loader is not None:
@@ -64,7 +64,7 @@ def stay_first() -> None:
     Python imports only the first module of this name. The launchers of monitoring agents put
     theirs first on the `PYTHONPATH`, and then replace their process with the application.
     """
-    here, execv, execve = str(Path(__file__).parent), os.execv, os.execve
+    here, execv, execve = HERE, os.execv, os.execve
 
     def reordered(environ: Mapping[Any, Any]) -> dict[str, str]:
         entries = os.fsdecode(environ.get("PYTHONPATH", "")).split(os.pathsep)
