@@ -106,6 +106,17 @@ class WaitOutcome(enum.Enum):
     __hash__ = object.__hash__  # Every wait looks its outcome up, and an enum's own hash is slow.
 
 
+class SubscriptionEventKind(enum.Enum):
+    """What an event of a subscription says."""
+
+    OPEN = "open"
+    """The branch is open in the region."""
+    CLOSED = "closed"
+    """The branch is no longer open in the region: somebody closed it, or its request expired."""
+    SYNCED = "synced"
+    """The subscription has delivered all branches that were open at `revision`."""
+
+
 class Standing(enum.Enum):
     """Whether a cluster member votes (Raft thesis, section 4.2.1)."""
 

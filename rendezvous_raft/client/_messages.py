@@ -78,6 +78,8 @@ ResultT = TypeVar("ResultT")
 Registered: TypeAlias = results.RegisterBranchResult | results.RegisterBranchesResult
 
 _SPEC_FIELDS = BranchSpec.__match_args__
+_SCOPE_FIELDS = ("services", "region", "tag", "zone", "waiter_service", "wait_dependencies")
+"""The fields of `ScopeDescription`, a class that a wait does not load."""
 fields_of = attrgetter(*_SPEC_FIELDS)
 
 
@@ -191,7 +193,7 @@ def freshness(
 @lru_cache(maxsize=128)
 def scope_of(*fields: Any) -> types.Scope:
     """Returns the message with the fields of a `ScopeDescription`. Callers must not change it."""
-    return types.Scope(**dict(zip(results.ScopeDescription.__match_args__, fields, strict=True)))
+    return types.Scope(**dict(zip(_SCOPE_FIELDS, fields, strict=True)))
 
 
 def described_scope(scope: results.ScopeDescription | None) -> types.Scope | None:
@@ -489,15 +491,23 @@ CHECK_REQUEST = _read(
     "CheckRequest", pb.CheckRequestResponse, as_result(results.CheckResult), "check_request"
 )
 CHECK_BY_REGIONS = _read(
-    "CheckRequestByRegions", pb.CheckRequestByRegionsResponse, as_result(results.RegionStatuses)
+    "CheckRequestByRegions",
+    pb.CheckRequestByRegionsResponse,
+    lambda answer: result_of(results.RegionStatuses, answer),
 )
 FETCH_DEPENDENCIES = _read(
-    "FetchDependencies", pb.FetchDependenciesResponse, as_result(results.Dependencies)
+    "FetchDependencies",
+    pb.FetchDependenciesResponse,
+    lambda answer: result_of(results.Dependencies, answer),
 )
 DESCRIBE_REQUEST = _read(
-    "DescribeRequest", pb.DescribeRequestResponse, as_result(results.RequestDescription)
+    "DescribeRequest",
+    pb.DescribeRequestResponse,
+    lambda answer: result_of(results.RequestDescription, answer),
 )
-LIST_REQUESTS = _read("ListRequests", pb.ListRequestsResponse, as_result(results.RequestPage))
+LIST_REQUESTS = _read(
+    "ListRequests", pb.ListRequestsResponse, lambda answer: result_of(results.RequestPage, answer)
+)
 SUBSCRIBE = _read("Subscribe", pb.SubscribeResponse, subscription_events)
 WATCH_REQUEST = _read(
     "WatchRequest",

@@ -11,7 +11,6 @@ import json
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from decimal import Decimal
 from typing import Any, TypeAlias
 from urllib.parse import unquote_plus
 
@@ -181,6 +180,8 @@ def _unwrapped(record: Json, wrappers_left: int = WRAPPERS_MAX) -> list[Json]:
 
 def _number(value: object) -> float:
     """Converts a `Decimal` from DynamoDB for JSON, because Lambda accepts those in an answer."""
+    from decimal import Decimal  # noqa: PLC0415 - loaded already if the value is one
+
     if not isinstance(value, Decimal):
         raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
     return int(value) if value == value.to_integral_value() else float(value)

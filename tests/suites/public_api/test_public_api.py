@@ -139,12 +139,13 @@ def test_every_error_enum_and_result_is_public() -> None:
         if inspect.isclass(value) and value.__module__ == types.__name__
     }
     assert enums <= set(PUBLIC)
+    modules = {getattr(results, name).__module__ for name in results.__all__}
     defined = {
         name
         for name, value in vars(results).items()
-        if inspect.isclass(value) and value.__module__ == results.__name__
+        if inspect.isclass(value) and value.__module__ in modules
     }
-    assert defined <= set(PUBLIC)
+    assert defined == set(results.__all__) <= set(PUBLIC)
 
 
 def test_an_unknown_name_is_an_attribute_error() -> None:
