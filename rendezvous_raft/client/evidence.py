@@ -17,8 +17,8 @@ from contextlib import suppress
 from functools import cache
 from typing import Protocol
 
-from rendezvous_raft.client.arguments import OnTimeout
 from rendezvous_raft.errors import LimitExceeded, RendezvousError, RequestExpired, VisibilityUnknown
+from rendezvous_raft.protocol.policies import OnTimeout
 from rendezvous_raft.system import Logger, clock, once, process, tracing
 
 TOTALS_S = 60.0

@@ -24,10 +24,9 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Protocol, TypeAlias
 
-from rendezvous_raft.client.arguments import OnTimeout
 from rendezvous_raft.context import Session
 from rendezvous_raft.errors import DeadlineExceeded
-from rendezvous_raft.protocol.policies import WhenLate
+from rendezvous_raft.protocol.policies import OnTimeout, WhenLate
 from rendezvous_raft.tracking.decision import Policy
 from rendezvous_raft.tracking.waits import WaitBeforeRead
 

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.client.arguments import OnMissing, OnTimeout
 from rendezvous_raft.context import entered_session
 from rendezvous_raft.errors import (
     InvalidArgument,
@@ -23,7 +22,7 @@ from rendezvous_raft.errors import (
     RequestNotFound,
     VisibilityUnknown,
 )
-from rendezvous_raft.protocol.policies import check_policy
+from rendezvous_raft.protocol.policies import OnMissing, OnTimeout, check_policy
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client

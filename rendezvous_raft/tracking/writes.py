@@ -36,7 +36,6 @@ from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import ref
 
-from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.client.evidence import _cached_optional_counter
 from rendezvous_raft.context import Session
 from rendezvous_raft.protocol import horizon
@@ -322,7 +321,9 @@ class Write:
         return self.server if self.witness is None else self.witness.identity
 
     def _register(self, rule: RuleSettings, branch_id: str, *, is_urgent: bool = False) -> None:
-        spec = BranchSpec(rule.service, rule.regions, branch_id, rule.tag, locator=self._locator)
+        spec = _registrar().BranchSpec(
+            rule.service, rule.regions, branch_id, rule.tag, locator=self._locator
+        )
         self._is_confirmed |= is_urgent
         branch = _registrar().Registration(self._client, self.session, spec, is_urgent=is_urgent)
         self._branches.append(branch)

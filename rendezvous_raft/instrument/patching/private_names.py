@@ -93,7 +93,8 @@ def _has(owner: object, name: str) -> bool:
     if inspect.ismodule(owner):
         return False
     # A class does not know the attributes that its methods assign or declare, but its source does.
-    assignment = re.compile(rf"\bself\.{name}(: \S| = )")
+    # A pattern that begins with a word, and not with `\b`, is found many times faster.
+    assignment = re.compile(rf"self(?<!\wself)\.{name}(: \S| = )")
     for kind in getattr(owner, "__mro__", ()):
         path = Path(getattr(sys.modules.get(kind.__module__), "__file__", None) or "")
         if path.suffix in {".py", ".pyc"}:

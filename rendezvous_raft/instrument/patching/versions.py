@@ -81,7 +81,8 @@ def installed_version(library: str) -> str:
 
 def check_version(library: str, oldest: str = "") -> None:
     """Raises `RuntimeError` if a library is older than `oldest`, or than its entry in `OLDEST`."""
-    installed, oldest = installed_version(library), oldest or OLDEST.get(library, "0")
+    oldest = oldest or OLDEST.get(library, "")
+    installed = oldest and installed_version(library)  # which searches all installed packages
     if installed and _numbers(installed) < _numbers(oldest):
         raise RuntimeError(f"version {installed} is too old. Install {oldest} or later")
 

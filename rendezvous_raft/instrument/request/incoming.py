@@ -23,13 +23,12 @@ from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.client.arguments import OnMissing
 from rendezvous_raft.context import RendezvousContext, Session, entered_session, use_session
 from rendezvous_raft.instrument.request.holds import HeldPaths, Hold
 from rendezvous_raft.propagation import edge, find_context
 from rendezvous_raft.propagation.cookie import BrowserCookie
 from rendezvous_raft.protocol.ids import IdFactory
-from rendezvous_raft.protocol.policies import Callers, check_policy
+from rendezvous_raft.protocol.policies import Callers, OnMissing, check_policy
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.unprotected import ContextlessSession
 
