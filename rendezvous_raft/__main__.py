@@ -6,12 +6,12 @@ extra to install.
 
 from __future__ import annotations
 
+import gc
 import re
 import sys
 from importlib import import_module
 from itertools import pairwise
 
-from rendezvous_raft.settings.datastores import DATASTORES, MONITOR_FILE
 from rendezvous_raft.settings.inputs import find_keyword, read_text
 
 EXTRAS = {
@@ -64,9 +64,11 @@ def main() -> None:
     """Runs the command line."""
     command, arguments = _split(sys.argv[1:])
     if command == "run":
+        gc.disable()  # the application replaces this process, so its garbage does not matter
         from rendezvous_raft.cli.launch import try_launch  # noqa: PLC0415
 
         try_launch(arguments)
+        gc.enable()
     if not command and {"-h", "--help", "--version"} & {*arguments} and not _has_click():
         from rendezvous_raft.cli.without_click import describe  # noqa: PLC0415
 
@@ -114,6 +116,8 @@ def _has_click() -> bool:
 
 def _extras(module: str, command: str, arguments: list[str]) -> str:
     """Returns all extras that a command line needs, so that one installation is enough."""
+    from rendezvous_raft.settings.datastores import DATASTORES, MONITOR_FILE  # noqa: PLC0415
+
     extra = EXTRAS.get(command) or "cli"
     if any((command, word) in ON_FILES for word in arguments):
         extra = "server"

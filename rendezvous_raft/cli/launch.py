@@ -3,7 +3,7 @@
 All that this process loads delays the application's start, and the application then loads its own
 modules. A parser for command lines would take longer to load than the check of the rules. So
 `try_launch` handles the usual, correct command line alone. It leaves everything else to `run.py`:
-help, `--observe`, and each mistake with its message.
+help, `--observe`, the tables of other packages, and each mistake with its message.
 """
 
 from __future__ import annotations
@@ -13,8 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 
-from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument.automatic import RULES_FILE, RULES_VARIABLE, check_rules
+from rendezvous_raft.instrument.rules_file import RULES_FILE, RULES_VARIABLE, is_faultless
 from rendezvous_raft.settings import inputs
 
 # ruff: noqa: PTH109, PTH111, PTH113, PTH117, PTH118, PTH120 - pathlib loads slowly
@@ -46,13 +45,12 @@ def try_launch(arguments: Sequence[str]) -> None:
             return
         settings[OPTIONS[flag]] = value
     rules = os.path.expanduser(settings[RULES_VARIABLE] or RULES_FILE)
-    # A second attempt could not read a pipe again.
-    if not words or not os.path.isfile(rules):
+    # `run.py` could not read a pipe again.
+    if not (words and os.path.isfile(rules) and is_faultless(rules)):
         return
-    with suppress(InvalidArgument, OSError, ValueError):
+    with suppress(OSError, ValueError):
         endpoints = settings["RENDEZVOUS_ENDPOINTS"] or inputs.DEFAULT_ENDPOINTS
         settings["RENDEZVOUS_ENDPOINTS"] = inputs.parse_endpoints(endpoints)
-        check_rules(rules)
         os.execvpe(words[0], words, environment_for(rules, settings))  # noqa: S606 - as asked
 
 

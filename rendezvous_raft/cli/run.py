@@ -14,7 +14,7 @@ from rendezvous_raft.cli.launch import environment_for
 from rendezvous_raft.cli.observe import fork_observed
 from rendezvous_raft.cli.session import Session, examples
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument.automatic import RULES_FILE, RULES_VARIABLE, check_rules
+from rendezvous_raft.instrument.automatic import RULES_FILE, RULES_VARIABLE, load_rules
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.tracking import observations
 
@@ -54,7 +54,7 @@ class Run(Command):
     def execute(self, session: Session) -> NoReturn:
         """Replaces this process by the application. To observe, it replaces a child instead."""
         try:
-            check_rules(self.rules)
+            load_rules(self.rules)
         except InvalidArgument as error:
             new = "run `rendezvous init --standalone --apply-schema PRIMARY_URL`, or give --rules"
             next_step = "correct the file" if os.path.lexists(self.rules) else new

@@ -23,19 +23,28 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from functools import partial
-from importlib.util import find_spec
 from pkgutil import resolve_name
 from threading import Lock
-from typing import TYPE_CHECKING, Any, get_type_hints
+from typing import TYPE_CHECKING, Any
 
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.patching import versions
 from rendezvous_raft.instrument.patching.imports import after_import, watch_package
+from rendezvous_raft.instrument.rules_file import (
+    DEFAULTS,
+    DRIVERS,
+    SWITCHES,
+    check_form,
+    create_rules,
+    is_standalone,
+    read_rules,
+)
+from rendezvous_raft.instrument.rules_file import RULES_FILE as RULES_FILE  # noqa: PLC0414
+from rendezvous_raft.instrument.rules_file import RULES_VARIABLE as RULES_VARIABLE  # noqa: PLC0414
 from rendezvous_raft.instrument.warnings import unsupported_libraries, unsupported_queues
 from rendezvous_raft.settings import inputs
-from rendezvous_raft.settings.datastores import DATASTORES, DEFAULT_PORTS
+from rendezvous_raft.settings.datastores import DATASTORES
 from rendezvous_raft.system import Logger
 
 if TYPE_CHECKING:  # most processes need neither
@@ -45,13 +54,6 @@ if TYPE_CHECKING:  # most processes need neither
 
 GROUP = "rendezvous_instrumentor"
 """The group of entry points that name the instrumentors of other packages."""
-RULES_VARIABLE = "RENDEZVOUS_AUTO_RULES"
-"""The variable that names the rules file."""
-RULES_FILE = "rendezvous-rules.toml"
-"""The default rules file, in the current directory."""
-DEFAULTS: dict[str, Any] = {"receive": [{}]}
-"""The tables that apply if the rules file has no table of the same name. `[[receive]]` makes
-servers and consumers read the context of each incoming call or message."""
 # Celery is represented by "kombu". Celery's command imports "celery" before gevent or eventlet
 # patches the process, which is too early to load the instrumentors.
 _QUEUES = ("aiokafka", "confluent_kafka.cimpl", "kombu", *unsupported_queues.MODULES)
@@ -82,29 +84,6 @@ INSTRUMENTORS = {
 }
 """For each table, its instrumentor and the modules of its libraries. The instrumentor loads after
 the first import of one of these modules. Instrumentors of other packages load at startup."""
-_RULE_TYPES = {
-    **dict.fromkeys(("dynamodb", "mongodb", "s3"), "rendezvous_raft.instrument.rule:Rule"),
-    **dict.fromkeys(
-        ("mysql", "postgres", "sqlalchemy"), "rendezvous_raft.instrument.rule_types.sql:SqlRule"
-    ),
-    "propagate": "rendezvous_raft.instrument.rule_types.context:Propagation",
-    "receive": "rendezvous_raft.instrument.rule_types.context:Reception",
-    "redis": "rendezvous_raft.instrument.rule_types.redis:RedisRule",
-}
-"""The `rule_type` of each of `INSTRUMENTORS`, which loads much faster than the instrumentor."""
-_DRIVERS = {
-    "dynamodb": "botocore",
-    "mongodb": "pymongo",
-    "redis": "redis",
-    "s3": "boto3",
-    "sqlalchemy": "sqlalchemy",
-}
-"""The tables whose instrumentor cannot be imported without its library, with the library's name on
-PyPI."""
-SWITCHES = ("outside_requests", "register_all", "standalone", "strict_names")
-"""The boolean settings before the first table. In order, they protect scripts, register every write
-with the cluster, work without a cluster, and refuse services or regions that no monitor has
-announced. An environment variable overrides each of them."""
 _NO_SERVICE = (
     "%s: rule %d of [[%s]] has an empty `service`, whose writes no cluster accepts. Give it the"
     " same name in the rules of all its writers and readers"
@@ -129,27 +108,6 @@ def load_rules(file: Path) -> list[tuple[type[Patcher], list[Any]]]:
     return [table for table in _load_tables(file).values() if table is not None]
 
 
-def check_rules(file: Path | str) -> None:
-    """Finds the mistakes that `load_rules` finds, without importing the instrumented libraries.
-
-    It loads an instrumentor only if another package provides it, or if its library is missing.
-
-    Raises:
-        InvalidArgument: See `load_rules`.
-    """
-    switches, tables = _read(file)
-    environ = _environ_of(switches)
-    for name, entries in tables.items():
-        if name not in _RULE_TYPES or (name in _DRIVERS and not find_spec(_DRIVERS[name])):
-            with suppress(_Unloadable):
-                _load_table(file, name, entries, environ)
-            continue
-        _check_form(file, name, entries)
-        _rules_of(
-            file, name, entries, environ, (resolve_name(_RULE_TYPES[name]), _mode_check(name))
-        )
-
-
 def check_adapters(rules_file: Path) -> list[versions.AdapterCheck]:
     """Loads the adapter of each installed library that the rules instrument.
 
@@ -160,7 +118,7 @@ def check_adapters(rules_file: Path) -> list[versions.AdapterCheck]:
     """
     checks: list[versions.AdapterCheck] = []
     for name, table in _load_tables(rules_file).items():
-        library = _DRIVERS.get(name, "")
+        library = DRIVERS.get(name, "")
         if table is None:
             checks += versions.check_adapter(library, partial(resolve_name, INSTRUMENTORS[name][0]))
         elif name in INSTRUMENTORS:
@@ -214,16 +172,16 @@ def _instrument_once(file: Path | str, name: str, entries: Any) -> Callable[[], 
         if not first_call.acquire(blocking=False):
             return
         try:
-            patcher_type, rules = _load_table(file, name, entries, os.environ)
+            patcher_type, rules = _load_table(file, name, entries, standalone=is_standalone({}))
         except _Unloadable as error:
-            versions.warn_not_instrumented(_DRIVERS[name], error.args[0])
+            versions.warn_not_instrumented(DRIVERS[name], error.args[0])
             return
         patcher = patcher_type(rules)
         try:
             patcher.instrument()
         except Exception as error:  # noqa: BLE001 - it would fail an import of the application
             patcher.uninstrument()
-            versions.warn_not_instrumented(_DRIVERS.get(name, name), error)
+            versions.warn_not_instrumented(DRIVERS.get(name, name), error)
 
     return instrument
 
@@ -231,47 +189,26 @@ def _instrument_once(file: Path | str, name: str, entries: Any) -> Callable[[], 
 def _load_tables(file: Path | str) -> dict[str, tuple[type[Patcher], list[Any]] | None]:
     """Returns the instrumentor and rules of each table, or None for a table that cannot load."""
     switches, tables = _read(file)
-    environ = _environ_of(switches)
+    standalone = is_standalone(switches)
     loaded: dict[str, tuple[type[Patcher], list[Any]] | None] = {}
     for name, entries in tables.items():
         try:
-            loaded[name] = _load_table(file, name, entries, environ)
+            loaded[name] = _load_table(file, name, entries, standalone=standalone)
         except _Unloadable:
             loaded[name] = None
     return loaded
 
 
-def _environ_of(switches: Mapping[str, bool]) -> dict[str, str]:
-    """Returns the variable for the switch `standalone`, as the application will have it."""
-    variable = inputs.PREFIX + "STANDALONE"
-    return {variable: os.environ.get(variable) or str(switches.get("standalone", False))}
-
-
-def _mode_check(name: str) -> Callable[..., None]:
-    """Returns the function that the `check_rule` of a table's instrumentor calls."""
-    from rendezvous_raft.instrument import rule  # noqa: PLC0415 - most processes create no rule
-    from rendezvous_raft.instrument.rule_types import context  # noqa: PLC0415
-
-    if name in {"propagate", "receive"}:
-        return context.check_mode
-    return partial(rule.check_mode, works_standalone=name in {*DEFAULT_PORTS, "sqlalchemy"})
-
-
 def _read(file: Path | str) -> tuple[dict[str, bool], dict[str, Any]]:
-    """Returns the switches and the tables of a file."""
-    try:
-        tables = inputs.with_known_keys(inputs.read_toml(file), [*SWITCHES, *INSTRUMENTORS])
-        given = {name: str(tables.pop(name)) for name in SWITCHES if name in tables}
-        switches = {name: _convert(name, value, bool) for name, value in given.items()}
-    except (InvalidArgument, OSError, ValueError) as error:
-        raise InvalidArgument.for_field(str(file), str(error)) from error
+    """Returns the switches and the tables of a file, with the default tables."""
+    switches, tables = read_rules(file)
     if not any(tables.values()):
-        _log.warn_once("%s has no rules, so no write is tracked and no read waits", str(file))
+        _log.warning("%s has no rules, so no write is tracked and no read waits", file)
     return switches, DEFAULTS | tables
 
 
 def _load_table(
-    file: Path | str, name: str, entries: Any, environ: Mapping[str, str]
+    file: Path | str, name: str, entries: Any, *, standalone: bool
 ) -> tuple[type[Patcher], list[Any]]:
     """Imports the instrumentor of a table, and returns it with the table's checked rules."""
     import_paths = {known: place for known, (place, _) in INSTRUMENTORS.items()}
@@ -282,54 +219,28 @@ def _load_table(
         known = ", ".join(f"[[{known}]]" for known in sorted(import_paths))
         advice = inputs.suggestion(name, [*import_paths, *SWITCHES])
         raise InvalidArgument.for_field(place, f"is unknown; there is {known}{advice}")
-    _check_form(file, name, entries)
+    check_form(file, name, entries)
     try:
-        if name in _DRIVERS:
-            versions.check_version(_DRIVERS[name])
+        if name in DRIVERS:
+            versions.check_version(DRIVERS[name])
         patcher_type: type[Patcher] = resolve_name(import_paths[name])
     except Exception as error:
-        if name in _DRIVERS and versions.installed_version(_DRIVERS[name]):
+        if name in DRIVERS and versions.installed_version(DRIVERS[name]):
             raise _Unloadable(error) from error
         if not isinstance(error, ModuleNotFoundError):
             raise
         raise InvalidArgument.for_field(
             place, f"needs the module {error.name}, which is not installed"
         ) from error
-    kind = patcher_type.rule_type, getattr(patcher_type, "check_rule", None)
-    return patcher_type, _rules_of(file, name, entries, environ, kind)
-
-
-def _check_form(file: Path | str, name: str, entries: object) -> None:
-    if not isinstance(entries, list) or not all(isinstance(one, dict) for one in entries):
-        raise InvalidArgument.for_field(f"{file}: {name}", f"must be written as [[{name}]]")
-
-
-def _rules_of(
-    file: Path | str,
-    name: str,
-    entries: Any,
-    environ: Mapping[str, str],
-    kind: tuple[type, Callable[..., None] | None],
-) -> list[Any]:
-    """Returns the checked rules of a table. `kind` has their `rule_type` and `check_rule`."""
-    rule_type, check = kind
-    rules = []
-    standalone = inputs.is_switched_on(inputs.PREFIX + "STANDALONE", environ)
-    for number, entry in enumerate(entries, 1):
-        try:
-            rules.append(rule_type(**_arguments(rule_type, entry)))
-            if check:
-                check(rules[-1], standalone=standalone)
-        except (InvalidArgument, TypeError, ValueError) as error:
-            # A TypeError names a field that is missing or unknown.
-            problem = str(error).partition("__init__() ")[2] or str(error)
-            place = f"{file}: rule {number} of [[{name}]]"
-            raise InvalidArgument.for_field(place, problem) from error
-        # An empty `service` is only a warning. Markers work without that name, so an error could
-        # stop an application that works.
-        if getattr(rules[-1], "service", None) == "":
-            _log.warn_once(_NO_SERVICE, str(file), number, name)
-    return rules
+    check = getattr(patcher_type, "check_rule", lambda *_, **__: None)
+    check = partial(check, standalone=standalone)
+    rules = create_rules(file, name, entries, patcher_type.rule_type, check)
+    # An empty `service` is only a warning. Markers work without that name, so an error could stop
+    # an application that works.
+    for number, rule in enumerate(rules, 1):
+        if getattr(rule, "service", None) == "":
+            _log.warning(_NO_SERVICE, file, number, name)
+    return patcher_type, rules
 
 
 def _instrumentors_of_other_packages() -> dict[str, str]:
@@ -337,28 +248,3 @@ def _instrumentors_of_other_packages() -> dict[str, str]:
     from importlib.metadata import entry_points  # noqa: PLC0415 - loads slowly
 
     return {entry.name: entry.value for entry in entry_points(group=GROUP)}
-
-
-def _arguments(rule_type: type, entry: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the fields of a rule in the types that its class declares."""
-    from dataclasses import is_dataclass  # noqa: PLC0415 - most processes create no rule
-
-    try:
-        types = get_type_hints(rule_type)
-    except NameError:  # its module imports a type only for type checkers
-        return dict(entry)
-    fields = inputs.with_known_keys(entry, types)
-    for name in fields.keys() - types.keys():
-        if name in SWITCHES:
-            raise InvalidArgument.for_field(name, "must stand before the first table of the file")
-        if is_dataclass(rule_type):
-            known = [one for one in types if not one.startswith("_")]
-            raise InvalidArgument.for_field(name, f"no such field{inputs.suggestion(name, known)}")
-    return {name: _convert(name, value, types.get(name)) for name, value in fields.items()}
-
-
-def _convert(name: str, value: Any, annotation: Any) -> Any:
-    try:
-        return inputs.convert(name, value, annotation)
-    except ValueError as error:
-        raise InvalidArgument.for_field(name, str(error)) from None

@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase, translate
+from functools import partial
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.errors import InvalidArgument
@@ -22,7 +23,6 @@ from rendezvous_raft.protocol.policies import (
     check_policy,
     check_seconds,
 )
-from rendezvous_raft.system.manual import locate
 
 if TYPE_CHECKING:  # checking a rule needs neither
     from rendezvous_raft.context import Session
@@ -33,11 +33,7 @@ NO_REGIONS = ("local",)
 """The `regions` of a rule that names none, which only a standalone process accepts."""
 HOLD_TIMEOUT_S = 5.0
 """The default timeout of a request's holds, so that a stuck replica cannot block it for ever."""
-_GUIDE = locate("deploy/README.md").replace("{", "{{").replace("}", "}}")
-NEEDS_CLUSTER = (
-    "needs a cluster, because {}. Remove it, or set standalone = false and see " + _GUIDE
-)
-HOLD_NEEDS_CLUSTER = NEEDS_CLUSTER.format("only monitors see the replicas of all regions")
+WHY_HOLDS_NEED_CLUSTER = "only monitors see the replicas of all regions"
 
 _is_address = re.compile(r"(?!.*://)[^@*\s]+:([0-9]{1,5})").fullmatch
 
@@ -192,10 +188,22 @@ def check_mode(rule: Rule, *, standalone: bool, works_standalone: bool) -> None:
         raise InvalidArgument.for_field("fresh", "works only with SQL, Redis and MongoDB")
     if standalone and not works_standalone:
         cause = "only monitors can tell when a write to this datastore is visible"
-        raise InvalidArgument.for_field(rule.service, NEEDS_CLUSTER.format(cause))
+        raise InvalidArgument.for_field(rule.service, needs_cluster(cause))
     if standalone and not rule.trust_connection:
         cause = "reads then rely on the monitors"
-        raise InvalidArgument.for_field("trust_connection = false", NEEDS_CLUSTER.format(cause))
+        raise InvalidArgument.for_field("trust_connection = false", needs_cluster(cause))
+
+
+check_for_markers = partial(check_mode, works_standalone=True)
+check_for_monitors = partial(check_mode, works_standalone=False)
+
+
+def needs_cluster(cause: str) -> str:
+    """Returns the message for a setting or a call that cannot work standalone."""
+    from rendezvous_raft.system.manual import locate  # noqa: PLC0415 - it loads `logging`
+
+    guide = locate("deploy/README.md")
+    return f"needs a cluster, because {cause}. Remove it, or set standalone = false and see {guide}"
 
 
 def check_switches(rule: object, *names: str) -> None:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import codecs
 import functools
-import logging
 import os
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -108,8 +107,6 @@ _BEFORE_URL = rf"{NEXT_URL}|,\s*$"
 _IN_BRACKETS = r"\[((?:[^\[\]]|\[[^\[\]]*\])*)\]"
 _OF_KUBERNETES = re.compile(r"_SERVICE_(HOST$|PORT)|_PORT($|_\d)")
 """Kubernetes sets such variables in every pod, for a service whose name begins with ours."""
-
-_log = logging.getLogger(__name__)
 
 
 def read_text(file: Path | str) -> str:
@@ -366,4 +363,6 @@ def _folded(word: str) -> str:
 
 @functools.lru_cache(maxsize=1_000)
 def _warn_once(message: str) -> None:
-    _log.warning("%s", message)
+    import logging
+
+    logging.getLogger(__name__).warning("%s", message)

@@ -25,7 +25,7 @@ from rendezvous_raft.context.lineage import CUT_OFF, UNREPORTED
 from rendezvous_raft.context.session import EarlierRequests
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.instrument.request import cluster_client
-from rendezvous_raft.instrument.rule import HOLD_NEEDS_CLUSTER, HOLD_TIMEOUT_S
+from rendezvous_raft.instrument.rule import HOLD_TIMEOUT_S, WHY_HOLDS_NEED_CLUSTER, needs_cluster
 from rendezvous_raft.protocol.policies import check_seconds
 from rendezvous_raft.system import clock, once, tracing
 from rendezvous_raft.tracking import observations
@@ -37,6 +37,7 @@ from rendezvous_raft.tracking.writes import recent_writes
 if TYPE_CHECKING:
     from rendezvous_raft.client.results import BranchDescription
 
+NEEDS_CLUSTER = needs_cluster(WHY_HOLDS_NEED_CLUSTER)
 NO_REQUEST = "hold() was called outside of a request. In a thread, use bind_context"
 UNCOMMITTED = "its own transaction is still open. Commit before the response, the call or hold()"
 _INCOMPLETE = "the cookie or the context does not name all recent requests of the user"
@@ -154,7 +155,7 @@ class Hold:
     async def _find_problem(self, session: Session, deadline_s: float, *, is_async: bool) -> str:
         """Waits for the branches to close. Returns why writes may not be visible, or ""."""
         if cluster_client.is_standalone():
-            return f"hold() {HOLD_NEEDS_CLUSTER}"
+            return f"hold() {NEEDS_CLUSTER}"
         named = {*session.markers, *session.unacknowledged} - self._inherited
         uncommitted = {one for one in named if recent_writes.is_open(one, session)}
 

@@ -38,7 +38,7 @@ from rendezvous_raft.errors import (
     VisibilityUnknown,
 )
 from rendezvous_raft.instrument.request import cluster_client
-from rendezvous_raft.instrument.rule import NEEDS_CLUSTER
+from rendezvous_raft.instrument.rule import needs_cluster
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.limits import NAME_BYTES_MAX, REQUIRED_BRANCHES_MAX
@@ -157,7 +157,7 @@ class Work:
         check_policy("on_timeout", on_timeout)
         if cluster_client.is_standalone():
             cause = "a worker leaves no marker that a reader could look for"
-            raise InvalidArgument.for_field(f"Work({name!r})", NEEDS_CLUSTER.format(cause))
+            raise InvalidArgument.for_field(f"Work({name!r})", needs_cluster(cause))
         self.name = name
         self._timeout_s, self._on_timeout = check_timeout("timeout", timeout), on_timeout
 

@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, get_args
 
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.rule import (
-    HOLD_NEEDS_CLUSTER,
     HOLD_TIMEOUT_S,
+    WHY_HOLDS_NEED_CLUSTER,
     check_switches,
     is_name_list,
+    needs_cluster,
 )
 from rendezvous_raft.protocol.policies import (
     Callers,
@@ -182,7 +183,7 @@ class Reception:
 def check_mode(rule: Propagation | Reception, *, standalone: bool) -> None:
     """Raises `InvalidArgument` for `hold` in a process without a cluster."""
     if standalone and rule.hold:
-        raise InvalidArgument.for_field("hold", HOLD_NEEDS_CLUSTER)
+        raise InvalidArgument.for_field("hold", needs_cluster(WHY_HOLDS_NEED_CLUSTER))
 
 
 def _check_hold(is_on: object, field: str, patterns: object, timeout: float) -> None:

@@ -87,7 +87,7 @@ import logging, sys
 from rendezvous_raft.admin.findings import Finding
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.cli.session import Session, print_error
-from rendezvous_raft.instrument.rule import NEEDS_CLUSTER
+from rendezvous_raft.instrument.request.holds import NEEDS_CLUSTER
 from rendezvous_raft.observability import logs
 from rendezvous_raft.system import Logger
 
