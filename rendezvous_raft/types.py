@@ -1,7 +1,7 @@
 """Defines the identifiers, names and enums that all layers share.
 
-The sizes and alphabets of identifiers are in `limits.py`. The glossary in docs/concepts.md defines
-the terms. The file ends with `value`, the decorator for the immutable values of the hot path.
+The sizes and alphabets of identifiers are in `call_limits.py`. The glossary in docs/concepts.md
+defines the terms. The file ends with `value`, the decorator for the hot path's immutable values.
 """
 
 from __future__ import annotations

@@ -40,8 +40,8 @@ from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.client.checks import check_names, check_revision, checked_id
 from rendezvous_raft.context import Session
 from rendezvous_raft.errors import InternalError, InvalidArgument, LimitExceeded
+from rendezvous_raft.protocol.call_limits import GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
-from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.types import (
     BranchKind,
     Consistency,

@@ -18,8 +18,8 @@ from rendezvous_raft.client import evidence
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.context.value import SUMMARY_SERVICE
 from rendezvous_raft.errors import RendezvousError, RequestNotFound
+from rendezvous_raft.protocol.call_limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
-from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.system import Logger, clock
 
 PATIENCE_S = 90.0

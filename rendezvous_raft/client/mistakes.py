@@ -16,7 +16,7 @@ from rendezvous_raft.client.results import (
     WaitResult,
 )
 from rendezvous_raft.errors import UnknownName
-from rendezvous_raft.protocol.limits import CLOCK_SKEW_MS_MAX
+from rendezvous_raft.protocol.call_limits import CLOCK_SKEW_MS_MAX
 from rendezvous_raft.system import Logger, clock, once, process
 
 NAMES_MAX = 1_000

@@ -31,7 +31,7 @@ from rendezvous_raft.client._async_client import AsyncClient
 from rendezvous_raft.client._calls import Call
 from rendezvous_raft.client._messages import Method
 from rendezvous_raft.client._policy import CallKind
-from rendezvous_raft.protocol.limits import SHARD_ENDPOINTS_MAX
+from rendezvous_raft.protocol.call_limits import SHARD_ENDPOINTS_MAX
 from rendezvous_raft.protocol.shard_map import HOME, Endpoint, Shard, ShardMap, ShardState
 from rendezvous_raft.tls.protection import Protection, refusal_of
 

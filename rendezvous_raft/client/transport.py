@@ -72,7 +72,7 @@ from rendezvous_raft.errors import (
     Unauthenticated,
     Unavailable,
 )
-from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
+from rendezvous_raft.protocol.call_limits import GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.system import clock, process
 from rendezvous_raft.system.process import timer
 from rendezvous_raft.types import value

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable
 from urllib.parse import quote, unquote
 
-from rendezvous_raft.protocol.limits import BAGGAGE_BYTES_MAX, CONTEXT_BYTES_MAX
+from rendezvous_raft.protocol.call_limits import BAGGAGE_BYTES_MAX, CONTEXT_BYTES_MAX
 
 HEADER = "baggage"
 MEMBER = "rendezvous"

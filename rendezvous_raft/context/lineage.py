@@ -25,7 +25,7 @@ from functools import lru_cache
 from itertools import chain, repeat
 from urllib.parse import quote, unquote
 
-from rendezvous_raft.protocol.limits import GENERATED_ID, ID_ALPHABET, ID_BYTES_MAX
+from rendezvous_raft.protocol.call_limits import GENERATED_ID, ID_ALPHABET, ID_BYTES_MAX
 
 ANY_SERVICE = "*"
 """In `Lineage.unnamed`: writes of which not even the service is known."""

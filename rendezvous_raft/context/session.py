@@ -40,13 +40,13 @@ from rendezvous_raft.context.value import (
     too_much,
 )
 from rendezvous_raft.errors import LimitExceeded
-from rendezvous_raft.protocol.limits import StateLimits
+from rendezvous_raft.protocol.call_limits import BRANCHES_PER_REQUEST_MAX
 from rendezvous_raft.system import clock
 
 EARLIER_PATIENCE_S = 2.0
 """How long a called service waits for the markers that its caller has taken from a cookie."""
 
-_UNACKNOWLEDGED_MAX = StateLimits().branches_per_request_max
+_UNACKNOWLEDGED_MAX = BRANCHES_PER_REQUEST_MAX
 
 hurry_hooks: list[Callable[[], None]] = []
 """Call these before you wait for registrations in the background, which may be delayed."""

@@ -12,7 +12,7 @@ from urllib.parse import quote, unquote
 
 from rendezvous_raft.context.lineage import ANY_SERVICE, Lineage
 from rendezvous_raft.errors import InvalidArgument, LimitExceeded
-from rendezvous_raft.protocol.limits import (
+from rendezvous_raft.protocol.call_limits import (
     CONTEXT_BRANCHES_MAX,
     CONTEXT_BYTES_MAX,
     ID_ALPHABET,

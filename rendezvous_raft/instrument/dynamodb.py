@@ -33,7 +33,7 @@ from rendezvous_raft.context import entered_session
 from rendezvous_raft.instrument.instrumentor import Instrumentor
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.protocol.limits import LOCATOR_BYTES_MAX
+from rendezvous_raft.protocol.call_limits import LOCATOR_BYTES_MAX
 from rendezvous_raft.protocol.markers import (
     DYNAMODB_BRANCH,
     DYNAMODB_BRANCHES,

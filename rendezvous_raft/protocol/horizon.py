@@ -20,7 +20,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 
-from rendezvous_raft.protocol import limits
+from rendezvous_raft.protocol import call_limits as limits
 
 AGE_MS = 3_600_000
 """How far the horizon lies back. A write must be committed within this time after it has begun."""

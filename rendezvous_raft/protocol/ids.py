@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from io import BytesIO
 
-from rendezvous_raft.protocol import limits
+from rendezvous_raft.protocol import call_limits as limits
 
 branch_prefix = limits.branch_prefix
 _TO_DIGITS = limits.ULID_DIGITS.encode() * 8

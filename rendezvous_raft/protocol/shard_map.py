@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from rendezvous_raft.protocol.limits import ULID_LENGTH, ULID_PATTERN, as_digits
+from rendezvous_raft.protocol.call_limits import ULID_LENGTH, ULID_PATTERN, as_digits
 
 HOME = "home"
 """The name of the first shard, which holds the map and never retires."""

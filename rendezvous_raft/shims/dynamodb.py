@@ -22,7 +22,7 @@ from boto3.dynamodb.types import TypeSerializer
 from botocore.exceptions import ClientError
 
 from rendezvous_raft.client import Client
-from rendezvous_raft.protocol.limits import LOCATOR_BYTES_MAX
+from rendezvous_raft.protocol.call_limits import LOCATOR_BYTES_MAX
 from rendezvous_raft.protocol.markers import (
     DYNAMODB_BRANCH,
     DYNAMODB_BRANCHES,

@@ -34,7 +34,7 @@ from s3transfer.futures import NonThreadedExecutor
 from s3transfer.manager import TransferManager
 
 from rendezvous_raft.client import Client
-from rendezvous_raft.protocol.limits import LOCATOR_BYTES_MAX
+from rendezvous_raft.protocol.call_limits import LOCATOR_BYTES_MAX
 from rendezvous_raft.protocol.markers import (
     S3_BRANCHES,
     S3_MARKER_PREFIX,

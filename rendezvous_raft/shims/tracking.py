@@ -33,8 +33,8 @@ from rendezvous_raft.client import AsyncClient, Client, argument_types
 from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.client.checks import check_text, find_request
 from rendezvous_raft.errors import InvalidArgument
+from rendezvous_raft.protocol.call_limits import ID_BYTES_MAX
 from rendezvous_raft.protocol.ids import IdFactory
-from rendezvous_raft.protocol.limits import ID_BYTES_MAX
 from rendezvous_raft.protocol.markers import Layout, bid_of
 from rendezvous_raft.protocol.shard_map import with_hint
 from rendezvous_raft.system import clock

@@ -33,7 +33,7 @@ from rendezvous_raft.errors import (
     VisibilityUnknown,
 )
 from rendezvous_raft.protocol import horizon
-from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
+from rendezvous_raft.protocol.call_limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.cluster_outages import ANSWER_S, NO_ANSWER, ClusterOutages
 from rendezvous_raft.tracking.sync_async import resolved

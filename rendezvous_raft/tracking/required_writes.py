@@ -43,8 +43,8 @@ from rendezvous_raft.errors import (
     UnknownName,
     VisibilityUnknown,
 )
+from rendezvous_raft.protocol.call_limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.ids import branch_prefix
-from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff

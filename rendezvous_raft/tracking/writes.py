@@ -39,8 +39,8 @@ from weakref import ref
 from rendezvous_raft.client.evidence import _cached_optional_counter
 from rendezvous_raft.context import Session
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.call_limits import LOCATOR_BYTES_MAX
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
-from rendezvous_raft.protocol.limits import LOCATOR_BYTES_MAX
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.protocol.shard_map import with_hint
 from rendezvous_raft.system import clock, once

@@ -24,7 +24,7 @@ from pymongo import AsyncMongoClient, ReadPreference
 from pymongo.errors import ConnectionFailure, OperationFailure, PyMongoError
 
 from rendezvous_raft.protocol import horizon
-from rendezvous_raft.protocol.limits import GENERATED_ID
+from rendezvous_raft.protocol.call_limits import GENERATED_ID
 from rendezvous_raft.protocol.markers import (
     MARKER_TABLE,
     MONGODB_BRANCHES,

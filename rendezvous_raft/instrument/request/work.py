@@ -40,8 +40,8 @@ from rendezvous_raft.errors import (
 from rendezvous_raft.instrument.request import cluster_client
 from rendezvous_raft.instrument.rule import needs_cluster
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.call_limits import NAME_BYTES_MAX, REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
-from rendezvous_raft.protocol.limits import NAME_BYTES_MAX, REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.policies import check_policy, check_timeout
 from rendezvous_raft.system import Logger, clock, tracing
 from rendezvous_raft.tracking import observations

@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from rendezvous_raft.protocol import horizon
-from rendezvous_raft.protocol.limits import GENERATED_ID
+from rendezvous_raft.protocol.call_limits import GENERATED_ID
 from rendezvous_raft.protocol.markers import HORIZON_COMMENT, MARKER_TABLE, MARKER_TTL_S
 
 BATCH_CHARACTERS_MAX = 4_000
