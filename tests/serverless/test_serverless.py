@@ -283,7 +283,9 @@ def test_a_cold_start_loads_only_the_client() -> None:
     assert foreign <= {"google", "rendezvous_raft", "typing_extensions"}
     own = [name for name in loaded if name.startswith("rendezvous_raft")]
     assert len(set(own) - {name.rpartition(".")[0] for name in own}) <= MODULES_MAX
-    assert not {"difflib", "importlib.metadata"} & set(loaded)
+    assert not {"decimal", "difflib", "hashlib", "importlib.metadata", "tomllib"} & set(loaded)
+    slow = {f"rendezvous_raft.{name}" for name in ("client._descriptions", "protocol.limits")}
+    assert not slow & set(loaded)
     small = ("", ".clock", ".manual", ".once", ".process", ".tracing")
     of_system = {f"rendezvous_raft.system{name}" for name in small}
     parts = {name.split(".")[1] for name in set(own) - of_system if "." in name}

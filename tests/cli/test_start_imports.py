@@ -1,0 +1,168 @@
+"""A start under `rendezvous run` loads what it uses, and refuses what `load_rules` refuses."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from pkgutil import resolve_name
+
+import pytest
+from click.testing import CliRunner
+
+from rendezvous_raft.cli.app import app
+from rendezvous_raft.cli.launch import environment_for, try_launch
+from rendezvous_raft.errors import InvalidArgument
+from rendezvous_raft.instrument import propagate, receive
+from rendezvous_raft.instrument.automatic import INSTRUMENTORS, load_rules
+from rendezvous_raft.instrument.rule_types import context
+from rendezvous_raft.instrument.rules_file import DRIVERS, is_faultless
+
+FILE = Path("rendezvous-rules.toml")
+RULES = """
+standalone = true
+[[receive]]
+start_requests = true
+cookie = true
+cookie_secret = "0123456789abcdef"
+[[propagate]]
+clients = ["celery", "requests"]
+hosts = ["localhost"]
+[[postgres]]
+service = "shop"
+[[redis]]
+service = "posts"
+"""
+PRINT_MODULES = "print(*(name.removeprefix('rendezvous_raft.') for name in sys.modules))"
+
+
+@pytest.fixture(autouse=True)
+def _application(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    FILE.write_text(RULES)
+
+
+def modules_after(program, environment=None):
+    # Coverage and the environment's `.pth` files may have loaded modules already.
+    command = [sys.executable, "-c", f"import sys\n{program}\n{PRINT_MODULES}"]
+    plain = [sys.executable, "-c", f"import sys\n{PRINT_MODULES}"]
+    loaded = subprocess.check_output(command, env=environment, text=True)
+    return {*loaded.split()} - {*subprocess.check_output(plain, text=True).split()}
+
+
+def modules_of_launcher(*command):
+    return modules_after(
+        "import os\nfrom rendezvous_raft.__main__ import main\n"
+        f"sys.argv[1:] = 'run', '--region', 'eu', *{command!r}\n"
+        f"os.execvpe = lambda *_: ({PRINT_MODULES}, sys.stdout.flush(), os._exit(0))\nmain()"
+    )
+
+
+def test_the_launcher_checks_the_rules_without_the_sdk_or_a_library():
+    loaded = modules_of_launcher("true")
+    assert "instrument.rule_types.redis" in loaded
+    assert not loaded & {"argparse", "asyncio", "click", "importlib.metadata", "logging", "redis"}
+    assert not loaded & {"client", "context", "instrument.automatic", "tracking"}
+
+
+def test_a_helper_process_only_reads_the_rules():
+    loaded = modules_after("", environment_for(str(FILE), {}))
+    assert "instrument.automatic" in loaded
+    assert not loaded & {"context", "instrument.rule", "pathlib", "urllib.parse"}
+    # Newer Pythons load these for `logging`.
+    assert loaded & {"dataclasses", "inspect"} <= modules_after("import logging")
+
+
+def test_a_standalone_application_loads_no_part_of_a_client():
+    loaded = modules_after("import redis", environment_for(str(FILE), {}))
+    assert "instrument.redis" in loaded
+    assert not loaded & {"client.arguments", "client.results", "grpc", "protocol.limits"}
+
+
+def test_an_application_with_a_cluster_loads_the_descriptions_before_its_first_request():
+    FILE.write_text("[[redis]]\nservice = 'posts'\nregions = ['eu']")
+    environment = environment_for(str(FILE), {"RENDEZVOUS_ENDPOINTS": "127.0.0.1:1"})
+    program = "import redis\nvars(sys.modules['rendezvous_raft.client.results'])['RegionStatus']"
+    assert "instrument.redis" in modules_after(program, environment)
+
+
+def test_the_rules_know_the_libraries_that_have_hooks():
+    assert tuple(propagate.CLIENTS) == context.SENDING
+    assert tuple(receive.RECEIVERS) == context.RECEIVING
+    assert frozenset(context.HTTP_CLIENTS) == propagate.HTTP_CLIENTS
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        pytest.param(name, marks=[pytest.mark.slow] if name in DRIVERS.keys() - {"redis"} else [])
+        for name in INSTRUMENTORS
+    ],
+)
+def test_the_quick_check_accepts_exactly_what_loads_without_a_warning(table, caplog):
+    resolve_name(INSTRUMENTORS[table][0])
+    starts = {"receive": "", "propagate": "clients = ['httpx']\nhosts = ['a']"}
+    start = starts.get(table, "service = 'a'")
+    fields = (
+        *("", "regions = ['eu']", "regions = ['eu']\nfresh = true", "trust_connection = false"),
+        *("regions = ['eu']\nschema = 'a'", "regions = ['eu']\nprefix = 'a'", "timeout = 'soon'"),
+        *("hold = true", "baggage = true", "cookie = true", "libraries = ['flask']", "typo = 1"),
+        f"regions = ['eu']\n[[{table}]]\nservice = ''\nregions = ['eu']",
+    )
+    outcomes = set()
+    for switch in ("", "standalone = true"):
+        for more in fields:
+            FILE.write_text(f"{switch}\n[[{table}]]\n{start}\n{more}")
+            caplog.clear()
+            try:
+                loads = bool(load_rules(FILE)) and not caplog.records
+            except InvalidArgument:
+                loads = False
+            assert is_faultless(FILE) == loads, FILE.read_text()
+            outcomes.add(loads)
+    assert outcomes == {True, False}
+
+
+@pytest.mark.parametrize("text", ["", "[[redis]", "[receive]", "[[other]]", "standalone = 3"])
+def test_the_quick_check_doubts_other_files(text):
+    FILE.write_text(text)
+    assert not is_faultless(FILE)
+
+
+def test_the_quick_check_notices_a_missing_library(monkeypatch):
+    assert is_faultless(FILE)
+    monkeypatch.setitem(sys.modules, "redis", None)
+    assert not is_faultless(FILE)
+
+
+@pytest.mark.parametrize(
+    ("line", "variables", "is_quick"),
+    [
+        ("true", {}, True),
+        ("--region eu --region=us --endpoints a:1,b:2 -- true --region x --", {}, True),
+        ("--tls-ca a --tls-cert=b --tls-key c true -h", {"TLS_CA": "d", "REGION": "eu"}, True),
+        ("--rules ~/other.toml true", {"AUTO_RULES": "missing", "ENDPOINTS": " a:1, b:2"}, True),
+        ("true", {"AUTO_RULES": "other.toml"}, True),
+        ("true", {"RUN_REGION": "eu"}, False),
+        ("true", {"OBSERVE": "1"}, False),
+        ("--observe true", {}, False),
+        ("--endpoints redis://:secret@a:1 true", {}, False),
+        ("--rules missing true", {}, False),
+        ("--region", {}, False),
+        ("--help", {}, False),
+        ("--", {}, False),
+    ],
+)
+def test_the_quick_start_does_what_the_full_command_does(line, variables, is_quick, monkeypatch):
+    Path("other.toml").write_text(RULES)
+    monkeypatch.setenv("HOME", str(Path.cwd()))
+    for name, value in variables.items():
+        monkeypatch.setenv(f"RENDEZVOUS_{name}", value)
+    started = []
+    monkeypatch.setattr(os, "execvpe", lambda *call: started.append((call[0], *call[1], call[2])))
+    try_launch(line.split())
+    assert len(started) == is_quick
+    if is_quick:
+        CliRunner().invoke(app, f"run {line}")
+        assert started[0] == started[1]
