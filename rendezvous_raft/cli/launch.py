@@ -4,19 +4,29 @@ All that this process loads delays the application's start, and the application 
 modules. A parser for command lines would take longer to load than the check of the rules. So
 `try_launch` handles the usual, correct command line alone. It leaves everything else to `run.py`:
 help, `--observe`, the tables of other packages, and each mistake with its message.
+
+If the application runs in this Python environment, its first process checks the rules before any of
+its code runs. That process needs the classes of the rules anyway, so they load only once.
 """
 
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 
-from rendezvous_raft.instrument.rules_file import RULES_FILE, RULES_VARIABLE, is_faultless
+from rendezvous_raft.instrument.rules_file import (
+    RULES_FILE,
+    RULES_VARIABLE,
+    UNCHECKED_VARIABLE,
+    is_faultless,
+)
 from rendezvous_raft.settings import inputs
 
-# ruff: noqa: PTH109, PTH111, PTH113, PTH117, PTH118, PTH120 - pathlib loads slowly
+# pathlib loads slowly.
+# ruff: noqa: PTH100, PTH109, PTH111, PTH113, PTH117, PTH118, PTH120, PTH121, PTH123
 STARTUP = "rendezvous_raft.instrument.startup.sitecustomize"
 """The module that instruments each Python process of the application."""
 OPTIONS = {
@@ -32,7 +42,7 @@ OPTIONS = {
 
 def try_launch(arguments: Sequence[str]) -> None:
     """Replaces this process by the application, or returns without having changed anything."""
-    if any(name.startswith(("RENDEZVOUS_OBSERVE", "RENDEZVOUS_RUN")) for name in os.environ):
+    if any(name.startswith(("RENDEZVOUS_OBSERVE", "RENDEZVOUS_RUN_")) for name in os.environ):
         return
     settings = {name: os.environ.get(name, "") for name in OPTIONS.values()}
     words = list(arguments)
@@ -46,7 +56,11 @@ def try_launch(arguments: Sequence[str]) -> None:
         settings[OPTIONS[flag]] = value
     rules = os.path.expanduser(settings[RULES_VARIABLE] or RULES_FILE)
     # `run.py` could not read a pipe again.
-    if not (words and os.path.isfile(rules) and is_faultless(rules)):
+    if not (words and os.path.isfile(rules)):
+        return
+    if _starts_this_python(words):
+        settings[UNCHECKED_VARIABLE] = rules
+    elif not is_faultless(rules):
         return
     with suppress(OSError, ValueError):
         endpoints = settings["RENDEZVOUS_ENDPOINTS"] or inputs.DEFAULT_ENDPOINTS
@@ -64,6 +78,23 @@ def environment_for(rules: str, settings: Mapping[str, str | None]) -> dict[str,
         RULES_VARIABLE: rules if os.path.isabs(rules) else os.path.join(os.getcwd(), rules),
         "PYTHONPATH": os.pathsep.join(filter(None, paths)),
     }
+
+
+def _starts_this_python(command: Sequence[str]) -> bool:
+    """Returns whether a command surely starts this environment's Python with `sitecustomize`."""
+    program, first = command[0], "".join(command[1:2])
+    directories = [""] if os.sep in program else os.get_exec_path()
+    paths = (os.path.join(directory, program) for directory in directories)
+    path = next((one for one in paths if os.access(one, os.X_OK)), "")
+    try:
+        if os.path.samefile(path, sys.executable):
+            # Other environments link to the same file. Flags such as -I skip `sitecustomize`.
+            is_here = os.path.dirname(os.path.abspath(path)) == os.path.dirname(sys.executable)
+            return is_here and (first in {"-c", "-m"} or not first.startswith("-"))
+        with open(path, "rb") as script:
+            return script.readline(1_024) == os.fsencode(f"#!{sys.executable}\n")
+    except OSError:
+        return False
 
 
 def _startup() -> str:

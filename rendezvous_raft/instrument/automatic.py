@@ -22,6 +22,7 @@ for one library.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Mapping
 from functools import partial
 from pkgutil import resolve_name
@@ -35,8 +36,10 @@ from rendezvous_raft.instrument.rules_file import (
     DEFAULTS,
     DRIVERS,
     SWITCHES,
+    UNCHECKED_VARIABLE,
     check_form,
     create_rules,
+    is_faultless,
     is_standalone,
     read_rules,
 )
@@ -139,6 +142,21 @@ def instrument_process(environ: Mapping[str, str] = os.environ) -> None:
             or a mistake in another package's table. A mistake in a table of `INSTRUMENTORS` is
             raised later, by the import of the table's library.
     """
+    if (unchecked := os.environ.pop(UNCHECKED_VARIABLE, "")) and not is_faultless(unchecked):
+        # The application has not begun. The full command reports the mistake, or starts it again.
+        # `cli/launch.py` leaves each command line with --quiet to that command.
+        run = [
+            sys.executable,
+            "-P",
+            "-m",
+            "rendezvous_raft",
+            "run",
+            "--quiet",
+            "--rules",
+            unchecked,
+        ]
+        variables = os.environ | {"RENDEZVOUS_AUTO": "0"}
+        os.execve(run[0], [*run, "--", *sys.orig_argv], variables)  # noqa: S606 - our own command
     file = environ.get(RULES_VARIABLE) or RULES_FILE
     switches, tables = _read(file)
     for name, is_on in switches.items():

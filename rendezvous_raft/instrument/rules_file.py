@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 
 RULES_VARIABLE = "RENDEZVOUS_AUTO_RULES"
 """The variable that names the rules file."""
+UNCHECKED_VARIABLE = "_RENDEZVOUS_UNCHECKED_RULES"
+"""Names the rules file as the user has typed it, if `rendezvous run` leaves its check to the
+application's first process. That process removes the variable."""
 RULES_FILE = "rendezvous-rules.toml"
 """The default rules file, in the current directory."""
 DEFAULTS: dict[str, Any] = {"receive": [{}]}

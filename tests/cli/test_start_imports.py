@@ -66,6 +66,35 @@ def test_the_launcher_checks_the_rules_without_the_sdk_or_a_library():
     assert not loaded & {"client", "context", "instrument.automatic", "tracking"}
 
 
+def test_the_launcher_leaves_the_check_only_to_a_python_that_will_make_it():
+    Path("script").write_text(f"#!{sys.executable}\n")
+    Path("script").chmod(0o755)
+    Path("python").symlink_to(sys.executable)  # as in another environment
+    for command in ([sys.executable, "app.py"], ["./script"]):
+        assert "instrument.rule" not in modules_of_launcher(*command)
+    for command in ([sys.executable, "-I", "app.py"], ["./python", "app.py"]):
+        assert "instrument.rule" in modules_of_launcher(*command)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("text", "status", "message"),
+    [
+        (RULES, 0, ""),
+        ("", 0, "has no rules"),
+        ("[[redis]", 2, "error: rendezvous-rules.toml: Expected"),
+        ("[[postgres]]\nservice = 'a'", 2, "error: rendezvous-rules.toml: rule 1 of [[postgres]]"),
+    ],
+)
+def test_a_python_application_starts_only_with_correct_rules(text, status, message):
+    FILE.write_text(text)
+    program = "import os, sys; print(sys.argv[1:], [v for v in os.environ if 'UNCHECKED' in v])"
+    run = [sys.executable, "-m", "rendezvous_raft", "run", sys.executable, "-c", program, "--", "a"]
+    done = subprocess.run(run, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (status, "" if status else "['--', 'a'] []\n")
+    assert message in done.stderr if message else not done.stderr
+
+
 def test_a_helper_process_only_reads_the_rules():
     loaded = modules_after("", environment_for(str(FILE), {}))
     assert "instrument.automatic" in loaded
@@ -80,6 +109,7 @@ def test_a_standalone_application_loads_no_part_of_a_client():
     assert not loaded & {"client.arguments", "client.results", "grpc", "protocol.limits"}
 
 
+@pytest.mark.slow
 def test_an_application_with_a_cluster_loads_the_descriptions_before_its_first_request():
     FILE.write_text("[[redis]]\nservice = 'posts'\nregions = ['eu']")
     environment = environment_for(str(FILE), {"RENDEZVOUS_ENDPOINTS": "127.0.0.1:1"})
