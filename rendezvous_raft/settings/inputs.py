@@ -20,8 +20,6 @@ from enum import StrEnum
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Union, get_args, get_origin
 
-from rendezvous_raft.settings.urls import NEXT_URL, hide_passwords
-
 if TYPE_CHECKING:
     from pathlib import Path
 
@@ -103,7 +101,6 @@ _DURATION_PART = rf"({_NUMBER})\s*([a-z]+)\s*"
 _WORDS_FOR_SECONDS = frozenset(
     {"after", "s", "seconds", "timeout", "ttl", "age", "lifetime", "wait"}
 )
-_BEFORE_URL = rf"{NEXT_URL}|,\s*$"
 _IN_BRACKETS = r"\[((?:[^\[\]]|\[[^\[\]]*\])*)\]"
 _OF_KUBERNETES = re.compile(r"_SERVICE_(HOST$|PORT)|_PORT($|_\d)")
 """Kubernetes sets such variables in every pod, for a service whose name begins with ours."""
@@ -173,7 +170,7 @@ def _stamp(file: Path) -> tuple[int, int, int, int] | None:
 def parse_bool(text: str) -> bool:
     """Reads `true`, `yes`, `on` and `1`, or their opposites, in any letter case."""
     if (value := _BOOLEANS.get(text.strip().lower())) is None:
-        raise ValueError(f"must be true or false, not {hide_passwords(text)!r}")
+        raise ValueError(f"must be true or false, not {_hidden(text)!r}")
     return value
 
 
@@ -192,7 +189,7 @@ def parse_duration(text: str, *, unit: str) -> float:
     parts = re.findall(_DURATION_PART, typed)
     rest = re.sub(_DURATION_PART, "", typed)
     if not parts or rest or any(u not in _MS_BY_UNIT for _, u in parts):
-        raise ValueError(f"{hide_passwords(text)!r} is not a duration such as 500ms, 5s or 1m30s")
+        raise ValueError(f"{_hidden(text)!r} is not a duration such as 500ms, 5s or 1m30s")
     from decimal import Decimal
 
     return float(sum(Decimal(count) * _MS_BY_UNIT[u] for count, u in parts) / _MS_BY_UNIT[unit])
@@ -211,8 +208,12 @@ def parse_list(text: str) -> list[str]:
     if "," in text and (inner := re.fullmatch(_IN_BRACKETS, text.strip())):
         text = inner[1]  # a shell or systemd has removed the quotes
     # A password may have commas, and `hide_passwords` would not recognize its pieces.
-    is_url = "://" in text or hide_passwords(text) != text
-    parts = re.split(_BEFORE_URL, text) if is_url else text.split(",")
+    if "://" in text or _hidden(text) != text:
+        from rendezvous_raft.settings.urls import NEXT_URL
+
+        parts = re.split(rf"{NEXT_URL}|,\s*$", text)
+    else:
+        parts = text.split(",")
     return [part.strip() for part in parts if part.strip()]
 
 
@@ -220,7 +221,7 @@ def parse_endpoints(text: str) -> str:
     """Reads a list of nodes, and returns it as `host:port,host:port`."""
     if not (endpoints := parse_list(text)):
         raise ValueError("give at least one HOST:PORT")
-    if hide_passwords(text) != text:
+    if _hidden(text) != text:
         raise ValueError("give HOST:PORT of Rendezvous nodes, not the URL of a datastore")
     return ",".join(endpoints)
 
@@ -247,7 +248,7 @@ def parse_keyword(text: str, keywords: Collection[str]) -> str:
     """Returns the keyword that the text means. See `find_keyword`."""
     if (keyword := find_keyword(text, keywords)) not in keywords:
         choices = " or ".join(f'"{one}"' for one in keywords)
-        raise ValueError(f"must be {choices}, not {hide_passwords(text)!r}")
+        raise ValueError(f"must be {choices}, not {_hidden(text)!r}")
     return keyword
 
 
@@ -355,6 +356,13 @@ def _toml_advice(line: str) -> str:
     if re.fullmatch(r"[^=]*=[^\"'\[{]*", line):
         return '; TOML needs quotes around text, as in "5s", and true or false in lower case'
     return ""
+
+
+@functools.lru_cache(maxsize=64)  # a destructor at the exit can read a variable, but not import
+def _hidden(text: str) -> str:
+    from rendezvous_raft.settings.urls import hide_passwords
+
+    return hide_passwords(text)
 
 
 def _folded(word: str) -> str:

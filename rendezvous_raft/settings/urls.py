@@ -4,8 +4,7 @@ People paste passwords with `@`, `/`, `?` or `#` into URLs. A driver then takes 
 password for the host or the port, and prints it in its errors. So `normalize_url` escapes the
 password before a driver sees it, and `hide_passwords` does not rely on a URL being well-formed.
 
-Each process of an application loads this module, and few use it. So its patterns compile at their
-first use.
+`rendezvous run` needs only `hide_passwords`, so each pattern compiles at its first use.
 """
 # ruff: noqa: PLC0415 - `urllib.parse` loads slowly
 
