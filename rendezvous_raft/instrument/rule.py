@@ -31,9 +31,6 @@ if TYPE_CHECKING:  # checking a rule needs neither
 EVERYTHING = ("*",)
 NO_REGIONS = ("local",)
 """The `regions` of a rule that names none, which only a standalone process accepts."""
-HOLD_TIMEOUT_S = 5.0
-"""The default timeout of a request's holds, so that a stuck replica cannot block it for ever."""
-WHY_HOLDS_NEED_CLUSTER = "only monitors see the replicas of all regions"
 
 _is_address = re.compile(r"(?!.*://)[^@*\s]+:([0-9]{1,5})").fullmatch
 

@@ -25,7 +25,8 @@ from rendezvous_raft.context.lineage import CUT_OFF, UNREPORTED
 from rendezvous_raft.context.session import EarlierRequests
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.instrument.request import cluster_client
-from rendezvous_raft.instrument.rule import HOLD_TIMEOUT_S, WHY_HOLDS_NEED_CLUSTER, needs_cluster
+from rendezvous_raft.instrument.rule import needs_cluster
+from rendezvous_raft.instrument.rule_types.holds import TIMEOUT_S, WHY_CLUSTER
 from rendezvous_raft.protocol.policies import check_seconds
 from rendezvous_raft.system import clock, once, tracing
 from rendezvous_raft.tracking import observations
@@ -37,13 +38,13 @@ from rendezvous_raft.tracking.writes import recent_writes
 if TYPE_CHECKING:
     from rendezvous_raft.client.results import BranchDescription
 
-NEEDS_CLUSTER = needs_cluster(WHY_HOLDS_NEED_CLUSTER)
+NEEDS_CLUSTER = needs_cluster(WHY_CLUSTER)
 NO_REQUEST = "hold() was called outside of a request. In a thread, use bind_context"
 UNCOMMITTED = "its own transaction is still open. Commit before the response, the call or hold()"
 _INCOMPLETE = "the cookie or the context does not name all recent requests of the user"
 
 
-def hold(timeout: float = HOLD_TIMEOUT_S) -> bool:
+def hold(timeout: float = TIMEOUT_S) -> bool:
     """Blocks until the writes of the current request are visible in all regions.
 
     Call it after the commit, and before you tell somebody who gets no context, for example by mail
@@ -59,7 +60,7 @@ def hold(timeout: float = HOLD_TIMEOUT_S) -> bool:
     return _of_request(timeout).wait()
 
 
-async def hold_async(timeout: float = HOLD_TIMEOUT_S) -> bool:  # noqa: ASYNC109 - it does not raise
+async def hold_async(timeout: float = TIMEOUT_S) -> bool:  # noqa: ASYNC109 - it does not raise
     """Does the same as `hold`, without blocking the event loop."""
     return await _of_request(timeout).wait_async()
 

@@ -11,12 +11,10 @@ from typing import TYPE_CHECKING, get_args
 
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.rule import (
-    HOLD_TIMEOUT_S,
-    WHY_HOLDS_NEED_CLUSTER,
     check_switches,
-    is_name_list,
     needs_cluster,
 )
+from rendezvous_raft.instrument.rule_types import holds
 from rendezvous_raft.protocol.policies import (
     Callers,
     OnMissing,
@@ -24,6 +22,7 @@ from rendezvous_raft.protocol.policies import (
     check_policy,
     check_timeout,
 )
+from rendezvous_raft.settings import inputs
 
 if TYPE_CHECKING:
     from rendezvous_raft.propagation.cookie import BrowserCookie
@@ -58,7 +57,7 @@ class Propagation:
     request are visible in all regions, for at most `hold_timeout`."""
     hold_hosts: Sequence[str] | None = None
     """The other hosts to which `hold` applies, with `*` and `?`. None: all."""
-    hold_timeout: float = HOLD_TIMEOUT_S
+    hold_timeout: float = holds.TIMEOUT_S
     """How many seconds the calls of one request may be delayed in total. They then leave, although
     the writes may not be visible."""
 
@@ -71,7 +70,7 @@ class Propagation:
         check_switches(self, "baggage", "hold")
         if self.baggage and not self.hosts:
             raise InvalidArgument.for_field("baggage", "needs hosts, to whose calls it applies")
-        _check_hold(self.hold, "hold_hosts", self.hold_hosts, self.hold_timeout)
+        holds.check_fields(self.hold, "hold_hosts", self.hold_hosts, self.hold_timeout)
         if any(re.search(r"[/@]|^[^:]*:[^:]*$", host) for host in self.hold_hosts or ()):
             raise InvalidArgument.for_field("hold_hosts", "must have no scheme, port or path")
         if self.hold and set(self.clients).isdisjoint(HTTP_CLIENTS):
@@ -126,7 +125,7 @@ class Reception:
     most `hold_timeout`."""
     hold_paths: Sequence[str] | None = None
     """The HTTP paths or gRPC methods to which `hold` applies, with `*` and `?`. None: all."""
-    hold_timeout: float = HOLD_TIMEOUT_S
+    hold_timeout: float = holds.TIMEOUT_S
     """After how many seconds a delayed response leaves, although its writes may not be visible."""
 
     def __post_init__(self) -> None:
@@ -136,7 +135,7 @@ class Reception:
         if self.contexts_from not in get_args(Callers):
             choices = ", ".join(get_args(Callers))
             raise InvalidArgument.for_field("contexts_from", f"must be one of {choices}")
-        _check_hold(self.hold, "hold_paths", self.hold_paths, self.hold_timeout)
+        holds.check_fields(self.hold, "hold_paths", self.hold_paths, self.hold_timeout)
         if any(not path.startswith(("/", "*")) for path in self.hold_paths or ()):
             raise InvalidArgument.for_field("hold_paths", 'must begin with "/", as in "/api/*"')
         if self.cookie:
@@ -150,7 +149,6 @@ class Reception:
     def browser_cookie(self) -> BrowserCookie | None:
         """Returns the cookie that the fields describe, or None if it is turned off."""
         from rendezvous_raft.client import evidence
-        from rendezvous_raft.instrument.request.cluster_client import is_standalone
         from rendezvous_raft.propagation.cookie import BrowserCookie
 
         if not self.cookie:
@@ -160,7 +158,7 @@ class Reception:
             secret=secret,
             timeout_s=timeout_s,
             max_age_s=max_age_s,
-            is_standalone=is_standalone(),
+            is_standalone=inputs.is_switched_on("RENDEZVOUS_STANDALONE", os.environ),
             # The user's next read may be stale, but cannot notice that itself.
             on_unsent=lambda: evidence.count(evidence.Reason.COOKIE),
         )
@@ -183,15 +181,4 @@ class Reception:
 def check_mode(rule: Propagation | Reception, *, standalone: bool) -> None:
     """Raises `InvalidArgument` for `hold` in a process without a cluster."""
     if standalone and rule.hold:
-        raise InvalidArgument.for_field("hold", needs_cluster(WHY_HOLDS_NEED_CLUSTER))
-
-
-def _check_hold(is_on: object, field: str, patterns: object, timeout: float) -> None:
-    """Raises `InvalidArgument` for a mistake in the patterns of a hold or in `hold_timeout`."""
-    check_timeout("hold_timeout", timeout)
-    if patterns is None:
-        return
-    if not (is_name_list(patterns) and patterns):
-        raise InvalidArgument.for_field(field, "must be a list of one or more patterns")
-    if not is_on:
-        raise InvalidArgument.for_field(field, "needs hold = true")
+        raise InvalidArgument.for_field("hold", needs_cluster(holds.WHY_CLUSTER))

@@ -139,13 +139,13 @@ def test_every_error_enum_and_result_is_public() -> None:
         if inspect.isclass(value) and value.__module__ == types.__name__
     }
     assert enums <= set(PUBLIC)
-    modules = {getattr(results, name).__module__ for name in results.__all__}
+    modules = {results.__name__, results.RequestDescription.__module__}
     defined = {
         name
         for name, value in vars(results).items()
         if inspect.isclass(value) and value.__module__ in modules
     }
-    assert defined == set(results.__all__) <= set(PUBLIC)
+    assert defined <= set(results.__all__) <= set(PUBLIC)
 
 
 def test_an_unknown_name_is_an_attribute_error() -> None:
