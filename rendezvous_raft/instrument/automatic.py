@@ -145,18 +145,9 @@ def instrument_process(environ: Mapping[str, str] = os.environ) -> None:
     if (unchecked := os.environ.pop(UNCHECKED_VARIABLE, "")) and not is_faultless(unchecked):
         # The application has not begun. The full command reports the mistake, or starts it again.
         # `cli/launch.py` leaves each command line with --quiet to that command.
-        run = [
-            sys.executable,
-            "-P",
-            "-m",
-            "rendezvous_raft",
-            "run",
-            "--quiet",
-            "--rules",
-            unchecked,
-        ]
+        run = [sys.executable, "-P", "-m", "rendezvous_raft", "run", "--quiet", "--rules"]
         variables = os.environ | {"RENDEZVOUS_AUTO": "0"}
-        os.execve(run[0], [*run, "--", *sys.orig_argv], variables)  # noqa: S606 - our own command
+        os.execve(run[0], [*run, unchecked, "--", *sys.orig_argv], variables)  # noqa: S606
     file = environ.get(RULES_VARIABLE) or RULES_FILE
     switches, tables = _read(file)
     for name, is_on in switches.items():

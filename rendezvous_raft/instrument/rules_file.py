@@ -74,7 +74,7 @@ def is_faultless(file: Path | str) -> bool:
             rules = create_rules(file, name, entries, kind, check)
             if any(getattr(rule, "service", None) == "" for rule in rules):
                 return False
-    except InvalidArgument:
+    except Exception:  # noqa: BLE001 - `load_rules` will raise it again
         return False
     return any(tables.values())
 
