@@ -1,7 +1,7 @@
 """The results of the calls that describe branches, requests and clusters.
 
-`results.py` exports them. Registering, closing and waiting need none of these classes, and creating
-them is slow. So they load at their first use.
+`results.py` exports them, and `arguments.py` exports `MemberSpec`. Registering, closing and waiting
+need none of these classes, and creating them is slow. So they load at their first use.
 """
 
 from __future__ import annotations
@@ -206,6 +206,22 @@ class SubscriptionEvent:
     """True: a global branch. Close it with an empty region."""
     cluster_identity: str = ""
     """Identity of the cluster to which the revision belongs: 16 hex digits. Empty: not known."""
+
+
+@dataclass(frozen=True, slots=True)
+class MemberSpec:
+    """A node to add to the cluster. Other machines must be able to reach its `host:port`s."""
+
+    name: str
+    region: str
+    raft_address: str
+    """Address for the other members."""
+    grpc_address: str
+    """Address for clients."""
+    http_address: str
+    """Address for health checks and metrics."""
+    non_voter: bool = False
+    """True: the node only receives the log. False: it becomes a voter once it has caught up."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from importlib import import_module
+from typing import TYPE_CHECKING
 
-from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.protocol.policies import OnMissing, OnTimeout, Seconds
+
+if TYPE_CHECKING:  # few applications use them, so they load at their first use
+    from rendezvous_raft.client._descriptions import MemberSpec
+    from rendezvous_raft.client.hooks import AttemptEnded, AttemptStarted, Hooks
 
 __all__ = [
     "AttemptEnded",
@@ -62,71 +67,10 @@ class CloseSpec:
     """The request of the branch. With several shards, a close without it goes to all of them."""
 
 
-@dataclass(frozen=True, slots=True)
-class MemberSpec:
-    """A node to add to the cluster. Other machines must be able to reach its `host:port`s."""
+if not TYPE_CHECKING:  # type checkers would accept any name
 
-    name: str
-    region: str
-    raft_address: str
-    """Address for the other members."""
-    grpc_address: str
-    """Address for clients."""
-    http_address: str
-    """Address for health checks and metrics."""
-    non_voter: bool = False
-    """True: the node only receives the log. False: it becomes a voter once it has caught up."""
-
-
-@dataclass(frozen=True, slots=True)
-class AttemptStarted:
-    """The client is about to send a call, or to send it again."""
-
-    method: str
-    """Name of the gRPC method, for example `RegisterBranch`."""
-    endpoint: str
-    number: int
-    """1 for the first attempt of a call."""
-
-
-@dataclass(frozen=True, slots=True)
-class AttemptEnded:
-    """A node answered an attempt, or the attempt failed."""
-
-    method: str
-    endpoint: str
-    number: int
-    seconds: float
-    """Duration of the attempt."""
-    error: RendezvousError | None
-    """None after a success, or if the call was abandoned. After an error, a retry may follow."""
-
-
-class Hooks:
-    """Callbacks for metrics and tracing. Override the methods that you need; the others do nothing.
-
-    The client calls them within the call itself, so they must return quickly and must not raise.
-    `Client` calls them from every thread that uses it. The registrations of shims and instrumented
-    drivers call them from a background thread.
-
-    Example:
-        >>> class Printing(Hooks):
-        ...     def attempt_ended(self, fact: AttemptEnded) -> None:
-        ...         print(fact.method, fact.error)
-    """
-
-    def attempt_started(self, fact: AttemptStarted) -> None:
-        """Receives every attempt just before it is sent."""
-
-    def attempt_ended(self, fact: AttemptEnded) -> None:
-        """Receives the result of every attempt."""
-
-    def context_missing(self) -> None:
-        """Is called when a wait proceeds without a context. See `on_missing` of `wait_request`."""
-
-    def context_dropped(self, reason: str) -> None:
-        """Receives the reason why a received context was ignored.
-
-        The client never calls it: pass it as `on_dropped` to `RendezvousContext.decode` or
-        `from_headers`. The reason is `too_long`, `version`, `malformed` or `shape`.
-        """
+    def __getattr__(name: str) -> object:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        module = import_module("._descriptions" if name == "MemberSpec" else ".hooks", __package__)
+        return globals().setdefault(name, getattr(module, name))

@@ -229,5 +229,5 @@ if not TYPE_CHECKING:  # type checkers would accept any name
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         # It takes all names, because `_messages.py` looks up the types of the fields here.
-        globals().update(vars(import_module("rendezvous_raft.client._descriptions")) | globals())
+        globals().update(vars(import_module("._descriptions", __package__)) | globals())
         return globals()[name]
