@@ -1,7 +1,7 @@
 """Defines the identifiers, names and enums that all layers share.
 
-The sizes and alphabets of identifiers are in `limits.py`. The glossary in docs/concepts.md defines
-the terms. The file ends with `value`, the decorator for the immutable values of the hot path.
+The sizes and alphabets of identifiers are in `call_limits.py`. The glossary in docs/concepts.md
+defines the terms. The file ends with `value`, the decorator for the hot path's immutable values.
 """
 
 from __future__ import annotations
@@ -104,6 +104,17 @@ class WaitOutcome(enum.Enum):
     the caller allows that."""
 
     __hash__ = object.__hash__  # Every wait looks its outcome up, and an enum's own hash is slow.
+
+
+class SubscriptionEventKind(enum.Enum):
+    """What an event of a subscription says."""
+
+    OPEN = "open"
+    """The branch is open in the region."""
+    CLOSED = "closed"
+    """The branch is no longer open in the region: somebody closed it, or its request expired."""
+    SYNCED = "synced"
+    """The subscription has delivered all branches that were open at `revision`."""
 
 
 class Standing(enum.Enum):

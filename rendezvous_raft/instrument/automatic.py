@@ -22,34 +22,41 @@ for one library.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Mapping
-from dataclasses import is_dataclass
 from functools import partial
-from pathlib import Path
 from pkgutil import resolve_name
 from threading import Lock
-from typing import TYPE_CHECKING, Any, get_type_hints
+from typing import TYPE_CHECKING, Any
 
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.patching import versions
 from rendezvous_raft.instrument.patching.imports import after_import, watch_package
+from rendezvous_raft.instrument.rules_file import (
+    DEFAULTS,
+    DRIVERS,
+    SWITCHES,
+    UNCHECKED_VARIABLE,
+    check_form,
+    create_rules,
+    is_faultless,
+    is_standalone,
+    read_rules,
+)
+from rendezvous_raft.instrument.rules_file import RULES_FILE as RULES_FILE  # noqa: PLC0414
+from rendezvous_raft.instrument.rules_file import RULES_VARIABLE as RULES_VARIABLE  # noqa: PLC0414
 from rendezvous_raft.instrument.warnings import unsupported_libraries, unsupported_queues
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.settings.datastores import DATASTORES
 from rendezvous_raft.system import Logger
 
-if TYPE_CHECKING:  # it loads the client, which most processes do not need
+if TYPE_CHECKING:  # most processes need neither
+    from pathlib import Path
+
     from rendezvous_raft.instrument.patching.patcher import Patcher
 
 GROUP = "rendezvous_instrumentor"
 """The group of entry points that name the instrumentors of other packages."""
-RULES_VARIABLE = "RENDEZVOUS_AUTO_RULES"
-"""The variable that names the rules file."""
-RULES_FILE = "rendezvous-rules.toml"
-"""The default rules file, in the current directory."""
-DEFAULTS: dict[str, Any] = {"receive": [{}]}
-"""The tables that apply if the rules file has no table of the same name. `[[receive]]` makes
-servers and consumers read the context of each incoming call or message."""
 # Celery is represented by "kombu". Celery's command imports "celery" before gevent or eventlet
 # patches the process, which is too early to load the instrumentors.
 _QUEUES = ("aiokafka", "confluent_kafka.cimpl", "kombu", *unsupported_queues.MODULES)
@@ -80,19 +87,6 @@ INSTRUMENTORS = {
 }
 """For each table, its instrumentor and the modules of its libraries. The instrumentor loads after
 the first import of one of these modules. Instrumentors of other packages load at startup."""
-_DRIVERS = {
-    "dynamodb": "botocore",
-    "mongodb": "pymongo",
-    "redis": "redis",
-    "s3": "boto3",
-    "sqlalchemy": "sqlalchemy",
-}
-"""The tables whose instrumentor cannot be imported without its library, with the library's name on
-PyPI."""
-SWITCHES = ("outside_requests", "register_all", "standalone", "strict_names")
-"""The boolean settings before the first table. In order, they protect scripts, register every write
-with the cluster, work without a cluster, and refuse services or regions that no monitor has
-announced. An environment variable overrides each of them."""
 _NO_SERVICE = (
     "%s: rule %d of [[%s]] has an empty `service`, whose writes no cluster accepts. Give it the"
     " same name in the rules of all its writers and readers"
@@ -127,7 +121,7 @@ def check_adapters(rules_file: Path) -> list[versions.AdapterCheck]:
     """
     checks: list[versions.AdapterCheck] = []
     for name, table in _load_tables(rules_file).items():
-        library = _DRIVERS.get(name, "")
+        library = DRIVERS.get(name, "")
         if table is None:
             checks += versions.check_adapter(library, partial(resolve_name, INSTRUMENTORS[name][0]))
         elif name in INSTRUMENTORS:
@@ -148,7 +142,13 @@ def instrument_process(environ: Mapping[str, str] = os.environ) -> None:
             or a mistake in another package's table. A mistake in a table of `INSTRUMENTORS` is
             raised later, by the import of the table's library.
     """
-    file = Path(environ.get(RULES_VARIABLE) or RULES_FILE)
+    if (unchecked := os.environ.pop(UNCHECKED_VARIABLE, "")) and not is_faultless(unchecked):
+        # The application has not begun. The full command reports the mistake, or starts it again.
+        # `cli/launch.py` leaves each command line with --quiet to that command.
+        run = [sys.executable, "-P", "-m", "rendezvous_raft", "run", "--quiet", "--rules"]
+        variables = os.environ | {"RENDEZVOUS_AUTO": "0"}
+        os.execve(run[0], [*run, unchecked, "--", *sys.orig_argv], variables)  # noqa: S606
+    file = environ.get(RULES_VARIABLE) or RULES_FILE
     switches, tables = _read(file)
     for name, is_on in switches.items():
         variable = inputs.PREFIX + name.upper()
@@ -172,7 +172,7 @@ def _track_outside() -> None:
     resolve_name("rendezvous_raft.instrument.outside_requests:OutsideInstrumentor")(()).instrument()
 
 
-def _instrument_once(file: Path, name: str, entries: Any) -> Callable[[], None]:
+def _instrument_once(file: Path | str, name: str, entries: Any) -> Callable[[], None]:
     """Returns a function that instruments the libraries of a table when it is first called."""
     # The first call takes this lock and never releases it, so all other calls return.
     first_call = Lock()
@@ -181,49 +181,43 @@ def _instrument_once(file: Path, name: str, entries: Any) -> Callable[[], None]:
         if not first_call.acquire(blocking=False):
             return
         try:
-            patcher_type, rules = _load_table(file, name, entries, os.environ)
+            patcher_type, rules = _load_table(file, name, entries, standalone=is_standalone({}))
         except _Unloadable as error:
-            versions.warn_not_instrumented(_DRIVERS[name], error.args[0])
+            versions.warn_not_instrumented(DRIVERS[name], error.args[0])
             return
         patcher = patcher_type(rules)
         try:
             patcher.instrument()
         except Exception as error:  # noqa: BLE001 - it would fail an import of the application
             patcher.uninstrument()
-            versions.warn_not_instrumented(_DRIVERS.get(name, name), error)
+            versions.warn_not_instrumented(DRIVERS.get(name, name), error)
 
     return instrument
 
 
-def _load_tables(file: Path) -> dict[str, tuple[type[Patcher], list[Any]] | None]:
+def _load_tables(file: Path | str) -> dict[str, tuple[type[Patcher], list[Any]] | None]:
     """Returns the instrumentor and rules of each table, or None for a table that cannot load."""
     switches, tables = _read(file)
-    variable = inputs.PREFIX + "STANDALONE"
-    environ = {variable: os.environ.get(variable) or str(switches.get("standalone", False))}
+    standalone = is_standalone(switches)
     loaded: dict[str, tuple[type[Patcher], list[Any]] | None] = {}
     for name, entries in tables.items():
         try:
-            loaded[name] = _load_table(file, name, entries, environ)
+            loaded[name] = _load_table(file, name, entries, standalone=standalone)
         except _Unloadable:
             loaded[name] = None
     return loaded
 
 
-def _read(file: Path) -> tuple[dict[str, bool], dict[str, Any]]:
-    """Returns the switches and the tables of a file."""
-    try:
-        tables = inputs.with_known_keys(inputs.read_toml(file), [*SWITCHES, *INSTRUMENTORS])
-        given = {name: str(tables.pop(name)) for name in SWITCHES if name in tables}
-        switches = {name: _convert(name, value, bool) for name, value in given.items()}
-    except (InvalidArgument, OSError, ValueError) as error:
-        raise InvalidArgument.for_field(str(file), str(error)) from error
+def _read(file: Path | str) -> tuple[dict[str, bool], dict[str, Any]]:
+    """Returns the switches and the tables of a file, with the default tables."""
+    switches, tables = read_rules(file)
     if not any(tables.values()):
         _log.warning("%s has no rules, so no write is tracked and no read waits", file)
     return switches, DEFAULTS | tables
 
 
 def _load_table(
-    file: Path, name: str, entries: Any, environ: Mapping[str, str]
+    file: Path | str, name: str, entries: Any, *, standalone: bool
 ) -> tuple[type[Patcher], list[Any]]:
     """Imports the instrumentor of a table, and returns it with the table's checked rules."""
     import_paths = {known: place for known, (place, _) in INSTRUMENTORS.items()}
@@ -234,35 +228,26 @@ def _load_table(
         known = ", ".join(f"[[{known}]]" for known in sorted(import_paths))
         advice = inputs.suggestion(name, [*import_paths, *SWITCHES])
         raise InvalidArgument.for_field(place, f"is unknown; there is {known}{advice}")
-    if not isinstance(entries, list) or not all(isinstance(one, dict) for one in entries):
-        raise InvalidArgument.for_field(place, f"must be written as [[{name}]]")
+    check_form(file, name, entries)
     try:
-        if name in _DRIVERS:
-            versions.check_version(_DRIVERS[name])
+        if name in DRIVERS:
+            versions.check_version(DRIVERS[name])
         patcher_type: type[Patcher] = resolve_name(import_paths[name])
     except Exception as error:
-        if name in _DRIVERS and versions.installed_version(_DRIVERS[name]):
+        if name in DRIVERS and versions.installed_version(DRIVERS[name]):
             raise _Unloadable(error) from error
         if not isinstance(error, ModuleNotFoundError):
             raise
         raise InvalidArgument.for_field(
             place, f"needs the module {error.name}, which is not installed"
         ) from error
-    rules = []
-    standalone = inputs.is_switched_on(inputs.PREFIX + "STANDALONE", environ)
-    for number, entry in enumerate(entries, 1):
-        try:
-            rules.append(patcher_type.rule_type(**_arguments(patcher_type.rule_type, entry)))
-            if check := getattr(patcher_type, "check_rule", None):
-                check(rules[-1], standalone=standalone)
-        except (InvalidArgument, TypeError, ValueError) as error:
-            # A TypeError names a field that is missing or unknown.
-            problem = str(error).partition("__init__() ")[2] or str(error)
-            place = f"{file}: rule {number} of [[{name}]]"
-            raise InvalidArgument.for_field(place, problem) from error
-        # An empty `service` is only a warning. Markers work without that name, so an error could
-        # stop an application that works.
-        if getattr(rules[-1], "service", None) == "":
+    check = getattr(patcher_type, "check_rule", lambda *_, **__: None)
+    check = partial(check, standalone=standalone)
+    rules = create_rules(file, name, entries, patcher_type.rule_type, check)
+    # An empty `service` is only a warning. Markers work without that name, so an error could stop
+    # an application that works.
+    for number, rule in enumerate(rules, 1):
+        if getattr(rule, "service", None) == "":
             _log.warning(_NO_SERVICE, file, number, name)
     return patcher_type, rules
 
@@ -272,26 +257,3 @@ def _instrumentors_of_other_packages() -> dict[str, str]:
     from importlib.metadata import entry_points  # noqa: PLC0415 - loads slowly
 
     return {entry.name: entry.value for entry in entry_points(group=GROUP)}
-
-
-def _arguments(rule_type: type, entry: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the fields of a rule in the types that its class declares."""
-    try:
-        types = get_type_hints(rule_type)
-    except NameError:  # its module imports a type only for type checkers
-        return dict(entry)
-    fields = inputs.with_known_keys(entry, types)
-    for name in fields.keys() - types.keys():
-        if name in SWITCHES:
-            raise InvalidArgument.for_field(name, "must stand before the first table of the file")
-        if is_dataclass(rule_type):
-            known = [one for one in types if not one.startswith("_")]
-            raise InvalidArgument.for_field(name, f"no such field{inputs.suggestion(name, known)}")
-    return {name: _convert(name, value, types.get(name)) for name, value in fields.items()}
-
-
-def _convert(name: str, value: Any, annotation: Any) -> Any:
-    try:
-        return inputs.convert(name, value, annotation)
-    except ValueError as error:
-        raise InvalidArgument.for_field(name, str(error)) from None

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 
 from rendezvous_raft.context.session import onlookers
 from rendezvous_raft.settings import inputs
-from rendezvous_raft.system.manual import locate
 from rendezvous_raft.tracking.close_waits import CloseWaiter
 
 if TYPE_CHECKING:  # they load gRPC
@@ -23,10 +22,6 @@ if TYPE_CHECKING:  # they load gRPC
 
 STANDALONE_VARIABLE = "RENDEZVOUS_STANDALONE"
 REGISTER_ALL_VARIABLE = "RENDEZVOUS_REGISTER_ALL"
-_GUIDE = locate("deploy/README.md").replace("{", "{{").replace("}", "}}")
-NEEDS_CLUSTER = (
-    "needs a cluster, because {}. Remove it, or set standalone = false and see " + _GUIDE
-)
 
 _waiters: dict[bool, CloseWaiter] = {}
 """The waiter for asyncio under True, and the synchronous one under False."""
@@ -39,6 +34,9 @@ def is_standalone() -> bool:
 
 def use_clients(client: Client, async_client: AsyncClient) -> None:
     """Makes `hold()` and `Work` use these clients, and applies the setting `register_all`."""
+    # Reads and holds need these classes. Loading them later would delay a request.
+    from rendezvous_raft.client.results import RequestDescription  # noqa: F401, PLC0415
+
     _waiters.update({False: CloseWaiter(client), True: CloseWaiter(async_client)})
     if inputs.is_switched_on(REGISTER_ALL_VARIABLE, os.environ):
         # While this set has any member, requests register every write with the cluster.
