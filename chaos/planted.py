@@ -80,9 +80,9 @@ BUGS = {
     "node-reopens": Bug(
         summary="a repeated registration replaces a branch that is closed",
         file="core/branch_validation.py",
-        right="            continue\n        if branch_id in state.expired_branches:",
+        right="            continue\n        if expired.pages and branch_id in expired:",
         wrong="            if existing.open_mask:\n                continue\n"
-        "        if branch_id in state.expired_branches:",
+        "        if expired.pages and branch_id in expired:",
         shows_as=("reopened",),
         workload="api",
         faults=("reset-clients",),

@@ -20,6 +20,7 @@ SHAPE_OVERHEAD_BYTES = 16
 
 # The hash of an enum member is slow, so this takes its value.
 _shape_of = attrgetter(*("kind._value_" if name == "kind" else name for name in CONTENT_FIELDS))
+_id_of = attrgetter("branch_id")
 
 
 class Registration(Protocol):
@@ -33,6 +34,11 @@ class Registration(Protocol):
     @property
     def branches(self) -> tuple[NewBranch, ...]:
         """At least one."""
+        ...
+
+    @property
+    def branch_ids(self) -> tuple[BranchId, ...]:
+        """The id of each branch. Empty if `branches` has the ids."""
         ...
 
 
@@ -52,18 +58,24 @@ def merge(
     shapes: list[NewBranch] = []
     numbers: dict[object, int] = {}
     size_bytes = 0
+    previous: tuple[NewBranch, ...] = ()
+    own_numbers: list[int] = []
     for registration in registrations:
         request_id, branches = registration.request_id, registration.branches
         branch_count, shape_count = len(branch_ids), len(shapes)
-        size_bytes += len(request_id) + ID_OVERHEAD_BYTES
-        for new in branches:
-            number = numbers.setdefault(_shape_of(new), len(shapes))
-            if number == len(shapes):
-                shapes.append(with_id(new, BranchId("")))
-                size_bytes += _bytes_of_shape(new)
-            branch_ids.append(new.branch_id)
-            shape_numbers.append(number)
-            size_bytes += len(new.branch_id) + ID_OVERHEAD_BYTES
+        if branches is not previous:  # the calls of a series share their branches
+            previous, own_numbers = branches, []
+            for new in branches:
+                number = numbers.setdefault(_shape_of(new), len(shapes))
+                if number == len(shapes):
+                    shapes.append(with_id(new, BranchId("")))
+                    size_bytes += _bytes_of_shape(new)
+                own_numbers.append(number)
+        own_ids = registration.branch_ids or tuple(map(_id_of, branches))
+        branch_ids += own_ids
+        shape_numbers += own_numbers
+        size_bytes += len(request_id) + len("".join(own_ids))
+        size_bytes += ID_OVERHEAD_BYTES * (1 + len(own_ids))
         if size_bytes > bytes_max and request_ids:
             del branch_ids[branch_count:], shape_numbers[branch_count:], shapes[shape_count:]
             break
@@ -89,7 +101,7 @@ def without(command: RegisterMany, place: int) -> RegisterMany:
 def with_id(new: NewBranch, branch_id: BranchId) -> NewBranch:
     """Returns the same branch under another id.
 
-    This runs for each call of a series, so it names the fields. `content_of` would take almost
+    This runs for each shape of a batch, so it names the fields. `content_of` would take almost
     twice as long, and `replace` several times as long.
     """
     return NewBranch(

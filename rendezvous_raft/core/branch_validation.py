@@ -11,10 +11,11 @@ are skipped.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from rendezvous_raft.core.commands import NewBranch
 from rendezvous_raft.core.evidence import was_closed
-from rendezvous_raft.core.model import Request, State
+from rendezvous_raft.core.model import State
 from rendezvous_raft.core.results import Reason, Rejected
 from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.types import BranchId, RequestId
@@ -28,14 +29,15 @@ def fresh_branches(
     Each id has the content of the shape at its position, so that branches can share a shape.
     """
     fresh: dict[BranchId, NewBranch] = {}
+    index, expired = state.branch_index, state.expired_branches
     for position, branch_id in enumerate(ids):
         new = shapes[position]
-        if branch_id in state.branch_index:
+        if branch_id in index:
             existing = state.branches[branch_id]
             if existing.request_id != request_id or not existing.has_content_of(new):
                 return Rejected(Reason.BRANCH_CONFLICT, branch_id)
             continue
-        if branch_id in state.expired_branches:
+        if expired.pages and branch_id in expired:
             return Rejected(Reason.BRANCH_EXPIRED, branch_id)
         if branch_id in fresh:
             if fresh[branch_id] != new:
@@ -45,7 +47,7 @@ def fresh_branches(
         if parent_id and parent_id not in fresh:
             parent = state.branches.get(parent_id)
             if parent is None and not was_closed(state, request_id, parent_id):
-                is_expired = parent_id in state.expired_branches
+                is_expired = parent_id in expired
                 reason = Reason.BRANCH_EXPIRED if is_expired else Reason.PARENT_UNKNOWN
                 return Rejected(reason, parent_id)
             if parent is not None and parent.request_id != request_id:
@@ -55,13 +57,15 @@ def fresh_branches(
 
 
 def limit_exceeded(
-    state: State, limits: StateLimits, request: Request | None, fresh: dict[BranchId, NewBranch]
+    state: State, limits: StateLimits, held: int | None, fresh: dict[BranchId, NewBranch]
 ) -> str:
-    """Returns the name of the limit that these new branches would exceed, or `""`."""
-    if request is None and state.request_count >= limits.requests_open_max:
+    """Returns the name of the limit that these new branches would exceed, or `""`.
+
+    `held` is the number of branches that their request has, or None for a new request.
+    """
+    if held is None and state.request_count >= limits.requests_open_max:
         return "requests_open_max"
-    held = len(request.branches) if request else 0
-    if held + len(fresh) > limits.branches_per_request_max:
+    if (held or 0) + len(fresh) > limits.branches_per_request_max:
         return "branches_per_request_max"
     for new in fresh.values():
         if len(new.regions) > limits.regions_per_branch_max:
@@ -82,26 +86,26 @@ def next_request_id(state: State, prefix: str) -> tuple[RequestId, int]:
 def name_branches(
     state: State, request_id: RequestId, prefix: str, branches: tuple[NewBranch, ...]
 ) -> tuple[BranchId, ...]:
-    """Returns the full id of each branch. An empty id becomes the next free number."""
+    """Returns the full id of each branch: its own part, a colon, and the request id.
+
+    An empty own part becomes the next free number.
+    """
     request = state.requests.get(request_id)
     number = 0 if request is None else len(request.branches)
     is_revived = request is not None and request.is_revived
-    chosen = dict.fromkeys(full_id(new.branch_id, request_id) for new in branches if new.branch_id)
-    named: list[BranchId] = []
+    head, tail, index = f"{prefix}_", f":{request_id}", state.branch_index
+    chosen = {new.branch_id + tail: None for new in branches if new.branch_id}
+    named: list[Any] = []
     for new in branches:
         if new.branch_id:
-            branch_id = full_id(new.branch_id, request_id)
-        else:
-            while True:
-                branch_id = full_id(f"{prefix}_{number}", request_id)
-                number += 1
-                is_expired = is_revived and branch_id in state.expired_branches
-                if not (branch_id in state.branches or branch_id in chosen or is_expired):
-                    break
+            named.append(new.branch_id + tail)
+            continue
+        while True:
+            branch_id = f"{head}{number}{tail}"
+            number += 1
+            if branch_id in index or (chosen and branch_id in chosen):
+                continue
+            if not (is_revived and branch_id in state.expired_branches):
+                break
         named.append(branch_id)
     return tuple(named)
-
-
-def full_id(own: str, request_id: RequestId) -> BranchId:
-    """Returns a branch id in the original text format: its own part, a colon, the request id."""
-    return BranchId(f"{own}:{request_id}")

@@ -81,6 +81,7 @@ CONTENT_FIELDS = NewBranch.__match_args__[1:]
 """The names of all fields of a branch except its id."""
 content_of = attrgetter(*CONTENT_FIELDS)
 """Returns the values of `CONTENT_FIELDS` in a `NewBranch` or in a stored `Branch`."""
+_id_of = attrgetter("branch_id")
 
 
 @value
@@ -111,6 +112,11 @@ class RegisterBranches:
     at_ms: int
     caller: str = ""
     """Becomes the writer of the new branches. Empty: not known."""
+
+    @property
+    def branch_ids(self) -> tuple[BranchId, ...]:
+        """The id of each branch."""
+        return tuple(map(_id_of, self.branches))
 
 
 @value

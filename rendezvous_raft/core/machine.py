@@ -37,7 +37,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from operator import attrgetter
 from typing import Any, ClassVar
 
 from rendezvous_raft.core import evidence, hand_over, shards
@@ -157,7 +156,6 @@ _GLOBAL = BranchKind.GLOBAL  # reading a member from its enum is slow in Python 
 _CLOSED = CloseOutcome.CLOSED
 _ONE_CLOSED = BranchesClosed((_CLOSED,))
 """The most frequent result. The state remembers results, so they share this one."""
-_id_of = attrgetter("branch_id")
 
 
 class StateMachine:
@@ -248,8 +246,7 @@ class StateMachine:
         return request
 
     def _register_branches(self, command: RegisterBranches) -> _Answer:
-        branch_ids = tuple(map(_id_of, command.branches))
-        return self._register(command, command.request_id, branch_ids, command.branches)
+        return self._register(command, command.request_id, command.branch_ids, command.branches)
 
     def _register(
         self,
@@ -260,19 +257,20 @@ class StateMachine:
     ) -> _Answer:
         """Adds all branches of one registration, or none. Every branch begins here."""
         state, at_ms = self.state, command.at_ms
-        request = state.requests.get(request_id)
-        is_expired = request is None and request_id in state.expired_requests
+        is_new = request_id not in state.requests
+        is_expired = is_new and request_id in state.expired_requests
         if is_expired and not (branch_ids and evidence.may_revive(state, request_id)):
             return Rejected(Reason.REQUEST_EXPIRED, request_id), ()
         fresh = fresh_branches(state, request_id, branch_ids, shapes)
         if isinstance(fresh, Rejected):
             return fresh, ()
-        over = limit_exceeded(state, self.limits, request, fresh)
+        held = None if is_new else state.requests.count_branches(request_id)
+        over = limit_exceeded(state, self.limits, held, fresh)
         if over:
             return Rejected(Reason.LIMIT, over), ()
         writer = command.caller and self._stored_name(command.caller)
         events: list[Event]
-        if request is None:
+        if is_new:
             request = self._add_request(request_id, at_ms, is_expired=is_expired)
             events = [RequestOpened(request_id)]
         elif fresh:
@@ -286,7 +284,7 @@ class StateMachine:
             state.open_order[request.request_id] = request
         else:
             state.add_settled(request)
-        opened = [self._add_branch(request, one, new, at_ms, writer) for one, new in fresh.items()]
+        opened = self._add_branches(request, fresh, at_ms, writer)
         events += self._after_look_ups(opened) if state.look_ups else opened
         return BranchesRegistered(request_id, branch_ids, not fresh), tuple(events)
 
@@ -335,30 +333,33 @@ class StateMachine:
         self.state.version = max(self.state.version, WRITERS_VERSION)
         return sys.intern(caller)
 
-    def _add_branch(
-        self, request: Request, branch_id: BranchId, new: NewBranch, at_ms: int, writer: str
-    ) -> BranchOpened:
-        state = self.state
-        sequence = state.branch_sequence = state.branch_sequence + 1
-        template = state.template_for(new, writer)
-        branch = state.add_branch(
-            request, branch_id, new, template, at_ms, state.revision, sequence
-        )
-        if new.parent_branch_id:
-            state.link_to_parent(request, branch)
-        state.add_open(branch, template.region_set)
-        return BranchOpened(
-            request.request_id,
-            branch_id,
-            branch.service,
-            branch.tag,
-            branch.regions,
-            new.kind is _GLOBAL,
-            new.monitored,
-            new.locator,
-            at_ms,
-            state.revision,
-        )
+    def _add_branches(
+        self, request: Request, shapes: dict[BranchId, NewBranch], at_ms: int, writer: str
+    ) -> list[BranchOpened]:
+        state, request_id = self.state, request.request_id
+        revision, first = state.revision, state.branch_sequence + 1
+        state.branch_sequence += len(shapes)
+        branches = state.add_branches(request, shapes, writer, at_ms, revision, first)
+        state.add_open(branches)
+        events: list[BranchOpened] = []
+        for branch in branches:
+            if branch.parent_branch_id:
+                state.link_to_parent(request, branch)
+            events.append(
+                BranchOpened(
+                    request_id,
+                    branch.branch_id,
+                    branch.service,
+                    branch.tag,
+                    branch.regions,
+                    branch.kind is _GLOBAL,
+                    branch.monitored,
+                    branch.locator,
+                    at_ms,
+                    revision,
+                )
+            )
+        return events
 
     # Closes
 
@@ -824,8 +825,8 @@ class StateMachine:
                     state.requests[duplicate.request_id].doubt = request.doubt
                 continue
             has_names = state.version >= WRITERS_VERSION  # an older member does not read them
-            opened = self._add_branch(
-                request, new.branch_id, new, at_ms, writer if has_names else ""
+            (opened,) = self._add_branches(
+                request, {new.branch_id: new}, at_ms, writer if has_names else ""
             )
             branch = request.branches[-1]
             if has_names:

@@ -294,57 +294,64 @@ class State:
             for branch in earlier.branches:
                 self.branch_index[branch.branch_id] = request_id
 
-    def template_for(self, new: NewBranch, writer: str) -> Template:
-        """Returns the template of a branch, which the caller must add next."""
-        region_set = self._last_region_set
-        if region_set is None or new.regions is not self._last_regions:
-            region_set = self.region_sets.get(new.regions) or self._add_region_set(new.regions)
-            self._last_regions, self._last_region_set = new.regions, region_set
-        # The hash of an enum member is slow, and so is its property `value`.
-        key = new.service, new.tag, new.zone, new.kind._value_, region_set, new.monitored, writer
-        return self.templates.get(key) or self._add_template(new, region_set, writer)
-
-    def add_branch(
+    def add_branches(
         self,
         request: Request,
-        branch_id: BranchId,
-        shape: NewBranch,
-        template: Template,
+        shapes: dict[BranchId, NewBranch],
+        writer: str,
         at_ms: int,
         revision: Revision,
         sequence: int,
-    ) -> Branch:
-        """Adds a branch that is open everywhere to its request and to the index of branches."""
-        template.branches += 1
-        locator = shape.locator
-        # Positional arguments are much faster than keywords.
-        branch = Branch(
-            branch_id,
-            request.request_id,
-            template.service,
-            template.tag,
-            template.kind,
-            template.region_set.regions,
-            template.zone,
-            shape.parent_branch_id,
-            template.monitored,
-            template.locator if locator == template.locator else locator,
-            at_ms,
-            revision,
-            sequence,
-            template,
-            template.full_mask,
-            None,
-            template.writer,
-        )
-        self.bytes_of_requests += bytes_of_branch(branch)
-        self.branch_index[branch_id] = request.open_branches[branch_id] = branch
-        self.request_order.add_service(request.sequence, template.service)
+    ) -> list[Branch]:
+        """Adds branches that are open everywhere to their request and to the index of branches.
+
+        `sequence` is that of the first branch. The caller passes the result to `add_open`.
+        """
+        request_id, still_open = request.request_id, request.open_branches
+        index, templates, size_bytes = self.branch_index, self.templates, 0
+        regions, region_set = self._last_regions, self._last_region_set
+        added: list[Branch] = []
+        for branch_id, new in shapes.items():
+            if new.regions is not regions or region_set is None:
+                regions = self._last_regions = new.regions
+                region_set = self.region_sets.get(regions) or self._add_region_set(regions)
+                self._last_region_set = region_set
+            # The hash of an enum member is slow, and so is its property `value`.
+            kind = new.kind._value_
+            key = new.service, new.tag, new.zone, kind, region_set, new.monitored, writer
+            template = templates.get(key) or self._add_template(new, region_set, writer)
+            template.branches += 1
+            parent_id, locator = new.parent_branch_id, new.locator
+            # Positional arguments are much faster than keywords.
+            index[branch_id] = still_open[branch_id] = branch = Branch(
+                branch_id,
+                request_id,
+                template.service,
+                template.tag,
+                template.kind,
+                region_set.regions,
+                template.zone,
+                parent_id,
+                template.monitored,
+                template.locator if locator == template.locator else locator,
+                at_ms,
+                revision,
+                sequence,
+                template,
+                template.full_mask,
+                None,
+                template.writer,
+            )
+            added.append(branch)
+            size_bytes += template.branch_bytes + len(branch_id) + len(parent_id) + len(locator)
+            sequence += 1
+        self.bytes_of_requests += size_bytes
+        self.request_order.add_services(request.sequence, added)
         if request.branches:
-            request.branches.append(branch)
+            request.branches += added
         else:
-            request.branches = [branch]  # `append` would reserve room for four
-        return branch
+            request.branches = added.copy()  # the copy has no spare room
+        return added
 
     def _add_region_set(self, regions: tuple[Region, ...]) -> RegionSet:
         regions = tuple(map(_intern, regions))
@@ -387,22 +394,28 @@ class State:
 
     def link_to_parent(self, request: Request, branch: Branch) -> None:
         """Records that the service of a branch depends on that of its parent (semantics 3.1)."""
-        if branch.parent_branch_id:
-            parent = self.branches.get(branch.parent_branch_id)
-            if parent is None:
-                request.is_revived = True
-            elif parent.service != branch.service:
-                request.add_dependant(parent.service, branch.service)
+        parent = self.branches.get(branch.parent_branch_id)
+        # A later branch can only reuse the id of a parent that has expired.
+        if parent is None or parent.sequence > branch.sequence:
+            request.is_revived = True
+        elif parent.service != branch.service:
+            request.add_dependant(parent.service, branch.service)
 
-    def add_open(self, branch: Branch, regions: RegionSet | tuple[Region, ...]) -> None:
-        """Counts a branch that is open in these regions, and queues it if it is monitored."""
-        self.branches_open += 1
-        self._count(regions, 1)
-        if branch.template.is_listed:
-            queue = self.queues.get(branch.service)
-            if queue is None:
-                queue = self.queues[branch.service] = InSequence()
-            queue.add(branch)
+    def add_open(self, branches: list[Branch]) -> None:
+        """Counts open branches, and queues the monitored ones. Pass them in registration order."""
+        self.branches_open += len(branches)
+        queues, uncounted = self.queues, self._uncounted
+        for branch in branches:
+            template = branch.template
+            regions = template.region_set if branch.closed_at_ms is None else branch.open_regions()
+            uncounted[regions] = uncounted.get(regions, 0) + 1
+            if template.is_listed:
+                queue = queues.get(branch.service)
+                if queue is None:
+                    queue = queues[branch.service] = InSequence()
+                queue.add(branch)
+        if len(uncounted) > UNCOUNTED_MAX:
+            self._count_uncounted()
 
     def remove_open(self, branch: Branch) -> None:
         """Undoes `add_open`, but for the counts of regions, which change close by close."""

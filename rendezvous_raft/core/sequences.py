@@ -124,10 +124,11 @@ class RequestOrder:
         block.ids.append(request.request_id)
         block.present |= _BITS[request.sequence % BLOCK_LEN]
 
-    def add_service(self, sequence: int, service: Service) -> None:
-        """Records that the request with a sequence number has used a service."""
-        services = self._blocks[sequence // BLOCK_LEN].services
-        services[service] = services.get(service, 0) | _BITS[sequence % BLOCK_LEN]
+    def add_services(self, sequence: int, branches: list[Branch]) -> None:
+        """Records that the request with a sequence number has used the services of branches."""
+        services, bit = self._blocks[sequence // BLOCK_LEN].services, _BITS[sequence % BLOCK_LEN]
+        for branch in branches:
+            services[branch.service] = services.get(branch.service, 0) | bit
 
     def mark_settled(self, sequence: int) -> None:
         """Records that the request with a sequence number has no open branch."""

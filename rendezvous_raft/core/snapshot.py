@@ -640,8 +640,7 @@ def _load_branch(state: State, request: Request, fields: list[Any]) -> None:
     zone, parent, monitored, locator, at_ms, revision, sequence = middle
     content = _KINDS[kind], tuple(regions), zone, parent, monitored, locator
     new = NewBranch(branch_id, service, tag, *content)
-    template = state.template_for(new, writer)
-    branch = state.add_branch(request, branch_id, new, template, at_ms, revision, sequence)
+    (branch,) = state.add_branches(request, {branch_id: new}, writer, at_ms, revision, sequence)
     branch.open_mask = int.from_bytes(open_mask, "big")
     branch.closed_at_ms = closed_at_ms and list(closed_at_ms)
     if ended_by:
@@ -683,6 +682,4 @@ def _derive(state: State) -> None:
     """Builds the lists and counts of the open branches."""
     requests = itertools.chain(state.open_order.values(), state.overdue_order.values())
     still_open = [branch for request in requests for branch in request.open_branches.values()]
-    for branch in sorted(still_open, key=lambda branch: branch.sequence):
-        is_whole = branch.closed_at_ms is None
-        state.add_open(branch, branch.template.region_set if is_whole else branch.open_regions())
+    state.add_open(sorted(still_open, key=lambda branch: branch.sequence))

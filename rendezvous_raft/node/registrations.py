@@ -119,7 +119,10 @@ class Registrations:
                 command_id, first.request_id, first.prefix, first.branches, at_ms, caller
             )
         if len(registrations) == 1:
-            return RegisterBranches(command_id, first.request_id, first.branches, at_ms, caller)
+            branches = first.branches
+            if first.branch_ids:
+                branches = tuple(map(batches.with_id, branches, first.branch_ids))
+            return RegisterBranches(command_id, first.request_id, branches, at_ms, caller)
         return batches.merge(command_id, registrations, at_ms=at_ms, caller=caller, bytes_max=most)
 
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from itertools import starmap
+from operator import itemgetter
 from typing import Any
 
 import msgpack
@@ -70,6 +72,12 @@ _KINDS = dict(enumerate(_KIND_ORDER))
 _last_regions: dict[int, tuple[str, ...]] = {}
 """The set of regions that was decoded last, by its size."""
 _LAST_REGIONS_MAX = 64
+_last_shapes: dict[int, tuple[object, tuple[NewBranch, ...]]] = {}
+"""The fields and the branches that `_decode_shapes` saw last, by their number."""
+_LAST_SHAPES_MAX = 4
+"""Few, because an entry can take megabytes."""
+_NO_SHAPES = None, ()
+_monitored_of = itemgetter(7)
 
 
 class _Packer(threading.local):
@@ -235,6 +243,18 @@ def _decode_branch(fields: tuple[Any, ...]) -> NewBranch:
     )
 
 
+def _decode_shapes(plain: Any) -> tuple[NewBranch, ...]:
+    """Decodes branches without their final ids. An application repeats the same ones."""
+    fields, shapes = _last_shapes.get(len(plain), _NO_SHAPES)
+    # Whether a command is valid must not depend on earlier ones, but 1 equals True.
+    if fields != plain or not {*map(type, map(_monitored_of, plain))} <= {bool}:
+        shapes = tuple(map(_decode_branch, plain))
+        if len(_last_shapes) >= _LAST_SHAPES_MAX:
+            _last_shapes.clear()
+        _last_shapes[len(plain)] = plain, shapes
+    return shapes
+
+
 def _decode_many(command_id: Any, *fields: Any) -> RegisterMany:
     request_ids, counts, branch_ids, numbers, shapes, at_ms, caller = fields
     if not (type(counts) is type(numbers) is tuple and {*map(type, counts + numbers)} <= {int}):
@@ -245,17 +265,18 @@ def _decode_many(command_id: Any, *fields: Any) -> RegisterMany:
         raise ValueError("each branch needs a registration, an id and a shape")
     if max(numbers, default=-1) >= len(shapes):
         raise ValueError("a branch has an unknown shape")
-    shapes = tuple(map(_decode_branch, shapes))
+    shapes = _decode_shapes(shapes)
     return RegisterMany(
         command_id, request_ids, counts, branch_ids, numbers, shapes, _whole(at_ms), _text(caller)
     )
 
 
-def _decode_close(fields: tuple[Any, ...]) -> Close:
-    branch_id, region, all_regions = fields
-    if str is type(branch_id) is type(region) and type(all_regions) is bool:
-        return Close(*fields)
-    return Close(_text(branch_id), _text(region), _flag(all_regions))  # raises
+def _decode_closes(plain: Any) -> tuple[Close, ...]:
+    for branch_id, region, all_regions in plain:
+        if not (str is type(branch_id) is type(region) and type(all_regions) is bool):
+            _texts((branch_id, region))
+            _flag(all_regions)
+    return tuple(starmap(Close, plain))
 
 
 def _decode_activate(command_id: Any, version: object) -> ActivateVersion:
@@ -331,9 +352,9 @@ _DECODERS_V1: dict[str, Callable[..., Command]] = {
         i, _text(rid), tuple(map(_decode_branch, branches)), _whole(at)
     ),
     "numbered": lambda i, rid, prefix, branches, at: RegisterNumbered(
-        i, _text(rid), _text(prefix), tuple(map(_decode_branch, branches)), _whole(at)
+        i, _text(rid), _text(prefix), _decode_shapes(branches), _whole(at)
     ),
-    "closes": lambda i, closes, at: CloseBranches(i, tuple(map(_decode_close, closes)), _whole(at)),
+    "closes": lambda i, closes, at: CloseBranches(i, _decode_closes(closes), _whole(at)),
     "begin-wait": lambda i, lease, rid, node, scope, ttl: BeginWait(
         i, _text(lease), _text(rid), _text(node), _decode_scope(scope), _whole(ttl)
     ),
@@ -390,10 +411,10 @@ _DECODERS_V5: dict[str, Callable[..., Command]] = {
         i, _text(rid), tuple(map(_decode_branch, branches)), _whole(at), _text(by)
     ),
     "numbered-by": lambda i, rid, prefix, branches, at, by: RegisterNumbered(
-        i, _text(rid), _text(prefix), tuple(map(_decode_branch, branches)), _whole(at), _text(by)
+        i, _text(rid), _text(prefix), _decode_shapes(branches), _whole(at), _text(by)
     ),
     "closes-by": lambda i, closes, at, by: CloseBranches(
-        i, tuple(map(_decode_close, closes)), _whole(at), _text(by)
+        i, _decode_closes(closes), _whole(at), _text(by)
     ),
 }
 _DECODERS_V6: dict[str, Callable[..., Command]] = {

@@ -11,7 +11,12 @@ import pytest
 from core_builders import Log, branch, scope
 
 from rendezvous_raft.core import batches, model, queries, snapshot
-from rendezvous_raft.core.commands import EVIDENCE_VERSION, BeginPast, RegisterRequest
+from rendezvous_raft.core.commands import (
+    EVIDENCE_VERSION,
+    BeginPast,
+    RegisterBranches,
+    RegisterRequest,
+)
 from rendezvous_raft.core.past import NOTE_BYTES, Past
 from rendezvous_raft.core.results import RequestsExpired
 from rendezvous_raft.core.sequences import InSequence, RequestOrder
@@ -107,8 +112,7 @@ def test_only_some_blocked_waits_concern_another(blocked, waiting, releases):
 def test_a_batch_pays_once_for_a_shape(bytes_max, count):
     """The shape takes 30 bytes, and each registration 10."""
     all_three = [
-        SimpleNamespace(request_id=one, branches=(branch(one, "eu", "us", locator=b"xy"),))
-        for one in "abc"
+        RegisterBranches(b"", one, (branch(one, "eu", "us", locator=b"xy"),), 0) for one in "abc"
     ]
     merged = batches.merge(b"c", all_three, at_ms=0, caller="", bytes_max=bytes_max)
     assert merged.request_ids == merged.branch_ids == tuple("abc"[:count])
@@ -220,7 +224,7 @@ def test_regions_count_once_for_their_names_and_for_each_branch_for_its_closes()
 )
 def test_a_registration_that_leaves_a_batch_keeps_the_places_of_the_others(place, counts, names):
     three = [
-        SimpleNamespace(request_id=ids, branches=[branch(one, tag=one) for one in ids])
+        RegisterBranches(b"", ids, tuple(branch(one, tag=one) for one in ids), 0)
         for ids in ("a", "bc", "d")
     ]
     merged = batches.merge(b"c", three, at_ms=0, caller="", bytes_max=1_000)

@@ -55,7 +55,7 @@ class Responses:
             unannounced = self._unannounced[names] = node.names.of_branches(branches)
         if unannounced:
             answers.add_unannounced(response, unannounced)
-        if self._has_wrong_time(branches[0].branch_id):
+        if self._has_wrong_time(result.branch_ids[0]):
             response.node_time.FromMilliseconds(self._now_ms)
         response.cluster_identity = node.shards.identity_for(registration.request_id)
         return response

@@ -9,7 +9,6 @@ from __future__ import annotations
 from typing import Any, TypeAlias, cast
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.core.batches import with_id
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.node.calls import BranchRegistration
 from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX, GRPC_MESSAGE_BYTES_MAX
@@ -46,10 +45,13 @@ class Series:
     def registration(self, place: int, other: BranchRegistration) -> BranchRegistration:
         """Returns what one call of a uniform series asks for, given what another call asks for."""
         width = len(other.branches)
-        ids = self.branch_ids[place * width : (place + 1) * width]
-        branches, request_id = tuple(map(with_id, other.branches, ids)), self.request_ids[place]
         return BranchRegistration(
-            request_id, branches, other.await_registration_s, other.may_delay, other.caller
+            self.request_ids[place],
+            other.branches,
+            other.await_registration_s,
+            other.may_delay,
+            other.caller,
+            tuple(self.branch_ids[place * width : (place + 1) * width]),
         )
 
 

@@ -7,6 +7,8 @@ back with a read gets a session read, which sees that registration (5.1).
 from __future__ import annotations
 
 import math
+from functools import lru_cache
+from itertools import zip_longest
 from typing import TYPE_CHECKING, cast
 
 from google.protobuf.message import DecodeError
@@ -165,18 +167,13 @@ class Words23Service:
         has_regions = all(branching.regions for branching in request.branches)
         if not count or not has_regions or (request.datastores and not request.regions):
             raise refusals.invalid(NO_DATASTORES)
-        branches = []
+        branches: list[NewBranch] = []
         if request.datastores:
-            regions = _regions(request.regions)
-            tags = [*request.tags, *[""] * len(request.datastores)]
-            branches = [
-                _new_branch(datastore, tag, regions)
-                for datastore, tag in zip(request.datastores, tags, strict=False)
-            ]
-        branches += [
-            _new_branch(branching.datastore, branching.tag, _regions(branching.regions))
-            for branching in request.branches
-        ]
+            names = tuple(request.datastores[:]), tuple(request.tags[: len(request.datastores)])
+            branches += _datastore_branches(*names, _regions(request.regions))
+        for branching in request.branches:
+            regions = _regions(branching.regions)
+            branches.append(_new_branch(branching.datastore, branching.tag, regions))
         place = "words23 RegisterBranchesDatastores"
         result, at = await self._register(request.rid, branches, call, place)
         return pb.RegisterBranchesDatastoresResponse(
@@ -351,6 +348,15 @@ class Words23Service:
                         await call.write(pb.SubscribeBranchesResponse(bid=bid))
         finally:
             await batches.aclose()
+
+
+@lru_cache(maxsize=16)  # an application writes to the same datastores again and again
+def _datastore_branches(
+    datastores: tuple[str, ...], tags: tuple[str, ...], regions: tuple[Region, ...]
+) -> tuple[NewBranch, ...]:
+    """Returns a branch for each datastore. Missing tags are empty."""
+    named = zip_longest(datastores, tags, fillvalue="")
+    return tuple(_new_branch(datastore, tag, regions) for datastore, tag in named)
 
 
 def _new_branch(service: str, tag: str, regions: tuple[Region, ...]) -> NewBranch:
