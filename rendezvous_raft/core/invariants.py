@@ -9,13 +9,15 @@ from __future__ import annotations
 from collections import Counter
 
 from rendezvous_raft.core.model import (
-    REQUEST_BYTES,
     TEMPLATE_BYTES,
     Branch,
     State,
     bytes_of_branch,
+    bytes_of_names,
     bytes_of_regions,
 )
+from rendezvous_raft.core.packing import bytes_saved
+from rendezvous_raft.core.request import REQUEST_BYTES
 from rendezvous_raft.types import ALL_REGIONS, BranchId, Region, RequestId, Service
 
 
@@ -133,7 +135,9 @@ def _check_sharing(state: State) -> list[str]:
         broken.append("the combinations of regions differ from the branches")
     size = REQUEST_BYTES * len(state.requests) + sum(map(bytes_of_branch, branches))
     size += TEMPLATE_BYTES * len(templates) + sum(map(bytes_of_regions, state.region_sets))
-    if size != state.bytes_of_requests:
+    saved = sum(bytes_saved(one) for one in state.requests.values() if not one.open_branches)
+    saved -= sum(bytes_of_names(one.service, one.tag, one.zone) for one in templates)
+    if (size, saved) != (state.bytes_of_requests, state.bytes_saved):
         broken.append("the estimated memory differs from the requests")
     return broken
 

@@ -276,7 +276,6 @@ class StateMachine:
         elif fresh:
             request, events = state.request_to_change(request_id), []
             self._before_change(request, None)
-            state.leave_order(request)
             request.last_activity_ms = state.time_ms
         else:
             return BranchesRegistered(request_id, branch_ids, already_existed=True), ()
@@ -808,7 +807,7 @@ class StateMachine:
         if row.request_id not in state.requests:
             is_expired = row.request_id in state.expired_requests
             request = self._add_request(row.request_id, row.at_ms, is_expired=is_expired)
-            state.open_order[row.request_id] = request  # for the search for duplicates below
+            state.open_order[row.request_id] = request
             if not row.is_continued:  # otherwise its first branches have expired here
                 request.is_revived, request.doubt = row.is_revived, row.doubt
         else:
@@ -840,7 +839,7 @@ class StateMachine:
                 state.remove_open(branch)
                 del request.open_branches[branch.branch_id]
         request.last_activity_ms = state.time_ms
-        state.move_to_end(request)
+        state.settle_if_closed(request)
         return events
 
     # Versions

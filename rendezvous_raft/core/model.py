@@ -9,15 +9,30 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from sys import getsizeof, intern
+from sys import intern
 from typing import Any, NamedTuple, TypeAlias
 
 from rendezvous_raft.core.commands import NewBranch, Scope
 from rendezvous_raft.core.memory import Answers, ExpiredIds
-from rendezvous_raft.core.packing import Branches, Packed, Requests, branch_layout, pack, unpack
+from rendezvous_raft.core.packing import (
+    Branches,
+    Packed,
+    Requests,
+    branch_layout,
+    bytes_saved,
+    pack,
+    unpack,
+)
 from rendezvous_raft.core.past import Past, prefix_of
+from rendezvous_raft.core.request import (
+    BRANCH_BYTES,
+    REQUEST_BYTES,
+    Place,
+    RegionSet,
+    Template,
+    TemplateKey,
+)
 from rendezvous_raft.core.request import Branch as Branch  # noqa: PLC0414 (exported)
-from rendezvous_raft.core.request import Place, RegionSet, Template, TemplateKey
 from rendezvous_raft.core.request import Request as Request  # noqa: PLC0414 (exported)
 from rendezvous_raft.core.sequences import BLOCK_LEN as BLOCK_LEN  # noqa: PLC0414 (exported)
 from rendezvous_raft.core.sequences import InSequence as InSequence  # noqa: PLC0414 (exported)
@@ -37,16 +52,12 @@ from rendezvous_raft.types import (
     Zone,
 )
 
-REQUEST_BYTES = 650
-"""Estimated memory of a request without branches, with its place in every index."""
-BRANCH_BYTES = 487
-"""Estimated memory of a branch with empty ids and no names, with its place in every index."""
 TEMPLATE_BYTES = 600
 """Estimated memory of a template, with its key and the queue that its service may need."""
 UNPACKED_MAX = 1_000
 """The most recently settled requests stay unpacked: waits and further writes come soon."""
-PACKED_BRANCHES_MAX = 32
-"""A request with more branches stays unpacked, because each read would unpack all of them."""
+UNPACKED_BYTES_MAX = 1_000_000
+"""The most memory that packing those requests would save."""
 LEASE_BYTES = 1_000
 """Estimated memory of a wait lease, group member, look-up or announced name."""
 REGION_BYTES = 100
@@ -194,12 +205,17 @@ class State:
     region_sets: dict[tuple[Region, ...], RegionSet] = field(default_factory=dict)
     bytes_of_requests: int = 0
     """The estimated memory of the requests, their branches and their regions, all unpacked."""
+    bytes_saved: int = 0
+    """What that estimate loses if the settled requests count as packed. An unpacked branch counts
+    the names of its template and a packed one does not, so this charges them once."""
     branches_open: int = 0
     _open_by_region: dict[Region, int] = field(default_factory=dict)
     _uncounted: dict[RegionSet | tuple[Region, ...], int] = field(default_factory=dict)
     """What `_open_by_region` lacks, for each combination of regions."""
-    _to_pack: deque[RequestId] = field(default_factory=deque)
-    """The requests that settled last. Some may be open again, or gone."""
+    _to_pack: deque[tuple[RequestId, int]] = field(default_factory=deque)
+    """The requests that settled last, and what packing saves. Some may be open again, or gone."""
+    _bytes_to_save: int = 0
+    """The sum of these numbers."""
     _last_regions: tuple[Region, ...] | None = None
     _last_region_set: RegionSet | None = None
     """The result of the last look-up in `region_sets`, which has to read every region."""
@@ -223,9 +239,14 @@ class State:
     def size_bytes(self) -> int:
         """The estimated memory of the state. Cheap.
 
-        Nodes refuse registrations when it gets too large. It decides nothing in the state machine,
-        so replicas on different versions of Python may estimate differently.
+        Nodes refuse registrations when it gets too large. It depends neither on the version of
+        Python nor on which requests this replica has packed, so all replicas get the same.
         """
+        return self.unpacked_size_bytes - max(0, self.bytes_saved - UNPACKED_BYTES_MAX)
+
+    @property
+    def unpacked_size_bytes(self) -> int:
+        """The estimated memory if no request were packed. Older releases count only that."""
         return (
             self.bytes_of_requests
             + self.expired_requests.size_bytes
@@ -244,55 +265,51 @@ class State:
         self.bytes_of_requests += REQUEST_BYTES
 
     def request_to_change(self, request_id: RequestId) -> Request:
-        """Returns a request of the state itself, never a copy. Unpacks it if necessary."""
-        stored = self.requests.stored(request_id)
-        if stored is None:
-            raise KeyError(request_id)
-        if isinstance(stored, Request):
-            return stored
-        request = self.settled_order[request_id] = unpack(request_id, stored)
-        for branch in request.branches:
-            self.branch_index[branch.branch_id] = branch
+        """Moves a request to the end of the open order, and returns the request itself, no copy.
+
+        Call `settle_if_closed` after a change that may leave it without an open branch.
+        """
+        request = self.open_order.pop(request_id, None) or self.overdue_order.pop(request_id, None)
+        if request is None:
+            stored = self.settled_order.pop(request_id)
+            if isinstance(stored, Request):
+                request = stored
+            else:
+                request = unpack(self.requests.id_of(stored), stored)
+                for branch in request.branches:
+                    self.branch_index[branch.branch_id] = branch
+            self.request_order.mark_open(request.sequence)
+            self.bytes_saved -= bytes_saved(request)
+        self.open_order[request.request_id] = request
         return request
 
-    def leave_order(self, request: Request) -> None:
-        """Removes a request from the order that it is in, if any."""
-        request_id = request.request_id
-        if self.open_order.pop(request_id, None):
-            return
-        if self.settled_order.pop(request_id, None):
-            self.request_order.mark_open(request.sequence)
-        else:
-            self.overdue_order.pop(request_id, None)
-
-    def move_to_end(self, request: Request) -> None:
-        """Puts a request at the end of the settled or the open order, wherever it was."""
-        self.leave_order(request)
-        if request.open_branches:
-            self.open_order[request.request_id] = request
-        else:
+    def settle_if_closed(self, request: Request) -> None:
+        """Moves a request from the open order to the settled one, unless it has an open branch."""
+        if not request.open_branches:
+            del self.open_order[request.request_id]
             self.add_settled(request)
 
     def add_settled(self, request: Request) -> None:
         """Puts a request that is in no order at the end of the settled ones. Change it no more.
 
-        This packs one earlier request, so that no command has to pack many.
+        This packs earlier requests of about its size, so that no command has to pack many.
         """
         request.open_branches.clear()  # frees its table
         settled, to_pack = self.settled_order, self._to_pack
         settled[request.request_id] = request
         self.request_order.mark_settled(request.sequence)
-        to_pack.append(request.request_id)
-        if len(to_pack) <= UNPACKED_MAX:
-            return
-        request_id = to_pack.popleft()
-        earlier = settled.get(request_id)
-        if type(earlier) is not Request or len(earlier.branches) > PACKED_BRANCHES_MAX:
-            return
-        if packed := pack(earlier):
-            settled[request_id] = packed
-            for branch in earlier.branches:
-                self.branch_index[branch.branch_id] = request_id
+        if saved := bytes_saved(request):
+            to_pack.append((request.request_id, saved))
+            self.bytes_saved += saved
+            self._bytes_to_save += saved
+        while len(to_pack) > UNPACKED_MAX or self._bytes_to_save > UNPACKED_BYTES_MAX:
+            request_id, saved = to_pack.popleft()
+            self._bytes_to_save -= saved
+            earlier = settled.get(request_id)
+            if type(earlier) is Request and (packed := pack(earlier)):
+                settled[request_id] = packed
+                for branch in earlier.branches:
+                    self.branch_index[branch.branch_id] = request_id
 
     def add_branches(
         self,
@@ -362,10 +379,10 @@ class State:
     def _add_template(self, new: NewBranch, region_set: RegionSet, writer: str) -> Template:
         service, tag, zone, writer = map(_intern, (new.service, new.tag, new.zone, writer))
         key = service, tag, zone, new.kind.value, region_set, new.monitored, writer
-        # Names need not be ASCII.
-        names_bytes = service.__sizeof__() + tag.__sizeof__() + zone.__sizeof__()
+        names_bytes = bytes_of_names(service, tag, zone)
         region_set.templates += 1
         self.bytes_of_requests += TEMPLATE_BYTES
+        self.bytes_saved -= names_bytes
         made = self.templates[key] = Template(
             key,
             service,
@@ -385,6 +402,7 @@ class State:
     def _drop_template(self, template: Template) -> None:
         del self.templates[template.key]
         self.bytes_of_requests -= TEMPLATE_BYTES
+        self.bytes_saved += bytes_of_names(template.service, template.tag, template.zone)
         region_set = template.region_set
         region_set.templates -= 1
         if not region_set.templates:
@@ -478,6 +496,7 @@ class State:
                 del self.overdue_order[request_id]
         else:
             del self.settled_order[request_id]
+            self.bytes_saved -= bytes_saved(request)
 
     def is_announced(self, service: Service, region: Region) -> bool:
         """Returns whether a monitor has subscribed to a service in a region."""
@@ -555,4 +574,9 @@ def bytes_of_branch(branch: Branch) -> int:
 
 def bytes_of_regions(regions: tuple[Region, ...]) -> int:
     """Returns the estimated memory of a combination of regions."""
-    return getsizeof(regions) + sum(map(getsizeof, regions)) + REGION_BYTES * len(regions)
+    return 40 + bytes_of_names(*regions) + (8 + REGION_BYTES) * len(regions)  # 40: their tuple
+
+
+def bytes_of_names(*names: str) -> int:
+    """Returns the memory of texts in Python 3.11. `getsizeof` would differ between the nodes."""
+    return sum(49 + len(name) if name.isascii() else 76 + 4 * len(name) for name in names)

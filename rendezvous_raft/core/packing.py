@@ -6,9 +6,10 @@ one tuple:
     (numbers, branch id, template, branch id, template, ..., rarities)
 
 `numbers` has every time, revision and sequence number. The times of branches count from that of the
-request, and take 4 bytes each. The branch ids are the strings that the index of branches holds
-anyway. Few requests have `rarities`: parents, dependants, locators of their own, callers that
-closed a branch, or doubts. The others end without that element.
+request, and take 4 bytes each. Locators that differ from those of the templates follow the numbers.
+The branch ids are the strings that the index of branches holds anyway. Few requests have
+`rarities`: parents, dependants, callers that closed a branch, or doubts. The others end without
+that element.
 
 The form exists only in memory. Snapshots and digests have the unpacked content, so replicas need
 not agree on which requests are packed. A packed request never changes. Readers get an unpacked
@@ -21,7 +22,7 @@ import struct
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple, TypeAlias, TypeVar, overload
 
-from rendezvous_raft.core.request import NO_DEPENDANTS, Branch, Request, Template
+from rendezvous_raft.core.request import NO_DEPENDANTS, REQUEST_BYTES, Branch, Request, Template
 from rendezvous_raft.core.sequences import RequestOrder
 from rendezvous_raft.types import BranchId, RequestId, Service
 
@@ -31,6 +32,21 @@ DefaultT = TypeVar("DefaultT")
 
 _HEAD = struct.Struct("3q")
 """`at_ms`, `sequence` and `last_activity_ms` of the request."""
+_TIME_SPAN_MS = 2**31
+"""How far the times of a branch can be from that of its request: 24 days."""
+_SHARED = -1
+"""Stands for the length of a locator that is the template's."""
+
+PACKED_BRANCHES_MAX = 32
+"""A request with more branches stays unpacked, because each read would unpack all of them."""
+PACKED_REQUEST_BYTES = 285
+PACKED_BRANCH_BYTES = 190
+"""Estimated memory of a packed request and branch without ids, locators and times of closes. It
+includes their places in a `dict` that has just grown."""
+RARITIES_BYTES = 200
+RARE_BRANCH_BYTES = 16
+RARE_OBJECT_BYTES = 64
+"""Estimated memory of the rarities, of each branch in them, and of each text or tuple there."""
 
 
 class _Rarities(NamedTuple):
@@ -38,32 +54,75 @@ class _Rarities(NamedTuple):
     doubt: str
     dependants: tuple[tuple[Service, tuple[Service, ...]], ...]
     of_branches: tuple[Any, ...]
-    """The parent, the locator and `ended_by` of each branch in turn."""
+    """The parent and `ended_by` of each branch in turn."""
 
 
 def branch_layout(slots: int) -> struct.Struct:
-    """Returns the layout of `revision`, `sequence`, `at_ms` and so many times of closes."""
-    return struct.Struct(f"=2q{1 + slots}i")
+    """Returns the layout of the numbers of a branch that has so many times of closes.
+
+    They are `revision`, `sequence`, the locator's distance from the end of the bytes and its
+    length, `at_ms`, and the times of the closes.
+    """
+    return struct.Struct(f"=2qHh{1 + slots}i")
+
+
+def bytes_saved(request: Request) -> int:
+    """Returns by how much the estimated memory of a settled request falls when it is packed.
+
+    The result depends only on what snapshots contain, so all replicas get the same. It is 0 for a
+    request that must stay unpacked.
+    """
+    if len(request.branches) > PACKED_BRANCHES_MAX:
+        return 0
+    saved = REQUEST_BYTES - PACKED_REQUEST_BYTES - len(request.request_id)
+    first_ms, end_ms = request.at_ms - _TIME_SPAN_MS, request.at_ms + _TIME_SPAN_MS
+    has_rarities = request.is_revived or request.doubt or request.dependants
+    for branch in request.branches:
+        times: Any = branch.closed_at_ms or ()
+        for time_ms in times:
+            if not first_ms <= time_ms < end_ms:
+                return 0
+        if not first_ms <= branch.at_ms < end_ms:
+            return 0
+        saved += branch.template.branch_bytes - PACKED_BRANCH_BYTES - 4 * len(times)
+        if branch.parent_branch_id or branch.ended_by:
+            has_rarities = True
+    return max(0, saved - _bytes_of_rarities(request)) if has_rarities else saved
+
+
+def _bytes_of_rarities(request: Request) -> int:
+    size_bytes = RARITIES_BYTES
+    for children in request.dependants.values():
+        size_bytes += 3 * RARE_OBJECT_BYTES + 8 * len(children)
+    for branch in request.branches:
+        objects = bool(branch.parent_branch_id) + bool(branch.ended_by)
+        size_bytes += RARE_BRANCH_BYTES + RARE_OBJECT_BYTES * objects + 8 * len(branch.ended_by)
+    return size_bytes
 
 
 def pack(request: Request) -> Packed | None:
-    """Returns the packed form of a settled request, or None if a number does not fit into it."""
+    """Returns the packed form of a settled request, or None if it must stay unpacked."""
+    if len(request.branches) > PACKED_BRANCHES_MAX:
+        return None
     fields: list[object] = [b""]
     has_rarities = bool(request.is_revived or request.doubt or request.dependants)
+    locators, from_request = b"", (-request.at_ms).__add__
     try:
         numbers = _HEAD.pack(request.at_ms, request.sequence, request.last_activity_ms)
         for branch in request.branches:
-            template = branch.template
+            template, length = branch.template, _SHARED
+            if branch.locator != template.locator:
+                locators, length = branch.locator + locators, len(branch.locator)
             times: Any = (branch.at_ms, *(branch.closed_at_ms or ()))
             numbers += template.region_set.numbers.pack(
-                branch.revision, branch.sequence, *map((-request.at_ms).__add__, times)
+                branch.revision, branch.sequence, len(locators), length, *map(from_request, times)
             )
             fields += branch.branch_id, template
-            if branch.parent_branch_id or branch.ended_by or branch.locator != template.locator:
+            if branch.parent_branch_id or branch.ended_by:
                 has_rarities = True
     except struct.error:
         return None
-    fields[0] = numbers
+    fields[0] = numbers + locators
     if has_rarities:
         fields.append(_rarities_of(request))
     return tuple(fields)
@@ -73,7 +132,7 @@ def _rarities_of(request: Request) -> _Rarities:
     dependants = [(parent, tuple(children)) for parent, children in request.dependants.items()]
     of_branches: list[object] = []
     for branch in request.branches:
-        of_branches += branch.parent_branch_id, branch.locator, branch.ended_by
+        of_branches += branch.parent_branch_id, branch.ended_by
     return _Rarities(request.is_revived, request.doubt, tuple(dependants), tuple(of_branches))
 
 
@@ -104,13 +163,14 @@ def unpack_branch(request_id: RequestId, packed: Packed, branch_id: BranchId) ->
 def _branch_at(request_id: RequestId, packed: Packed, position: int, offset: int) -> Branch:
     template: Template = packed[position + 1]
     region_set = template.region_set
-    revision, sequence, *times = region_set.numbers.unpack_from(packed[0], offset)
-    at_ms, *closed_at_ms = map(_HEAD.unpack_from(packed[0])[0].__add__, times)
+    numbers = packed[0]
+    revision, sequence, distance, length, *times = region_set.numbers.unpack_from(numbers, offset)
+    at_ms, *closed_at_ms = map(_HEAD.unpack_from(numbers)[0].__add__, times)
+    locator = template.locator if length == _SHARED else numbers[-distance:][:length]
     parent_branch_id: Any = ""
-    locator, ended_by = template.locator, ()
+    ended_by = ()
     if not len(packed) % 2:
-        first = position // 2 * 3
-        parent_branch_id, locator, ended_by = packed[-1].of_branches[first : first + 3]
+        parent_branch_id, ended_by = packed[-1].of_branches[position - 1 : position + 1]
     # Positional arguments are much faster than keywords.
     return Branch(
         packed[position],
@@ -135,13 +195,18 @@ def _branch_at(request_id: RequestId, packed: Packed, position: int, offset: int
 
 
 def plain_numbers_of(packed: Packed) -> list[int] | None:
-    """Returns the numbers of the request and of each branch in turn, or None if it has rarities."""
+    """Returns the numbers of the request and of each branch in turn.
+
+    Returns None if the request has rarities, or a locator that is not its template's.
+    """
     if not len(packed) % 2:
         return None
     numbers, offset = [*_HEAD.unpack_from(packed[0])], _HEAD.size
     for template in templates_of(packed):
         layout = template.region_set.numbers
-        revision, sequence, *times = layout.unpack_from(packed[0], offset)
+        revision, sequence, _, length, *times = layout.unpack_from(packed[0], offset)
+        if length != _SHARED:
+            return None
         at_ms, *closed_at_ms = map(numbers[0].__add__, times)
         numbers += at_ms, revision, sequence, *closed_at_ms
         offset += layout.size
@@ -183,6 +248,12 @@ class Requests(Mapping[RequestId, Request]):
             or self._settled.get(request_id)
             or self._overdue.get(request_id)
         )
+
+    def id_of(self, stored: Request | Packed) -> RequestId:
+        """Returns the very string that the state holds as a request's id. A copy costs memory."""
+        if isinstance(stored, Request):
+            return stored.request_id
+        return self._order.id_at(_HEAD.unpack_from(stored[0])[1])
 
     def get_open(self, request_id: RequestId) -> Request | None:
         """Returns a request if it has an open branch. Such a request is never packed."""

@@ -26,6 +26,10 @@ from rendezvous_raft.types import (
     Zone,
 )
 
+REQUEST_BYTES = 650
+"""Estimated memory of a request without branches, with its place in every index."""
+BRANCH_BYTES = 487
+"""Estimated memory of a branch with empty ids and no names, with its place in every index."""
 NO_DEPENDANTS: Mapping[Service, dict[Service, None]] = MappingProxyType({})
 """Most requests have no dependants, and share this."""
 
@@ -88,7 +92,7 @@ class Template:
     full_mask: int
     """The mask of a branch that is open everywhere."""
     branch_bytes: int
-    """The estimated memory of a branch, without its ids and its locator."""
+    """The estimated memory of an unpacked branch, without its ids and its locator."""
     branches: int = 0
     """How many branches of the state have it."""
 

@@ -124,6 +124,11 @@ class RequestOrder:
         block.ids.append(request.request_id)
         block.present |= _BITS[request.sequence % BLOCK_LEN]
 
+    def id_at(self, sequence: int) -> RequestId:
+        """Returns the id of the request with a sequence number."""
+        block = self._blocks[sequence // BLOCK_LEN]
+        return block.ids[(block.present & _BITS[sequence % BLOCK_LEN] - 1).bit_count()]
+
     def add_services(self, sequence: int, branches: list[Branch]) -> None:
         """Records that the request with a sequence number has used the services of branches."""
         services, bit = self._blocks[sequence // BLOCK_LEN].services, _BITS[sequence % BLOCK_LEN]

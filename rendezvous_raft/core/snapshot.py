@@ -540,9 +540,9 @@ def _load_row_unchecked(state: State, row: Row) -> None:
         case "branches":
             _load_branches(state, state.request_to_change(fields[0]), fields[1])
         case "settled":
-            _load_order(state.settled_order, state.settled_order, fields[0])
+            _load_order(state, state.settled_order, state.settled_order, fields[0])
         case "open":
-            _load_order(state.open_order, state.open_order, fields[0])
+            _load_order(state, state.open_order, state.open_order, fields[0])
         case "lease":
             lease_id, request_id, node, (services, *scope), expires_ms = fields
             lease_scope = Scope(tuple(services), *scope)
@@ -574,10 +574,11 @@ def _load_evidence(state: State, kind: object, fields: list[Any]) -> None:
     past = state.past
     match kind:
         case "overdue":
-            _load_order(state.open_order, state.overdue_order, fields[0])
+            _load_order(state, state.open_order, state.overdue_order, fields[0])
         case "revived":
             request = state.request_to_change(fields[0])
             request.is_revived, request.doubt = fields[1:]
+            state.settle_if_closed(request)
         case "announced":
             for region in fields[1]:
                 state.add_name(fields[0], region)
@@ -623,15 +624,19 @@ def _load_request(state: State, fields: list) -> None:  # type: ignore[type-arg]
     request_id, at_ms, sequence, last_activity_ms, edges, branches = fields
     request = Request(request_id, at_ms, sequence, last_activity_ms)
     if edges:
-        request.dependants = {parent: dict.fromkeys(children) for parent, children in edges}
+        request.dependants = {
+            sys.intern(parent): dict.fromkeys(map(sys.intern, children))
+            for parent, children in edges
+        }
     state.add_request(request)
+    state.open_order[request_id] = request
     _load_branches(state, request, branches)
 
 
 def _load_branches(state: State, request: Request, branches: list[list[Any]]) -> None:
     for fields in branches:
         _load_branch(state, request, fields)
-    state.move_to_end(request)  # a later row has its place
+    state.settle_if_closed(request)  # a later row has its place
 
 
 def _load_branch(state: State, request: Request, fields: list[Any]) -> None:
@@ -650,12 +655,13 @@ def _load_branch(state: State, request: Request, fields: list[Any]) -> None:
 
 
 def _load_order(
-    source: dict[RequestId, Any], order: dict[RequestId, Any], request_ids: list[RequestId]
+    state: State, source: dict[RequestId, Any], order: dict[RequestId, Any], ids: list[RequestId]
 ) -> None:
     """Moves requests to the end of an order. If one is missing, the digest will not match."""
-    for request_id in request_ids:
+    for request_id in ids:
         if request_id in source:
-            order[request_id] = source.pop(request_id)
+            stored = source.pop(request_id)
+            order[state.requests.id_of(stored)] = stored
 
 
 def _load_result(fields: list) -> Result:  # type: ignore[type-arg]

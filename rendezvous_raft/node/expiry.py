@@ -14,7 +14,8 @@ from collections.abc import Iterable
 
 from rendezvous_raft.core import queries
 from rendezvous_raft.core.commands import Command, EvictRequests, ExpireRequests
-from rendezvous_raft.core.model import BRANCH_BYTES, REQUEST_BYTES, State
+from rendezvous_raft.core.model import State
+from rendezvous_raft.core.request import BRANCH_BYTES, REQUEST_BYTES
 from rendezvous_raft.core.results import RequestsExpired
 from rendezvous_raft.node.parked_waits import ParkedWaits
 from rendezvous_raft.node.ports import PARKED_REPORTED_MAX, Clock, IdSource, Replicator
@@ -142,7 +143,7 @@ class Expiry:
 
     def _excess(self, state: State, share: float) -> int:
         """Returns by how many small requests the state exceeds a share of its limits."""
-        excess_bytes = state.size_bytes - share * self._replicator.state_bytes_max
+        excess_bytes = self._replicator.state_bytes - share * self._replicator.state_bytes_max
         excess = len(state.requests) - share * self._replicator.machine.limits.requests_open_max
         return round(max(excess, excess_bytes / (REQUEST_BYTES + BRANCH_BYTES)))
 

@@ -211,6 +211,11 @@ class Replicator(Protocol[_MachineT_co, _CommandT_contra, _ResultT]):
         ...
 
     @property
+    def state_bytes(self) -> int:
+        """The estimated size of the state in bytes, counted as all members can count it. Cheap."""
+        ...
+
+    @property
     def state_bytes_max(self) -> int:
         """The estimated size in bytes that the state may reach. Cheap.
 

@@ -33,7 +33,7 @@ class StateLimits:
     regions_per_branch_max: int = 128
     requests_open_max: int = 10_000_000
     """Requests in the state, open or settled. Room for 16,000 new ones per second, which stay for
-    `settled_ttl_ms`. Each takes about 1 KB."""
+    `settled_ttl_ms`. Each takes about 1 kB while it is open, and half as much afterwards."""
     answer_ttl_ms: int = 60_000
     """Cluster time for which the result of a command is kept, in case its node proposes it again.
     Longer than any call takes."""

@@ -26,6 +26,7 @@ from rendezvous_raft.replication.backup import back_up
 from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.replication.group_commit import Batch, GroupCommit
 from rendezvous_raft.replication.machines import (
+    SIZE_VERSION,
     CodecError,
     CommandT,
     MachineKind,
@@ -78,6 +79,11 @@ class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
     def machine(self) -> MachineT:
         """See `Replicator.machine`."""
         return self._replica.machine
+
+    @property
+    def state_bytes(self) -> int:
+        """See `Replicator.state_bytes`."""
+        return self._kind.size_bytes(self.machine, SIZE_VERSION)
 
     @property
     def identity(self) -> int:

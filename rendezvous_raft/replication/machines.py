@@ -20,6 +20,8 @@ from rendezvous_raft.types import Revision
 
 METADATA_STORE = "metadata"
 """The kind of machine of files and handshakes that name none."""
+SIZE_VERSION = 2
+"""The newest way to estimate the size of a state. Version 1 counts packed requests as unpacked."""
 
 Row: TypeAlias = list[object]
 """One row of a snapshot: a text that names its kind, then values that msgpack can encode."""
@@ -121,9 +123,9 @@ class MachineKind(ABC, Generic[MachineT, CommandT, ResultT]):
     def loading(self) -> Loading[MachineT]:
         """Begins to read a snapshot. Offline tools call it too, so it changes no running state."""
 
-    def size_bytes(self, machine: MachineT, /) -> int:
+    def size_bytes(self, machine: MachineT, size_version: int, /) -> int:
         """Returns the estimated memory that counts against `state_bytes_max`. Must be cheap."""
-        del machine
+        del machine, size_version
         return 0
 
     def count_parts(self, machine: MachineT, /) -> int:

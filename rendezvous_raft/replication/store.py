@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 
 from rendezvous_raft.core import snapshot
-from rendezvous_raft.core.commands import EVIDENCE_VERSION, Command
+from rendezvous_raft.core.commands import BATCHES_VERSION, EVIDENCE_VERSION, Command
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import Applied
 from rendezvous_raft.replication import codec
@@ -49,9 +49,12 @@ class MetadataStore(MachineKind[StateMachine, Command, Applied]):
         """Captures the state without copying its requests."""
         return snapshot.Capture(machine)
 
-    def size_bytes(self, machine: StateMachine) -> int:
+    def size_bytes(self, machine: StateMachine, size_version: int) -> int:
         """Returns the estimated memory of the requests and of the remembered ids."""
-        return machine.state.size_bytes
+        state = machine.state
+        # Before that version, a member that is down may run a release that does not pack.
+        counts_packed = size_version > 1 and state.version >= BATCHES_VERSION
+        return state.size_bytes if counts_packed else state.unpacked_size_bytes
 
     def count_parts(self, machine: StateMachine) -> int:
         """Returns the number of parts of about `PART_BYTES`."""

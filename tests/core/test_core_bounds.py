@@ -10,7 +10,7 @@ import msgpack
 import pytest
 from core_builders import Log, branch, scope
 
-from rendezvous_raft.core import batches, model, queries, snapshot
+from rendezvous_raft.core import batches, model, packing, queries, snapshot
 from rendezvous_raft.core.commands import (
     EVIDENCE_VERSION,
     BeginPast,
@@ -156,7 +156,7 @@ def test_members_compare_equal_whatever_they_have_packed(
     log, monkeypatch, unpacked, branches, packed
 ):
     monkeypatch.setattr(model, "UNPACKED_MAX", unpacked)
-    monkeypatch.setattr(model, "PACKED_BRANCHES_MAX", branches)
+    monkeypatch.setattr(packing, "PACKED_BRANCHES_MAX", branches)
     other = Log()
     for command in log.commands:
         other.apply(command)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import fields, replace
 
+import msgpack
 import pytest
 from core_builders import FOREVER_MS, Log, branch
 
@@ -22,6 +23,10 @@ CONTENTS = {
     "mixed": [branch("a", *MANY), branch("b", zone="z"), branch("c", "eu", service="other")],
     "parent": [branch("a", "eu"), branch("b", "eu", "us", service="other", parent="a")],
     "locators": [replace(branch(name, "eu"), locator=name.encode()) for name in "ab"],
+    "locators of any length": [
+        branch(f"b{number}", "eu", locator=locator)
+        for number, locator in enumerate([b"first", b"", b"x" * 512, b"first", b"y", b""])
+    ],
 }
 
 
@@ -59,6 +64,7 @@ def all_that_shows(log):
         [content_of(one) for one in log.request().branches],
         [content_of(state.branches[branch_id]) for branch_id in state.branches],
         state.size_bytes,
+        state.bytes_saved,
         check_basic(state),
     )
 
@@ -81,7 +87,7 @@ def test_what_a_wait_asks_first_needs_no_unpacking(content, doubt, monkeypatch):
     state = settled(CONTENTS[content]).machine.state
     request = state.request_to_change("r1")
     request.doubt = doubt
-    state.move_to_end(request)
+    state.settle_if_closed(request)
     monkeypatch.delattr("rendezvous_raft.core.packing.unpack")
     assert isinstance(state.requests.stored("r1"), tuple)
     assert state.requests.get_open("r1") is None
@@ -139,11 +145,51 @@ def test_expiry_leaves_nothing_of_it():
     log.expire()
     state = log.machine.state
     assert (state.templates, state.region_sets, state.branch_index) == ({}, {}, {})
-    assert state.bytes_of_requests == 0
+    assert state.bytes_of_requests == state.bytes_saved == 0
+
+
+def test_a_request_counts_as_packed_only_while_it_is_settled(monkeypatch):
+    monkeypatch.setattr(model, "UNPACKED_BYTES_MAX", 0)
+    log = settled([branch("a", "eu")])
+    state = log.machine.state
+    assert state.size_bytes < state.unpacked_size_bytes
+    log.add(branch("b", "eu"))
+    assert state.size_bytes == state.unpacked_size_bytes
+
+
+def test_what_is_not_packed_yet_never_counts_as_packed(monkeypatch):
+    monkeypatch.setattr(model, "UNPACKED_MAX", 1_000)
+    monkeypatch.setattr(model, "UNPACKED_BYTES_MAX", 10_000)
+    log = Log()
+    state = log.machine.state
+    for number, count in enumerate([1] * 20 + [8] * 3 + [1, 32, 1]):
+        ids = [f"b{number}.{place}" for place in range(count)]
+        log.add(*map(branch, ids), request_id=f"r{number}")
+        log.close_many(*map(Close, ids))
+        packed = [key for key, one in state.settled_order.items() if isinstance(one, tuple)]
+        saved = sum(packing.bytes_saved(state.requests[key]) for key in packed)
+        assert state.unpacked_size_bytes - state.size_bytes <= saved
+    assert state.size_bytes < state.unpacked_size_bytes
+
+
+@pytest.mark.parametrize("days", [-25, -24, 24, 25])
+def test_a_request_counts_as_packed_only_if_its_times_fit(days):
+    log = settled([branch("a", "eu")], at_ms=days * 86_400_000)
+    assert is_packed(log) == (abs(days) < 25) == bool(packing.bytes_saved(log.request()))
+
+
+def test_a_request_keeps_one_copy_of_its_id():
+    log = settled([branch("a", "eu")])
+    rows = msgpack.unpackb(msgpack.packb(list(snapshot.rows(log.machine.state))))
+    log.machine = snapshot.load(rows)
+    state = log.machine.state
+    assert next(iter(state.settled_order)) is next(iter(state.requests))
+    log.add(branch("b"))
+    assert next(iter(state.open_order)) is next(iter(state.requests))
 
 
 def test_what_does_not_fit_stays_unpacked():
-    long = settled([branch(f"b{number}") for number in range(model.PACKED_BRANCHES_MAX + 1)])
+    long = settled([branch(f"b{number}") for number in range(packing.PACKED_BRANCHES_MAX + 1)])
     late = settled([branch("a")], at_ms=2**64 - 1)
     assert (is_packed(long), is_packed(late)) == (False, False)
     assert late.request().at_ms == 2**64 - 1

@@ -210,7 +210,9 @@ def test_a_dropped_request_is_lost_if_it_was_open_or_in_doubt(log):
     settled, in_doubt, unwatched = ulid(9_000), ulid(1), ulid(2)
     log.register(settled)
     log.register(in_doubt)
-    log.request(in_doubt).doubt = "evicted"
+    request = log.machine.state.request_to_change(in_doubt)
+    request.doubt = "evicted"
+    log.machine.state.settle_if_closed(request)
     log.add(branch("b", monitored=False), request_id=unwatched)
     log.pulse(7)
     assert log.expire(tombstone_ttl_ms=100).result == RequestsExpired(2, 1, more=False)

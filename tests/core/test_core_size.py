@@ -10,12 +10,15 @@ import tracemalloc
 from collections.abc import Callable
 from typing import Any
 
+import msgpack
 import pytest
 
-from rendezvous_raft.core import model
+from rendezvous_raft.core import model, snapshot
 from rendezvous_raft.core.commands import Close, CloseBranches, NewBranch, RegisterBranches
 from rendezvous_raft.core.machine import StateMachine
+from rendezvous_raft.core.memory import Answers
 from rendezvous_raft.protocol.limits import StateLimits
+from rendezvous_raft.replication.codec import decode_command, encode_command
 from rendezvous_raft.types import BranchId, BranchKind, CommandId, RequestId
 
 MANY = tuple(sorted(f"region-{number}" for number in range(128)))
@@ -48,6 +51,22 @@ CASES = {
     for content in (ordinary, wide, unique_names, unique_regions)
     for per_request, closed in ((1, False), (1, True), (20, True), (1_000, False), (1_000, True))
 }
+SETTLED = {
+    "ordinary": {},
+    "restored": {"is_restored": True},
+    "opened again": {"writes": 2, "closed": 1},
+    "settled again": {"writes": 2, "closed": 2},
+    "parents, restored": {"writes": 3, "closed": 3, "has_parents": True, "is_restored": True},
+    "closed by a caller": {"caller": "shop"},
+    "closed after a month": {"closed_at_ms": 30 * 86_400_000},
+    "locators": {"content": lambda number: ordinary(number) | {"locator": b"%20d" % number}},
+    "long ids": {"id_len": 120},
+    "wide": {"content": wide},
+    "unique names": {"content": lambda n: {k: v * 12 for k, v in unique_names(n).items()}},
+}
+"""The arguments of `measure_settled` for each case."""
+SETTLED_REQUESTS = 350
+"""With so many entries, a dict has just grown."""
 
 
 @pytest.fixture(scope="module")
@@ -64,6 +83,60 @@ def test_the_estimate_covers_the_real_memory(case: str, sizes: Any) -> None:
     """A node leaves more than half of its memory to other things, so a factor of two is enough."""
     estimated, real = sizes[case]
     assert estimated / 5 < real < estimated * 2
+
+
+@pytest.mark.parametrize("case", SETTLED)
+@pytest.mark.slow
+@pytest.mark.xdist_group("sizes")
+def test_a_request_that_has_settled_takes_no_more_than_it_counts(case: str, sizes: Any) -> None:
+    estimated, real = sizes[case]
+    assert estimated / 2 < real <= estimated
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("sizes")
+def test_an_ordinary_settled_request_counts_as_less_than_600_bytes(sizes: Any) -> None:
+    """The memory in docs/planning.md follows from this."""
+    assert sizes["ordinary"][0] / SETTLED_REQUESTS < 600
+
+
+def measure_settled(
+    *,
+    content: Any = ordinary,
+    writes: int = 1,
+    closed: int = 1,
+    has_parents: bool = False,
+    is_restored: bool = False,
+    caller: str = "",
+    closed_at_ms: int = 1_000,
+    id_len: int = 26,
+) -> Any:
+    """Writes to each request in turn, and closes the first writes. Leaves out the results."""
+    machine = StateMachine()
+
+    def apply(command: Any) -> None:
+        machine.apply(decode_command(encode_command(command)))  # with strings of its own
+        machine.state.answers = Answers()
+
+    gc.collect()
+    tracemalloc.start()
+    for write in range(writes):
+        for number in range(SETTLED_REQUESTS):
+            request_id, fields = f"{number:0{id_len}d}", content(number)
+            if has_parents and write:
+                fields |= {"service": f"s{write}", "parent_branch_id": f"{write - 1}-{request_id}"}
+            new = NewBranch(f"{write}-{request_id}", **fields)
+            apply(RegisterBranches(b"", request_id, (new,), 0))
+            if write < closed:
+                closes = (Close(new.branch_id, all_regions=True),)
+                apply(CloseBranches(b"", closes, closed_at_ms, caller))
+    if is_restored:
+        machine = snapshot.load(msgpack.unpackb(msgpack.packb([*snapshot.rows(machine.state)])))
+    gc.collect()
+    real, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert len(machine.state.branches) == writes * SETTLED_REQUESTS
+    return machine.state.size_bytes, real
 
 
 def measure(content: Callable[[int], dict[str, object]], per_request: int, closed: bool) -> Any:
@@ -100,5 +173,7 @@ def register(
 
 
 if __name__ == "__main__":
-    model.UNPACKED_MAX = 0
-    json.dump({name: measure(*case) for name, case in CASES.items()}, sys.stdout)
+    model.UNPACKED_BYTES_MAX = 0
+    measured = {name: measure(*case) for name, case in CASES.items()}
+    measured |= {name: measure_settled(**case) for name, case in SETTLED.items()}
+    json.dump(measured, sys.stdout)

@@ -23,7 +23,7 @@ from rendezvous_raft.core.commands import (
     Pulse,
     WantedBranch,
 )
-from rendezvous_raft.core.model import BRANCH_BYTES, REQUEST_BYTES
+from rendezvous_raft.core.request import BRANCH_BYTES, REQUEST_BYTES
 from rendezvous_raft.node.expiry import Expiry
 from rendezvous_raft.protocol.limits import NodeLimits, StateLimits
 from rendezvous_raft.types import identity_text

@@ -257,3 +257,11 @@ def test_a_deeply_nested_value_is_a_codec_error() -> None:
     for decode in (decode_command, decode_entry):
         with pytest.raises(CodecError):
             decode(nested)
+
+
+def test_an_earlier_command_with_equal_branches_does_not_make_a_number_a_flag() -> None:
+    valid = c.RegisterNumbered(b"id", "", "n1", (c.NewBranch("", "shop", monitored=True),), 0)
+    assert decode_command(encode_command(valid)) == valid
+    invalid = c.RegisterNumbered(b"id", "", "n1", (c.NewBranch("", "shop", monitored=1),), 0)
+    with pytest.raises(CodecError, match="not a flag"):
+        decode_command(encode_command(invalid))

@@ -42,6 +42,7 @@ HANDSHAKE = Handshake(
     answering=True,
     command_version=14,
     state_bytes_max=15,
+    size_version=19,
     expiry=(17, 18),
     protection=Protection("rendezvous", True, False, True, "audit", True, 16, "ab", ("client",)),
 )
@@ -82,6 +83,12 @@ def test_a_handshake_arrives_as_it_was_sent(kind: str) -> None:
     assert read(received(default, kind=kind), kind=kind) == default
 
 
+def test_a_release_that_names_no_size_version_has_the_first() -> None:
+    message = received()
+    del message["size_version"]
+    assert read(message).size_version == 1
+
+
 def test_a_node_that_is_not_listed_learns_it() -> None:
     assert read({**received(), "seat": NOT_LISTED}).receiver_directory == NOT_LISTED
 
@@ -102,7 +109,7 @@ def test_a_field_with_another_type_or_range_is_refused(key: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "key", sorted({*received()} - {"commands", "identity", "protection", "expiry"})
+    "key", sorted({*received()} - {"commands", "identity", "protection", "expiry", "size_version"})
 )
 def test_a_field_that_is_missing_is_refused(key: str) -> None:
     message = received()

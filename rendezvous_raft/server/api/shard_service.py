@@ -90,7 +90,7 @@ class ShardService:
             used=bool(state.request_sequence or state.sharding),
             requests=len(state.requests),
             branches_open=state.branches_open,
-            state_bytes=state.size_bytes,
+            state_bytes=self._node.replicator.state_bytes,
             state_bytes_max=self._node.replicator.state_bytes_max,
         )
 

@@ -20,7 +20,12 @@ from collections.abc import Sequence
 from dataclasses import astuple, dataclass, replace
 from typing import cast
 
-from rendezvous_raft.replication.machines import METADATA_STORE, cluster_fields, other_machine
+from rendezvous_raft.replication.machines import (
+    METADATA_STORE,
+    SIZE_VERSION,
+    cluster_fields,
+    other_machine,
+)
 from rendezvous_raft.replication.raft.links import wire
 from rendezvous_raft.replication.raft.links.messages import (
     Frame,
@@ -82,6 +87,8 @@ class Handshake:
     """The highest version of commands that it can apply."""
     state_bytes_max: int = _NUMBER_MAX
     """How large the state may get before it no longer fits into the memory of this node."""
+    size_version: int = SIZE_VERSION
+    """The newest way in which it can estimate the size of the state."""
     expiry: tuple[int, ...] = ()
     """Its values of `EXPIRY_LIMITS`; empty if its version does not send them."""
     knows_identities: bool = True
@@ -114,6 +121,7 @@ def encode_handshake(
         "answering": handshake.answering,
         "commands": handshake.command_version,
         "state_bytes_max": handshake.state_bytes_max,
+        "size_version": handshake.size_version,
         "identity": handshake.identity,
         "is_member": handshake.is_member,
         "leader_term": handshake.leader_term,
@@ -244,6 +252,7 @@ def _with_newer_fields(handshake: Handshake, message: wire.IdentityFields) -> Ha
         answering=handshake.answering,
         command_version=handshake.command_version,
         state_bytes_max=message["state_bytes_max"],
+        size_version=message.get("size_version", 1),
         expiry=tuple(expiry),
     )
 
