@@ -11,6 +11,7 @@ are skipped.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Any
 
 from rendezvous_raft.core.commands import NewBranch
@@ -19,6 +20,8 @@ from rendezvous_raft.core.model import State
 from rendezvous_raft.core.results import Reason, Rejected
 from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.types import BranchId, RequestId
+
+_id_of = attrgetter("branch_id")
 
 
 def fresh_branches(
@@ -94,8 +97,12 @@ def name_branches(
     number = 0 if request is None else len(request.branches)
     is_revived = request is not None and request.is_revived
     head, tail, index = f"{prefix}_", f":{request_id}", state.branch_index
+    # A fast path for the usual case: all branches get the next numbers.
+    named: list[Any] = [f"{head}{one}{tail}" for one in range(number, number + len(branches))]
+    if not (is_revived or any(map(_id_of, branches))) and index.keys().isdisjoint(named):
+        return tuple(named)
     chosen = {new.branch_id + tail: None for new in branches if new.branch_id}
-    named: list[Any] = []
+    named.clear()
     for new in branches:
         if new.branch_id:
             named.append(new.branch_id + tail)
@@ -103,9 +110,8 @@ def name_branches(
         while True:
             branch_id = f"{head}{number}{tail}"
             number += 1
-            if branch_id in index or (chosen and branch_id in chosen):
-                continue
-            if not (is_revived and branch_id in state.expired_branches):
+            is_expired = is_revived and branch_id in state.expired_branches
+            if not (branch_id in index or branch_id in chosen or is_expired):
                 break
         named.append(branch_id)
     return tuple(named)

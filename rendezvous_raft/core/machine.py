@@ -344,15 +344,16 @@ class StateMachine:
         for branch in branches:
             if branch.parent_branch_id:
                 state.link_to_parent(request, branch)
+            template = branch.template
             events.append(
                 BranchOpened(
                     request_id,
                     branch.branch_id,
-                    branch.service,
-                    branch.tag,
-                    branch.regions,
-                    branch.kind is _GLOBAL,
-                    branch.monitored,
+                    template.service,
+                    template.tag,
+                    template.regions,
+                    template.kind is _GLOBAL,
+                    template.monitored,
                     branch.locator,
                     at_ms,
                     revision,
@@ -382,13 +383,14 @@ class StateMachine:
             return self._answer_look_up(close, events)
         if type(branch) is not Branch:
             branch = state.branches[branch_id]  # a copy will do, because it is closed everywhere
-        is_global, place = branch.kind is _GLOBAL, None
+        template = branch.template
+        is_global, place = template.kind is _GLOBAL, None
         if is_global and branch_id in state.look_ups:
             bits = 1  # the look-up could not tell the monitor that the branch is global
         elif is_global or close.all_regions:
             bits = branch.bits_of(close)
         else:
-            region_set = branch.template.region_set
+            region_set = template.region_set
             place = region_set.places.get(close.region) or region_set.find(close.region)
             bits = place.bit if place else 0
         if not bits:
@@ -413,11 +415,11 @@ class StateMachine:
             BranchClosed(
                 request_id,
                 branch.branch_id,
-                branch.service,
-                branch.tag,
+                template.service,
+                template.tag,
                 regions,
                 is_global,
-                branch.monitored,
+                template.monitored,
             )
         )
         if not branch.open_mask:

@@ -246,7 +246,7 @@ class State:
 
     @property
     def unpacked_size_bytes(self) -> int:
-        """The estimated memory if no request were packed. Older releases count only that."""
+        """The estimate of older releases, which counts no request as packed. It is never lower."""
         return (
             self.bytes_of_requests
             + self.expired_requests.size_bytes
@@ -344,20 +344,13 @@ class State:
                 branch_id,
                 request_id,
                 template.service,
-                template.tag,
-                template.kind,
-                region_set.regions,
-                template.zone,
                 parent_id,
-                template.monitored,
                 template.locator if locator == template.locator else locator,
                 at_ms,
                 revision,
                 sequence,
                 template,
                 template.full_mask,
-                None,
-                template.writer,
             )
             added.append(branch)
             size_bytes += template.branch_bytes + len(branch_id) + len(parent_id) + len(locator)
@@ -389,6 +382,7 @@ class State:
             tag,
             zone,
             new.kind,
+            region_set.regions,
             region_set,
             new.monitored,
             writer,
@@ -445,7 +439,7 @@ class State:
         """Does what `Branch.close` and `count_regions` do, faster, for one region that is open."""
         branch.open_mask ^= place.bit
         if branch.closed_at_ms is None:
-            branch.closed_at_ms = [None] * len(branch.regions)
+            branch.closed_at_ms = [None] * len(branch.template.regions)
         branch.closed_at_ms[place.slot] = at_ms
         self._count(place.alone, -1)
         return place.alone

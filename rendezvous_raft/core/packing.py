@@ -176,12 +176,7 @@ def _branch_at(request_id: RequestId, packed: Packed, position: int, offset: int
         packed[position],
         request_id,
         template.service,
-        template.tag,
-        template.kind,
-        region_set.regions,
-        template.zone,
         parent_branch_id,
-        template.monitored,
         locator,
         at_ms,
         revision,
@@ -189,7 +184,6 @@ def _branch_at(request_id: RequestId, packed: Packed, position: int, offset: int
         template,
         0,
         closed_at_ms,
-        template.writer,
         ended_by,
     )
 

@@ -78,9 +78,9 @@ def _holding(
     def holds(branch: Branch) -> bool:
         return (
             (not services or branch.service in services)
-            and (not scope.tag or branch.tag == scope.tag)
+            and (not scope.tag or branch.template.tag == scope.tag)
             and branch.is_open_in(scope.region)
-            and (scope.zone is None or branch.zone != scope.zone)
+            and (scope.zone is None or branch.template.zone != scope.zone)
             and (hidden is None or hidden(branch) is None)
         )
 
@@ -171,7 +171,8 @@ def _hidden_by_waits(
         return known[branches]
 
     def hidden(branch: Branch) -> Verdict | None:
-        if zone is not None and branch.zone > zone and is_waiting((ANY_SERVICE, branch.zone)):
+        own = branch.template.zone
+        if zone is not None and own > zone and is_waiting((ANY_SERVICE, own)):
             return Verdict.ZONE_WAITS
         if waiter and is_waiting((branch.service, None)):
             return Verdict.SERVICE_WAITS
@@ -232,7 +233,7 @@ def _is_known_among(branches: list[Branch], scope: Scope) -> bool:
         if unseen:
             unseen.pop(branch.service, None)
         has_region = has_region or branch.slot_of(region) is not None
-        if not has_tag and branch.tag == scope.tag:
+        if not has_tag and branch.template.tag == scope.tag:
             has_tag = not services or branch.service in services or ANY_SERVICE in services
         if has_region and has_tag and not unseen:
             break
@@ -273,11 +274,11 @@ def _is_used(request: Request, includes: Callable[[UsedNames], bool]) -> bool:
             return False
         for branch in branches:
             used.services[branch.service] = None
-            used.regions.update(dict.fromkeys(branch.regions))
-            if branch.kind is BranchKind.GLOBAL:
+            used.regions.update(dict.fromkeys(branch.template.regions))
+            if branch.template.kind is BranchKind.GLOBAL:
                 used.regions[ALL_REGIONS] = None
-            used.tags[branch.service, branch.tag] = None
-            used.tags[ANY_SERVICE, branch.tag] = None
+            used.tags[branch.service, branch.template.tag] = None
+            used.tags[ANY_SERVICE, branch.template.tag] = None
         used.branches_read += len(branches)
     return True
 
@@ -309,12 +310,12 @@ def recognise(request: Request, scope: Scope) -> Recognition:
     places = dict.fromkeys(scope.services or ((ANY_SERVICE,) if region else ()))
     tag, waiter_service = not scope.tag, not scope.waiter_service
     for branch in request.branches:
-        is_global = branch.kind is BranchKind.GLOBAL
+        is_global = branch.template.kind is BranchKind.GLOBAL
         if not region or is_global or branch.slot_of(region) is not None:
             places.pop(branch.service, None)
             places.pop(ANY_SERVICE, None)
-        if branch.tag == scope.tag and (not scope.services or branch.service in scope.services):
-            tag = True
+        if branch.template.tag == scope.tag:
+            tag = tag or not scope.services or branch.service in scope.services
         if branch.service == scope.waiter_service:
             waiter_service = True
     return Recognition(not places, tag, waiter_service)
@@ -341,11 +342,12 @@ def status_by_tag(request: Request, scope: Scope) -> dict[Tag, Status]:
     services = scope_services(request, scope)
     statuses: dict[Tag, Status] = {}
     for branch in request.branches:
-        if branch.tag and (not services or branch.service in services):
+        tag = branch.template.tag
+        if tag and (not services or branch.service in services):
             if branch.is_open_in(scope.region):
-                statuses[branch.tag] = Status.OPEN
+                statuses[tag] = Status.OPEN
             else:
-                statuses.setdefault(branch.tag, Status.CLOSED)
+                statuses.setdefault(tag, Status.CLOSED)
     return statuses
 
 
@@ -360,10 +362,11 @@ def status_by_region(request: Request, services: dict[Service, None]) -> dict[Re
     for branch in request.branches:
         if services and branch.service not in services:
             continue
-        if branch.kind is BranchKind.GLOBAL:
+        if branch.template.kind is BranchKind.GLOBAL:
             open_everywhere = open_everywhere or bool(branch.open_mask)
         else:
-            masks[branch.regions] = masks.get(branch.regions, 0) | branch.open_mask
+            regions = branch.template.regions
+            masks[regions] = masks.get(regions, 0) | branch.open_mask
     statuses: dict[Region, Status] = {}
     for regions, mask in masks.items():
         for slot, region in enumerate(regions):
@@ -384,7 +387,7 @@ def open_services(request: Request, zone: Zone | None) -> dict[Service, None]:
     return dict.fromkeys(
         branch.service
         for branch in request.open_branches.values()
-        if zone is None or branch.zone != zone
+        if zone is None or branch.template.zone != zone
     )
 
 

@@ -82,6 +82,8 @@ class Template:
     tag: Tag
     zone: Zone
     kind: BranchKind
+    regions: tuple[Region, ...]
+    """Those of `region_set`."""
     region_set: RegionSet
     monitored: bool
     writer: str
@@ -104,13 +106,8 @@ class Branch:
     branch_id: BranchId
     request_id: RequestId
     service: Service
-    tag: Tag
-    kind: BranchKind
-    regions: tuple[Region, ...]
-    """Sorted. Empty unless the kind is REGIONAL."""
-    zone: Zone
+    """That of the template. Almost every query reads it."""
     parent_branch_id: BranchId
-    monitored: bool
     locator: bytes
     at_ms: int
     """The proposer's wall clock."""
@@ -119,20 +116,48 @@ class Branch:
     sequence: int
     """Position in the registration order of the whole cluster."""
     template: Template
-    """What it shares with similar branches. The fields above repeat that, to be read fast."""
+    """What it shares with similar branches. Loops read it directly, which is faster."""
     open_mask: int
     """Bit i is set while `regions[i]` is open; bit 0 stands for a global or regionless branch."""
     closed_at_ms: list[int | None] | None = None
     """When each region was closed, in the order of `regions`. None until the first close."""
-    writer: str = ""
-    """Who registered it. Empty if the cluster did not know, and then any client may withdraw it."""
     ended_by: tuple[str, ...] = ()
     """Who has closed it in some region, apart from its monitors."""
 
     @property
+    def tag(self) -> Tag:
+        """The tag, or `""`."""
+        return self.template.tag
+
+    @property
+    def kind(self) -> BranchKind:
+        """Where the branch is open."""
+        return self.template.kind
+
+    @property
+    def regions(self) -> tuple[Region, ...]:
+        """Sorted. Empty unless the kind is REGIONAL."""
+        return self.template.regions
+
+    @property
+    def zone(self) -> Zone:
+        """The zone of its writer."""
+        return self.template.zone
+
+    @property
+    def monitored(self) -> bool:
+        """Whether monitors close the branch."""
+        return self.template.monitored
+
+    @property
+    def writer(self) -> str:
+        """Who registered it. Empty if that is not known, and then any client may withdraw it."""
+        return self.template.writer
+
+    @property
     def slots(self) -> int:
         """The number of bits that the mask uses."""
-        return len(self.regions) or 1
+        return len(self.template.regions) or 1
 
     @property
     def is_listed(self) -> bool:
@@ -146,27 +171,28 @@ class Branch:
         """
         if not self.open_mask:
             return False
-        if not region or self.kind is _GLOBAL:
+        if not region or self.template.kind is _GLOBAL:
             return True
         slot = self.slot_of(region)
         return slot is not None and bool(self.open_mask >> slot & 1)
 
     def slot_of(self, region: Region) -> int | None:
         """Returns the position of a region in `regions`, or None if the branch does not have it."""
-        regions = self.regions
+        regions = self.template.regions
         slot = bisect_left(regions, region)
         return slot if slot < len(regions) and regions[slot] == region else None
 
     def open_regions(self) -> tuple[Region, ...]:
         """Returns the regions where it is open. Empty for a global or regionless branch."""
+        regions = self.template.regions
         if self.closed_at_ms is None:
-            return self.regions
-        return tuple(r for i, r in enumerate(self.regions) if self.open_mask >> i & 1)
+            return regions
+        return tuple(r for i, r in enumerate(regions) if self.open_mask >> i & 1)
 
     def close(self, bits: int, at_ms: int) -> tuple[Region, ...]:
         """Clears these bits, which must be set, and returns their regions."""
         self.open_mask ^= bits
-        regions = self.regions
+        regions = self.template.regions
         if bits == self.template.full_mask:  # a fast path for closing everything at once
             self.closed_at_ms = [at_ms] * self.slots
             return regions

@@ -40,7 +40,7 @@ from rendezvous_raft.core.results import CloseOutcome, Result
 from rendezvous_raft.core.shards import Retired, Sharding, shard_fields, shard_from
 from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.protocol.shard_map import ShardMap
-from rendezvous_raft.types import BranchKind, RequestId, Revision
+from rendezvous_raft.types import BranchKind, RequestId, Revision, Service
 
 FORMAT_VERSION = 1
 ROW_LENGTH = 1_000
@@ -397,7 +397,7 @@ def _packed_row(request_id: RequestId, packed: Packed) -> Row | None:
     branches: list[Row] = []
     start = 3
     for branch_id, template in zip(branch_ids_of(packed), templates_of(packed), strict=True):
-        regions = template.region_set.regions
+        regions = template.regions
         slots = len(regions) or 1
         fields: Row = [
             branch_id,
@@ -456,15 +456,16 @@ def _dependant_fields(request: Request) -> Row:
 
 
 def _branch_fields(branch: Branch) -> Row:
+    template = branch.template
     fields: Row = [
         branch.branch_id,
-        branch.service,
-        branch.tag,
-        branch.kind._value_,  # the property `value` is slow
-        list(branch.regions),
-        branch.zone,
+        template.service,
+        template.tag,
+        template.kind._value_,  # the property `value` is slow
+        list(template.regions),
+        template.zone,
         branch.parent_branch_id,
-        branch.monitored,
+        template.monitored,
         branch.locator,
         branch.at_ms,
         branch.revision,
@@ -473,8 +474,8 @@ def _branch_fields(branch: Branch) -> Row:
         branch.open_mask.to_bytes((branch.slots + 7) // 8, "big"),
         branch.closed_at_ms and list(branch.closed_at_ms),
     ]
-    if branch.writer or branch.ended_by:  # without names, the row is that of earlier versions
-        fields += branch.writer, *branch.ended_by
+    if template.writer or branch.ended_by:  # without names, the row is that of earlier versions
+        fields += template.writer, *branch.ended_by
     return fields
 
 
@@ -623,11 +624,9 @@ def _load_sharding(state: State, kind: object, fields: list[Any]) -> None:
 def _load_request(state: State, fields: list) -> None:  # type: ignore[type-arg]
     request_id, at_ms, sequence, last_activity_ms, edges, branches = fields
     request = Request(request_id, at_ms, sequence, last_activity_ms)
-    if edges:
-        request.dependants = {
-            sys.intern(parent): dict.fromkeys(map(sys.intern, children))
-            for parent, children in edges
-        }
+    for parent, children in edges:
+        for child in children:
+            request.add_dependant(Service(sys.intern(parent)), Service(sys.intern(child)))
     state.add_request(request)
     state.open_order[request_id] = request
     _load_branches(state, request, branches)

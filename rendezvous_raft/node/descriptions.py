@@ -125,9 +125,8 @@ class Descriptions:
         holders = []
         for branch in filter(None, map(request.open_branches.get, held_by[:HOLDERS_EXPLAINED_MAX])):
             regions = (region,) if region and branch.regions else branch.open_regions()
-            part = replace(
-                branch, regions=regions[:HOLDERS_EXPLAINED_MAX], open_mask=-1, closed_at_ms=None
-            )
+            template = replace(branch.template, regions=regions[:HOLDERS_EXPLAINED_MAX])
+            part = replace(branch, template=template, open_mask=-1, closed_at_ms=None)
             holders.append(
                 _describe_branch(0, part, Verdict.HOLDS, self._subscriptions.count_covering)
             )

@@ -97,7 +97,7 @@ def test_the_home_shard_gets_all_branches_names_and_horizons(home, shard):
     shard.register(empty := request_id_in("s2", ANY_REQUEST[:-1] + "1"))
     shard.close("g1")
     branches, past = shard.state.branches, shard.state.past
-    branches["b"].writer, branches["g1"].ended_by = "writer", ("monitor",)
+    branches["b"].template.writer, branches["g1"].ended_by = "writer", ("monitor",)
     past.horizons = {f"s{n}-": n + 1 for n in range(201)}
     past.add_settlement(Expiry(0, IdRange(3, 4), (("post-", 4),)))
     opened = {}

@@ -80,7 +80,7 @@ def stolen(state: State) -> None:
 
 
 def regions(state: State) -> None:
-    state.branches[B1].regions = (Region("us"), Region("eu"))
+    state.branches[B1].template.regions = (Region("us"), Region("eu"))
 
 
 def index(state: State) -> None:

@@ -222,6 +222,12 @@ def test_a_dropped_request_is_lost_if_it_was_open_or_in_doubt(log):
     assert [one in books.lost for one in (settled, in_doubt, unwatched)] == [False, True, True]
 
 
+def test_a_later_branch_does_not_become_the_parent_whose_id_it_reuses(log):
+    log.machine.state.past.withdrawn.add(["gone"], 0)
+    log.add(branch("child", service="other", parent="gone"), branch("gone"))
+    assert (log.request().is_revived, log.request().dependants) == (True, {})
+
+
 def test_an_eviction_drops_overdue_and_idle_requests_but_no_settled_one(log):
     # semantics: T2
     log.add(branch("a"), request_id="overdue")

@@ -82,7 +82,7 @@ def sizes() -> Any:
 def test_the_estimate_covers_the_real_memory(case: str, sizes: Any) -> None:
     """A node leaves more than half of its memory to other things, so a factor of two is enough."""
     estimated, real = sizes[case]
-    assert estimated / 5 < real < estimated * 2
+    assert estimated / 6 < real < estimated * 2
 
 
 @pytest.mark.parametrize("case", SETTLED)

@@ -42,13 +42,13 @@ class SharedLimits:
         """The limits in force that differ from this member's own."""
         self.size_version = SIZE_VERSION
         """The way to estimate the size of the state that is in force."""
-        self._size_versions: dict[NodeName, int] = {}
+        self._size_versions: dict[str, int] = {}
         self._name = name
         self._told = {name: {limit: getattr(own, limit) for limit in _NAMES}}
 
     def hear(self, handshake: Handshake) -> None:
         """Notes the limits of a peer. Older versions tell only some. Call `agree` afterwards."""
-        self._size_versions[NodeName(handshake.name)] = handshake.size_version
+        self._size_versions[handshake.name] = handshake.size_version
         values = (handshake.state_bytes_max, *handshake.expiry)
         self._told[NodeName(handshake.name)] = {
             limit: value
