@@ -47,8 +47,13 @@ class ExpiredIds:
 
     @property
     def size_bytes(self) -> int:
-        """The estimated memory."""
+        """A rough estimate of the memory. Commands depend on it, so it must never change."""
         return self._count * 30
+
+    @property
+    def size_with_buckets_bytes(self) -> int:
+        """A closer estimate. The buckets take up to 10 MB, which `size_bytes` leaves out."""
+        return self._count * 19 + len(self._buckets) * 150
 
     def __contains__(self, name: str) -> bool:
         if not self._count:

@@ -242,7 +242,10 @@ class State:
         Nodes refuse registrations when it gets too large. It depends neither on the version of
         Python nor on which requests this replica has packed, so all replicas get the same.
         """
-        return self.unpacked_size_bytes - max(0, self.bytes_saved - UNPACKED_BYTES_MAX)
+        saved = self.bytes_saved - UNPACKED_BYTES_MAX
+        for ids in self.expired_requests, self.expired_branches:
+            saved += ids.size_bytes - ids.size_with_buckets_bytes
+        return self.unpacked_size_bytes - max(0, saved)
 
     @property
     def unpacked_size_bytes(self) -> int:

@@ -150,6 +150,9 @@ async def _watch(
             row |= {
                 f"wait_{name}": waits.figures[name] for name in ("p50_ms", "p99_ms", "worst_ms")
             }
+            pages = await _metrics(cluster)
+            for name, metric in ("state_MB", _STATE), ("resident_MB", _RESIDENT):
+                row[name] = round(max(total(page, metric) for page in pages) / 1e6)
             announce(", ".join(f"{heading(name)} {cell(value)}" for name, value in row.items()))
             report.problems += waits.problems
             rows.append(row)

@@ -16,7 +16,6 @@ import pytest
 from rendezvous_raft.core import model, snapshot
 from rendezvous_raft.core.commands import Close, CloseBranches, NewBranch, RegisterBranches
 from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.memory import Answers
 from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.replication.codec import decode_command, encode_command
 from rendezvous_raft.types import BranchId, BranchKind, CommandId, RequestId
@@ -62,6 +61,7 @@ SETTLED = {
     "locators": {"content": lambda number: ordinary(number) | {"locator": b"%20d" % number}},
     "long ids": {"id_len": 120},
     "wide": {"content": wide},
+    "beside tombstones": {"tombstones": 1_000},
     "unique names": {"content": lambda n: {k: v * 12 for k, v in unique_names(n).items()}},
 }
 """The arguments of `measure_settled` for each case."""
@@ -110,13 +110,14 @@ def measure_settled(
     caller: str = "",
     closed_at_ms: int = 1_000,
     id_len: int = 26,
+    tombstones: int = 0,
 ) -> Any:
     """Writes to each request in turn, and closes the first writes. Leaves out the results."""
     machine = StateMachine()
 
     def apply(command: Any) -> None:
         machine.apply(decode_command(encode_command(command)))  # with strings of its own
-        machine.state.answers = Answers()
+        machine.state.answers.forget(0, 1)
 
     gc.collect()
     tracemalloc.start()
@@ -130,6 +131,7 @@ def measure_settled(
             if write < closed:
                 closes = (Close(new.branch_id, all_regions=True),)
                 apply(CloseBranches(b"", closes, closed_at_ms, caller))
+    machine.state.expired_branches.add([*map(str, range(tombstones))], 0)
     if is_restored:
         machine = snapshot.load(msgpack.unpackb(msgpack.packb([*snapshot.rows(machine.state)])))
     gc.collect()

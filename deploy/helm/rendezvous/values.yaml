@@ -46,7 +46,7 @@ storage:
   size: 10Gi
   className: ""  # by default, the one of the Kubernetes cluster
 
-# 1Gi is enough for 150 requests per second. docs/planning.md recommends 2 cores and 4Gi.
+# 1Gi is enough for 300 requests per second. docs/planning.md recommends 2 cores and 4Gi.
 resources:
   requests: {cpu: 500m, memory: 1Gi}
   limits: {memory: 1Gi}
