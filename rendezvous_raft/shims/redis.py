@@ -126,7 +126,11 @@ class _Writer:
         is_long = isinstance(value, (bytes, str, memoryview)) and len(value) > _SCRIPT_VALUE_MAX
         if is_long or clock.monotonic() < self._script_from_s:
             return (await self.execute(transaction(), branch_id))[0]
-        arguments = transaction().command_stack[0][0][1:] if options else (key, value)
+        arguments = key, value
+        if options:
+            # Let redis-py translate the options into the words of a command, `SET key value ...`.
+            words, _ = transaction().command_stack[0]
+            arguments = words[1:]
         return (await self._track(transaction, branch_id, arguments))[0]
 
     async def execute(self, transaction: Any, branch_id: str | None) -> tuple[str, list[Any]]:
@@ -139,12 +143,13 @@ class _Writer:
     async def _track(
         self, get_transaction: Callable[[], Any], branch_id: str | None, script: Sequence[Any] = ()
     ) -> tuple[str, Any]:
-        """Executes a write with its marker. Returns the id of the branch, and the answer.
+        """Executes a write with its marker. Returns the branch id, and the transaction's results.
 
         `script` has the arguments of a SET to try as a script, before the transaction that does the
-        same. If the script succeeds, that transaction is not even built.
+        same. If the script succeeds, that transaction is not even built, and there are no results.
         """
-        results, is_in_doubt = None, False
+        # `is_in_doubt`: the script may have run, so a rejected transaction proves nothing.
+        script_answer, is_in_doubt = None, False
 
         def has_no_effect(error: Exception) -> bool:
             return not is_in_doubt and is_rejected(error)
@@ -154,25 +159,36 @@ class _Writer:
             try:
                 if script:
                     try:
-                        results = await resolved(self._send_script(tracked_id, *script))
+                        script_answer = await resolved(self._send_script(tracked_id, *script))
                     except redis.ResponseError as error:
                         is_in_doubt = not (_is_first_attempt(error) or is_rejected(error))
-                        is_final = isinstance(error, NoPermissionError)
-                        pause_s = math.inf if is_final else _SCRIPT_PAUSE_S
+                        is_forbidden = isinstance(error, NoPermissionError)
+                        pause_s = math.inf if is_forbidden else _SCRIPT_PAUSE_S
                         self._script_from_s = clock.monotonic() + pause_s
-                if results != _DONE:  # The commands also explain an error among a script's results.
-                    transaction, service = get_transaction(), self._tracker.service
-                    add_marker(transaction, tracked_id, service, self._prefix, self._ttl_s)
-                    commands = transaction.command_stack
-                    results = results or await resolved(transaction.execute(raise_on_error=False))
+                if script_answer == _DONE:
+                    transaction, commands, results = None, [], []
+                elif script_answer:
+                    # The script has run, and one of its results is an error. The transaction is not
+                    # sent, and only lets redis-py name the failed command.
+                    transaction = self._with_marker(get_transaction(), tracked_id)
+                    commands, results = transaction.command_stack, script_answer
+                else:
+                    # No script was sent, or the server has refused it.
+                    transaction = self._with_marker(get_transaction(), tracked_id)
+                    commands = transaction.command_stack  # `execute` resets the transaction.
+                    results = await resolved(transaction.execute(raise_on_error=False))
             except Exception as error:
                 advise(error, tracked_id, has_no_effect)
                 raise
-        if write.is_confirmed:
+        if write.is_confirmed:  # The caller has asked to wait for the registration.
             await resolved(self._confirm(write.registration))
-        if results != _DONE:
+        if transaction is not None:
             transaction.raise_first_error(commands, results)
         return tracked_id, results
+
+    def _with_marker(self, transaction: Any, branch_id: str) -> Any:
+        add_marker(transaction, branch_id, self._tracker.service, self._prefix, self._ttl_s)
+        return transaction
 
     def _send_script(self, branch_id: str, key: object, *rest: object) -> Any:
         marker = marker_key(branch_id, self._prefix)

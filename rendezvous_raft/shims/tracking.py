@@ -156,6 +156,8 @@ class OwnWrite:
     ) -> None:
         self.registration = registration
         self.is_confirmed = is_confirmed
+        """Whether the shim must wait for the registration, as within `confirm_writes`. It does not
+        say whether the cluster has answered."""
         self._is_rejected = is_rejected
         self._forget = forget
 

@@ -1,13 +1,20 @@
 """Says how long one read may still wait, and charges its wait to the request.
 
-A read can need three kinds of writes, and each kind has its own time limit:
+A read can need three kinds of writes. A *budget* sums the waits of all reads of a request
+(`wait_budget.py`), and a read may wait for what that sum leaves of the limit.
 
-- The writes of the request have the rule's `timeout`.
-- The writes in the user's cookie have `cookie_timeout`. No read fails for those.
-- The checkpoint of a script, which the application has not asked for, has `PATIENCE_S`.
+| the read waits for | limit | budget |
+|---|---|---|
+| the request's writes, or a fresh read's checkpoint | the rule's `timeout` | `budget` |
+| the cookie's writes | `cookie_timeout` | `cookie_budget`, or `budget` if reads fail open |
+| an optional checkpoint | `PATIENCE_S`, at most the `timeout` | none |
 
-The first two limits apply to all reads of a request together. `wait_budget.py` keeps those sums.
-A caller's deadline can shorten each limit (`call_deadlines.py`).
+No read fails for the last two kinds. A caller's deadline can shorten each limit
+(`call_deadlines.py`).
+
+Code outside of any request, such as a script, has a session with `is_lasting`. Until its process
+takes a request, that code's reads are *startup reads*, and wait for a checkpoint with the cause
+`STARTUP` (`startup_reads.py`). That checkpoint is *optional*: the application has not asked for it.
 """
 
 from __future__ import annotations
@@ -90,33 +97,36 @@ class ReadLimits:
     def charge(self, all_required: Iterable[RequiredWrites], *, has_evidence: bool) -> None:
         """Charges the time of this read to the request's wait budgets."""
         now_s = clock.monotonic()
-        is_free = has_evidence and now_s - self.began_s < self._free_s()
-        if not is_free or self._rule.primary_after:
+        is_ordinary_lag = has_evidence and now_s - self.began_s < self._free_s()
+        # Reads fall back once the budgets add up to `primary_after`. With that setting, even short
+        # waits must count, or a request with many of them would never fall back.
+        if not is_ordinary_lag or self._rule.primary_after:
             for budget in {self._budget(one) for one in all_required if not is_optional(one)}:
                 budget.charge(self.began_s, now_s)
 
     def _left_of_limit_s(self, required: RequiredWrites) -> float:
-        # The limit of a script's checkpoint counts from its commit, and uses no wait budget.
+        # The limit of an optional checkpoint counts from its commit, and uses no wait budget.
         if isinstance(required, CheckpointWrites) and is_optional(required):
             return required.checkpoint.ended_s + self.limit_s(required) - clock.monotonic()
         spent_s = self._budget(required).spent_s(self.began_s) + self.waited_s()
         return self.limit_s(required) - spent_s
 
     def _free_s(self) -> float:
-        """Returns the longest successful wait that is not charged."""
+        """Returns the longest successful wait that counts as ordinary lag. See `FREE_S`."""
         # The many short waits of a script must not add up to a warning about a healthy replica.
         if self._session.is_lasting:
             return GRACE_S
         return 0.0 if self.proceeds else FREE_S
 
     def _budget(self, required: RequiredWrites) -> WaitBudget:
-        """Returns a wait's budget. Reads that fail closed have a separate one for cookies."""
+        """Returns the budget that a wait for these writes uses up."""
+        # If reads fail closed, a cookie must not use up `budget`, which would cause an error.
         is_apart = self.is_cookie(required) and not self.proceeds
         return self._shared.cookie_budget if is_apart else self._shared.budget
 
 
 def is_optional(required: RequiredWrites) -> bool:
-    """Returns whether this is a script's checkpoint, which the application has not asked for."""
+    """Returns whether this is the checkpoint of a startup read, which nobody has asked for."""
     return isinstance(required, CheckpointWrites) and required.cause is CheckpointCause.STARTUP
 
 

@@ -187,7 +187,7 @@ class Write:
         self._replaces: list[tuple[Session, str, RuleSettings]] = []
         self._exports = session.exports
         """How many contexts the request had handed out when the write began."""
-        self._is_confirmed = False
+        self._must_confirm = False
         """Whether `confirm` must wait for the registrations, as within `confirm_writes`."""
         self._has_ended = self._is_withdrawn = False
 
@@ -242,7 +242,8 @@ class Write:
         """Makes the request's reads wait for this write, whose marker will be written later.
 
         Args:
-            is_committed: Whether the server of the write has the data already.
+            is_committed: Whether reads on the write's server can go ahead without the marker,
+                because that server shows whatever the write has committed.
         """
         for _, branch_id in () if self._has_ended else self.markers:
             recent_writes.end(
@@ -255,7 +256,7 @@ class Write:
         """Notes that nothing was written."""
         self._replaces = []
         if self._end(_EVERYWHERE, is_marked=False):
-            self._is_confirmed = False
+            self._must_confirm = False
             self.session.drop_markers(branch_id for _, branch_id in self.markers)
             self.is_awaited = bool(self.markers) and self.session.exports != self._exports
             self._is_withdrawn = True
@@ -304,7 +305,7 @@ class Write:
 
     def confirm(self) -> None:
         """Within `confirm_writes`, blocks until the branches are registered, or raises."""
-        if self._is_confirmed:
+        if self._must_confirm:
             for branch in self._branches:
                 _registrar().confirm(branch)
 
@@ -312,7 +313,7 @@ class Write:
         """Does what `confirm` does. For a synchronous driver, it blocks and never suspends."""
         if not self.is_async:
             self.confirm()
-        elif self._is_confirmed:
+        elif self._must_confirm:
             for branch in self._branches:
                 await _registrar().confirm_async(branch)
 
@@ -324,7 +325,7 @@ class Write:
         spec = _registrar().BranchSpec(
             rule.service, rule.regions, branch_id, rule.tag, locator=self._locator
         )
-        self._is_confirmed |= is_urgent
+        self._must_confirm |= is_urgent
         branch = _registrar().Registration(self._client, self.session, spec, is_urgent=is_urgent)
         self._branches.append(branch)
         if self._is_withdrawn:  # Another thread rolled back during this deferred registration.

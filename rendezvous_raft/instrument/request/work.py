@@ -13,6 +13,9 @@ too, such as the requests in a cookie. A *read without evidence* may be stale, a
 `rendezvous_reads_without_evidence_total`. A branch id contains its service's name and its creation
 time. The module `horizon` serves here only to parse and compare such ids.
 
+The wait is *best effort* for the jobs of a cookie, a token or a polled task result. The current
+request has not sent those jobs, so a late one causes a read without evidence, and never an error.
+
 `cluster_client.close_waiter` returns the process's `CloseWaiter`, the object that waits for
 branches to close. It also has the cluster's `client`, and remembers a recent `outage`.
 """
@@ -210,6 +213,7 @@ class Work:
         yield
         if session is None or not (jobs := list(filter(self._is_own, _jobs_in(session)))):
             return
+        # The report runs in a thread, so it needs the synchronous client even for an async worker.
         waiter = cluster_client.close_waiter(is_async=False)
         # The close needs the job's writes registered, so `hurry` sends the pending batches now.
         background.hurry()
@@ -226,8 +230,10 @@ class Work:
         else:
             wait([report], REPORT_S)
         if not report.done():
-            client = cluster_client.close_waiter(is_async=is_async).client
-            await waiter.outage.check(client, session)
+            # If the cluster is down, record that in `waiter.outage`, so that later jobs skip this
+            # wait. The check runs in the worker, whose event loop a synchronous client would block.
+            workers_client = cluster_client.close_waiter(is_async=is_async).client
+            await waiter.outage.check(workers_client, session)
         elif error := report.exception():
             _log.error("Readers wait for %s until they time out: %s", jobs[0], error)
 
@@ -284,15 +290,17 @@ class Work:
             session.note_change()
         if problem is None:
             return True
-        error, is_cookie = problem
-        advice = LATE_JOB_ADVICE if _is_late(error) else f"The work is {self.name!r}"
-        if not (is_cookie or proceeds):
+        error, is_best_effort = problem
+        is_late = _is_late(error)
+        advice = LATE_JOB_ADVICE if is_late else f"The work is {self.name!r}"
+        if not (is_best_effort or proceeds):
             error.add_note(advice)
             raise error
-        reason = evidence.Reason.COOKIE if is_cookie else evidence.reason_of(error)
-        warning = "" if shared.has_warned else f"{error}. {advice}"
-        evidence.count(reason or evidence.Reason.UNAVAILABLE, warning)
-        if reason and _is_late(error):
+        # `reason_of` returns None for a caller's mistake, such as an invalid setting.
+        cause = evidence.reason_of(error) or evidence.Reason.UNAVAILABLE
+        reason = evidence.Reason.COOKIE if is_best_effort else cause
+        evidence.count(reason, "" if shared.has_warned else f"{error}. {advice}")
+        if is_late:
             evidence.count_late_job(reason)
         shared.has_warned = True
         return False
@@ -302,17 +310,18 @@ class Work:
     ) -> tuple[RendezvousError, bool] | None:
         """Waits for the jobs of this request and of its earlier requests.
 
-        Returns None if all have ended. Otherwise returns the first error, and whether that error
-        concerns a request from a cookie.
+        Returns None if all have ended. Otherwise returns the first error, and whether the failed
+        wait was best effort.
         """
         earlier = session.earlier
         for one in (session, *(earlier.sessions if earlier else ())):
             # `patience_s` is set for the requests of a cookie, a token or a polled task result.
-            # The current request has not sent their jobs, so a late one must not fail it.
-            is_cookie = one is not session and bool(earlier and earlier.patience_s is not None)
-            error = await self._wait_for(one, deadline_s, is_cookie=is_cookie, is_async=is_async)
+            is_best_effort = one is not session and bool(earlier and earlier.patience_s is not None)
+            error = await self._wait_for(
+                one, deadline_s, is_best_effort=is_best_effort, is_async=is_async
+            )
             if error is not None:
-                return error, is_cookie
+                return error, is_best_effort
         if earlier is not None and earlier.is_cut_recently:
             # The cookie was full or overwritten, and has lost requests whose jobs may still run.
             return VisibilityUnknown("the cookie does not name all recent requests"), True
@@ -323,7 +332,7 @@ class Work:
         request: Session,
         deadline_s: float,
         *,
-        is_cookie: bool,
+        is_best_effort: bool,
         is_async: bool,
     ) -> RendezvousError | None:
         """Waits for the jobs of one request. Returns None if all have ended, or else the error."""
@@ -332,27 +341,37 @@ class Work:
         if request.is_private and not request.unnamed:
             return None
         current_jobs = _jobs_in(request)  # a worker must not wait for its own job
-        # A failed job must not delay each request for as long as the cookie lasts. So a cookie's
-        # open job that is older than `RECENT_S` is abandoned: it times out without a wait.
-        too_old = horizon.as_digits(int((clock.time() - RECENT_S) * 1_000) if is_cookie else 0)
+        cutoff = horizon.as_digits(int((clock.time() - RECENT_S) * 1_000))
         abandoned: list[str] = []
 
-        def is_needed(branch: BranchDescription) -> bool:
+        def is_too_old(branch_id: str) -> bool:
+            # A failed job must not delay each request for as long as the cookie lasts. So a
+            # best-effort wait abandons a job after `RECENT_S`: the job times out without a wait.
+            # `covered` returns those of the ids that were created up to the cutoff.
+            return is_best_effort and bool(horizon.covered([branch_id], cutoff))
+
+        def select_or_abandon(branch: BranchDescription) -> bool:
+            """Returns whether to wait for an open branch. Adds an old job to `abandoned`."""
             if branch.service != self.name:
                 return False
-            # `covered` returns those of the ids that were created up to the given time.
-            abandoned.extend(old_jobs := horizon.covered([branch.branch_id], too_old))
-            return not old_jobs and branch.branch_id not in current_jobs
+            if is_too_old(branch.branch_id):
+                abandoned.append(branch.branch_id)
+                return False
+            return branch.branch_id not in current_jobs
 
-        # The cluster may not know the `unacknowledged` jobs yet, so the wait must require their
-        # registration. A placeholder stands for ids that did not fit into the context.
-        pending = [
-            one for one in request.unacknowledged if self._is_own(one) or is_placeholder(one)
+        # `select_or_abandon` sees only the branches that the cluster knows. The wait must also last
+        # until the `unacknowledged` jobs are registered. A placeholder stands for ids that did not
+        # fit into the context.
+        unregistered = [
+            one
+            for one in request.unacknowledged
+            if self._is_own(one) or is_placeholder(one)
+            if one not in current_jobs and not is_too_old(one)
         ]
-        required = set(pending).difference(current_jobs, horizon.covered(pending, too_old))
         try:
             waiter = cluster_client.close_waiter(is_async=is_async)
-            await waiter.wait(request, required, is_needed, deadline_s - clock.monotonic())
+            left_s = deadline_s - clock.monotonic()
+            await waiter.wait(request, unregistered, select_or_abandon, left_s)
         except RendezvousError as error:
             return error
         if not abandoned:
@@ -366,6 +385,7 @@ class Work:
 
 
 def _is_late(error: RendezvousError) -> bool:
+    """Returns whether a job has not ended in time. Other errors leave the job's state unknown."""
     return evidence.reason_of(error) is evidence.Reason.TIMEOUT
 
 

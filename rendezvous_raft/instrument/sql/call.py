@@ -217,7 +217,16 @@ class Call:
             self._link.is_preparing = False
 
     async def _protect(self, statement: Statement, session: Session) -> None:
-        """Waits for what the statement reads, and begins the branches of what it writes."""
+        """Waits for what the statement reads, and begins the branches of what it writes.
+
+        The order of the steps matters:
+
+        1. Find out whether a transaction is open, on which all other steps depend.
+        2. Wait before the transaction takes its snapshot, which the queries of step 3 could do.
+        3. Ask the catalog for the rules that the statement reads and writes (`access`).
+        4. Wait for the rules that it reads, unless step 2 has waited for all rules.
+        5. Begin the branches. They come after the waits, so a failed wait leaves no branch.
+        """
         tracked, state, internal = self.tracked, self._state, self._internal
         begins_snapshot = Kind.BEGIN in statement.kinds and "snapshot" in statement.words
         if DATA_KINDS.isdisjoint(statement.kinds) and not begins_snapshot:
@@ -235,8 +244,9 @@ class Call:
         if begins_snapshot:
             await self._marker_check.wait(rules, None, is_lazy=self._is_lazy)
             return
-        if state.is_unsure and internal.is_free():
+        if state.is_unsure and internal.is_free():  # An earlier call may have ended a transaction.
             await self._ask_is_open()
+        # A write that `has_source`, such as UPDATE ... FROM, also reads.
         if statement.has_source and await self._may_read_stale(statement, rules):
             self._statement = statement = replace(statement, reads=True)
         in_transaction = state.is_open or not self._had_autocommit
@@ -258,19 +268,26 @@ class Call:
         if has_pipeline and internal.is_free():
             await self._marker_check.check_ahead(rules, session)
         if needs_marker:
-            is_first = not (tracked.writes or tracked.due)
-            await self._begin(access.written, session)
-            tracked.has_changed |= is_change
-            self._link.of_driver().note_write()
-            # If the role may not insert markers, readers would wait in vain. So `PossibleWrite`
-            # later asks the server whether the statement has written at all.
-            if is_first and not (await internal.facts()).may_mark:
-                tracked.possible_write = PossibleWrite(statement, state, is_lazy=self._is_lazy)
-                await tracked.possible_write.prepare(
-                    internal, is_pooled=tracked.peer.seen.is_pooled
-                )
+            await self._track_write(statement, access.written, session, is_change=is_change)
+        # A statement of unknown kind, such as CALL, may commit the transaction's writes.
         if tracked.writes and in_transaction and statement.only_kind is Kind.UNKNOWN:
             await internal.set_commit_probe()
+
+    async def _track_write(
+        self, statement: Statement, rules: Sequence[Rule], session: Session, *, is_change: bool
+    ) -> None:
+        """Begins the branches of a statement that may write. `is_change`: it certainly writes."""
+        tracked, internal = self.tracked, self._internal
+        is_only_write = not (tracked.writes or tracked.due)
+        await self._begin(rules, session)
+        tracked.has_changed |= is_change
+        self._link.of_driver().note_write()
+        # If the role may not insert markers, readers would wait in vain. So `PossibleWrite` later
+        # asks the server whether the statement has written at all. The answer says nothing about
+        # earlier writes.
+        if is_only_write and not (await internal.facts()).may_mark:
+            tracked.possible_write = PossibleWrite(statement, self._state, is_lazy=self._is_lazy)
+            await tracked.possible_write.prepare(internal, is_pooled=tracked.peer.seen.is_pooled)
 
     async def _wait_before_snapshot(self, statement: Statement, rules: Sequence[Rule]) -> bool:
         """Waits for all rules if later reads of the transaction may use this statement's snapshot.
@@ -304,18 +321,27 @@ class Call:
     async def _can_write(self, statement: Statement, rule: Rule, *, is_change: bool) -> bool:
         """Returns False if the statement goes to a replica, which must not get a marker.
 
-        A proxy may send queries to a replica and writes to the primary (`is_split`). So a read-only
-        answer alone does not decide. `is_change` says that the statement is certainly a write,
-        unlike the call of a routine.
+        A proxy may send queries to a replica and writes to the primary. So a read-only answer alone
+        does not decide, and `reaches_primary` tests with an empty INSERT where a write would go.
+        `is_change` says that the statement is certainly a write, unlike the call of a routine.
+
+        | queries reach | the statement is | it can write |
+        |---|---|---|
+        | a primary, or a proxy that has passed the test (`is_split`) | anything | always |
+        | a replica | a change | if the test says so; if the test is unclear, behind a pooler |
+        | a replica | a query | never, because a proxy sends a query to the replica too |
+        | a replica | another kind, such as CALL | behind a pooler, if the test says so |
+
+        A server that was read-only is asked again. Without an answer, it counts as promoted for a
+        change, and as a replica for any other statement.
         """
         internal = self._internal
         if internal.catalog.is_split or not await internal.is_read_only(in_doubt=not is_change):
             return True
-        # The server is read-only. `reaches_primary` tests where a write would go.
         if is_change:
             if (answer := await internal.reaches_primary(rule, insists=True)) is not None:
                 return answer
-        elif statement.only_kind is Kind.QUERY:  # A proxy sends a query to the replica too.
+        elif statement.only_kind is Kind.QUERY:
             return False
         if not (await self._marker_check.identify()).is_pooled:
             return False
@@ -508,21 +534,30 @@ class Call:
         """Inserts the markers that are due, if the connection is idle.
 
         Otherwise, the request's reads of replicas wait until a later call has inserted them.
+        `tracked.writes` has the writes of the open transaction, and `tracked.due` those that have
+        ended without a marker. `is_free` says that the connection can run an internal statement.
         """
         tracked, state = self.tracked, self._state
         if not (tracked.writes or tracked.due):
             return
+        # If only the server knows whether the transaction has ended, ask it. An end makes the
+        # transaction's markers due.
         if state.is_unsure and self._internal.is_free():
             await self._ask_is_open()
+        # A role that cannot insert markers needs none if the server shows that it has not written.
         if tracked.possible_write and self._internal.is_free():
             possible_write, tracked.possible_write = tracked.possible_write, None
             if await possible_write.is_refuted(self._internal):
                 writes = [*tracked.writes.values(), *tracked.due]
                 tracked.writes, tracked.due = {}, []
                 tracked.roll_back(writes)
+        # A *pristine* transaction has seen only BEGIN, so it can commit the markers and restart.
         is_between_transactions = not state.is_open or state.is_pristine
         if tracked.due and is_between_transactions and self._internal.is_free():
             await self._mark_afterwards()
+        # Reads must wait for every write that may have committed, even if its transaction counts as
+        # open. Whatever has committed is on this server, so `is_committed` lets reads here go ahead
+        # without the marker.
         possibly_committed = tracked.writes.values() if state.may_have_committed else ()
         for write in (*tracked.due, *possibly_committed):
             write.marker_is_due(is_committed=True)

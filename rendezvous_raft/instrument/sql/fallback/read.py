@@ -131,24 +131,20 @@ class FallbackRead:
                     result = await self._read(attempt, primary, rules, send, streams=streams)
             except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
                 attempt.note_failure(primary, route, _without_data(error))
-                has_old_plan = not primary.is_new and error_code(error) == _OUTDATED_PLAN
+                # All requests avoid a silent server, unless it has answered another read meanwhile.
+                if _is_silent(primary) and route.answered_s < began_s:
+                    route.backoff.note_timeout()
+                if not (is_first_try and _is_outdated(primary, error, began_s)):
+                    break
             else:
+                # The primary has answered, with rows or with an error for the application.
                 route.answered_s = clock.monotonic()
                 route.backoff.note_success()
                 await attempt.release(primary, rolls_back=result.error is not None)
                 if result.error is not None:
                     raise result.error
                 return result
-            # A lock, or giving the connection up for the application, is no sign of a dead server.
-            is_silent = primary.has_expired and not (primary.is_blocked or primary.has_yielded)
-            if is_silent and route.answered_s < began_s:
-                route.backoff.note_timeout()
-            # Retry once if the server closed the connection, or a table changed, while the
-            # connection was idle. Such a failure comes quickly. After a later one, a retry would
-            # repeat a slow query that an operator may have ended to relieve the primary.
-            is_quick = clock.monotonic() < began_s + ATTEMPT_S_MIN
-            if not (is_first_try and is_quick and (primary.was_lost or has_old_plan)):
-                break
+            # Retry on a new connection, because the other idle ones may be outdated too.
             shared_pool.close_idle(primary.address)
             if (replacement := await attempt.connect(primary.address, route)) is None:
                 break
@@ -161,8 +157,12 @@ class FallbackRead:
     async def _wait(self, fall_back: Callable[..., Awaitable[bool]]) -> Sequence[Rule]:
         """Waits until the replica has the writes or `fall_back` succeeds. Returns the rules."""
         link, tracked, internal = self._link, self._reader.tracked, self._reader.internal
+        # Only a query falls back, and only if its transaction has no writes, which the primary's
+        # connection would not see. The wait needs a connection that can run a marker check now
+        # (`is_free`), unlike one in a pipeline or with unread rows.
         if self._statement.only_kind is not Kind.QUERY or tracked.writes or not internal.is_free():
             return ()
+        # A pooler may offer the database under a name that no rule has.
         if tracked.may_be_alias:
             await database_aliases.resolve(self._owner, tracked, internal)
         rules = self._owner.select(tracked.address.server)
@@ -171,11 +171,17 @@ class FallbackRead:
         if rules and not (in_transaction and await internal.is_fixed()):
             access = await internal.catalog.access_of(self._statement, rules, internal.ask)
             if (rules := list(access.read)) and not access.written:
-                source = self._reader.source(None, move=fall_back)
+                # `source` describes the replica to the wait, which calls `move` to fall back.
+                source = self._reader.source(snapshot=None, move=fall_back)
                 # This wait only chooses a server. The wait on that server reports missing writes.
                 await self._owner.reader.wait(rules, source, is_async=link.is_async, decides=False)
-        if internal.fatal is not None and self._search.chosen is None and not link.is_async:
-            raise internal.fatal  # The query would only report a closed connection.
+        # `fatal` is the error with which an internal statement has lost the replica's connection.
+        # It names the cause, whereas the query would only report a closed connection. With asyncio,
+        # the query must fail instead: an error of asyncpg that is raised here would bypass
+        # SQLAlchemy's translation, and have another class than the application expects.
+        stays_on_replica = self._search.chosen is None
+        if internal.fatal is not None and stays_on_replica and not link.is_async:
+            raise internal.fatal
         return rules
 
     async def _read(
@@ -227,32 +233,49 @@ class FallbackRead:
 
         Such a query must run again on the application's connection, which needs that setting.
 
-        `check` reads the settings, and must return the same rows before and after the query.
-        `primary.checked` holds the check's text and the rows from before. Those rows stay valid
-        until the transaction ends, so later reads with the same check reuse them.
+        `check` reads the settings, and must return `primary.expected_settings` after the query. In
+        PostgreSQL, those are the check's rows from before the query. They stay valid until the
+        transaction ends, so later reads with the same check reuse them.
         """
         link, check = primary.link, self._search.settings_query
         if link.dialect.is_mysql:
             # MySQL's check lists the user variables, and a primary connection must have none.
-            primary.checked = check, []
+            primary.settings_query, primary.expected_settings = check, []
         # A commit would hide a local setting, and make the server compute all rows of a cursor.
         elif (check or streams) and primary.transaction is None:
             await link.run(session_settings.BEGIN)
             attempt.note_transaction(primary)
-        if check and not (primary.checked and primary.checked[0] == check):
-            primary.checked = check, await link.run(check)
+        if check and check != primary.settings_query:
+            primary.settings_query, primary.expected_settings = check, await link.run(check)
         try:
             result = await resolved(send(link))
         finally:
             if link.status() is Status.READY:  # Only MySQL has this status, and keeps warnings.
                 await self._link.of_driver().adopt_diagnostics(link)
-        if check and primary.checked != (check, await link.run(check)):
+        if check and primary.expected_settings != await link.run(check):
             raise ResultMayDiffer("a function of the query changes a setting or a variable")
         return result
 
 
 class _FallbackDue(Exception):
     """Ends the wait of `is_due` at the moment when the read should fall back."""
+
+
+def _is_silent(primary: PrimaryConnection) -> bool:
+    """Returns whether the watchdog has closed a connection because its server did not answer."""
+    # A lock, or giving the connection up for the application, is no sign of a dead server.
+    return primary.has_expired and not (primary.is_blocked or primary.has_yielded)
+
+
+def _is_outdated(primary: PrimaryConnection, error: Exception, began_s: float) -> bool:
+    """Returns whether the server closed the connection, or a table changed, while it was idle.
+
+    Such a failure comes quickly. After a later one, a retry would repeat a slow query that an
+    operator may have ended to relieve the primary.
+    """
+    has_old_plan = not primary.is_new and error_code(error) == _OUTDATED_PLAN
+    is_quick = clock.monotonic() < began_s + ATTEMPT_S_MIN
+    return is_quick and (primary.was_lost or has_old_plan)
 
 
 def _is_of_query(error: Exception) -> bool:

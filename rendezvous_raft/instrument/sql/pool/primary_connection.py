@@ -106,9 +106,10 @@ class PrimaryConnection(policy.Slot):
     """What reads must have in common to share the open transaction. None if none is open."""
     began_s: float = 0.0
     """When that transaction began."""
-    checked: tuple[str, Rows] | None = field(default=None, repr=False)
-    """A query that reads the settings, and its result in this transaction. Another result after a
-    fallback read shows that the read has changed a setting."""
+    settings_query: str = field(default="", repr=False)
+    """The query that has last read the settings in this transaction. Empty: none has."""
+    expected_settings: Rows = field(default=(), repr=False)
+    """That query's result. Another result after a fallback read shows a changed setting."""
     defaults: dict[str, str | None] = field(default_factory=dict)
     """PostgreSQL's built-in value of each setting that the primary's configuration has changed."""
     statements: dict[str, str] = field(default_factory=dict, repr=False)
@@ -223,7 +224,7 @@ class PrimaryConnection(policy.Slot):
 
     def note_transaction(self, transaction: Hashable) -> None:
         """Notes that a statement has begun a transaction."""
-        self.transaction, self.began_s, self.checked = transaction, clock.monotonic(), None
+        self.transaction, self.began_s, self.settings_query = transaction, clock.monotonic(), ""
 
     async def check_usage(self) -> None:
         """Asks the server how full it is, outside a transaction. Raises the error of the driver."""
