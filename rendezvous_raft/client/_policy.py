@@ -301,13 +301,15 @@ class Retries:
         """
         endpoints = self._endpoints_for(kind)
         self.note(kind, failed.endpoint, error, now)
+        # A node that is cut off has sent the call back, so that another node can serve it (rule 7).
         if sends_back(error) and now < deadline:  # The node has kept the call, so do not pause.
             deadline = self._attempt_deadline(now, deadline, blocked_until)
             endpoint = (
                 self.rerouting.around(failed.endpoint, now) if self.rerouting else failed.endpoint
             )
             return Attempt(endpoint, deadline, 0.0, failed.number + 1, error, (), failed.pauses)
-        # A write is in doubt if an earlier attempt may have taken effect.
+        # `final` is the error for the caller if no attempt follows, and `failed.error` that of the
+        # earlier attempts. A write is in doubt if one of those may have taken effect (rule 6).
         is_in_doubt = kind is not _READ and failed.error is not None and not failed.error.definite
         final = _final(error, failed.error if is_in_doubt else None)
         if failed.error is not None and _says_more(failed.error, final):
@@ -319,10 +321,12 @@ class Retries:
         # Pause if all endpoints have failed, or if the cluster itself needs time (rule 3).
         if endpoint in tried or not _is_fault_of_endpoint(error):
             tried, pauses, pause_s = (), pauses + 1, self._pause_s(pauses, error, deadline - now)
+            # Each pause after a fault of an endpoint ends a round in which all have failed.
             if pauses >= OUTAGE_ROUNDS and _is_fault_of_endpoint(error):
                 self.failed_at = now
         if now + pause_s >= deadline:
             raise final
+        # Leave time for another endpoint, if there is one and the call can be repeated there.
         if len(endpoints.names) > 1 and kind is not _NON_IDEMPOTENT:
             deadline = self._attempt_deadline(now + pause_s, deadline, blocked_until)
         return Attempt(endpoint, deadline, pause_s, failed.number + 1, final, tried, pauses)

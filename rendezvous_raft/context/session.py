@@ -287,6 +287,7 @@ class Session:
         if progress.lost_s is None or progress.others_open:
             return None
         # Shims and older SDKs do not say whether their writes are committed.
+        # An unreadable context (`is_damaged`) also adds `ANY_SERVICE`, but allows a checkpoint.
         has_others = ANY_SERVICE in progress.unnamed and not progress.is_damaged
         return None if has_others or prefix in progress.unnamed else progress.lost_s
 
@@ -324,6 +325,7 @@ class Session:
             if is_registered:
                 progress.own[branch_id] = None
             if progress.is_new and not progress.min_revision:
+                # With a revision, the reader's own node can answer. Otherwise it asks the leader.
                 progress.min_revision = FIRST_REVISION
 
     def note_end_of_write(self, branch_id: str) -> None:
@@ -404,6 +406,7 @@ class Session:
                 if begun is not None:
                     begun[branch_id] = None
             progress.changes += len(branch_ids)
+            # This bounds the memory. Without `begun`, `begun_here` no longer claims to know all.
             if begun is not None and len(begun) > _UNACKNOWLEDGED_MAX:
                 progress.begun = None
             progress.has_writes = True
@@ -439,6 +442,8 @@ class Session:
             before, are_own_markers = progress.others_revision, True
             is_same_cluster = self._progress.fold(revision, cluster_identity)
             for branch_id in branch_ids:
+                # `unneeded` has the markers that were dropped during their registration. Its values
+                # are None, so False means that the branch was not among them.
                 was_dropped = progress.unneeded.pop(branch_id, False) is None
                 are_own_markers &= was_dropped or (
                     branch_id in progress.markers and branch_id in progress.own
@@ -672,6 +677,7 @@ class Session:
     def _lineage(self) -> Lineage | None:
         """Returns the lineage for a context. It passes on the requests that came in a cookie."""
         progress, earlier = self._progress, self._progress.earlier
+        # Only the requests of a cookie, a token or a polled task result have a `patience_s`.
         if earlier is None or earlier.patience_s is None:
             return progress.lineage((), (), others_open=progress.others_open)
         markers = [marker for one in reversed(earlier.sessions) for marker in one.markers.items()]

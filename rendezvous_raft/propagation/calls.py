@@ -335,6 +335,8 @@ class IncomingCall:
         """Applies a policy to the request: failing open, the hold, and the cookie."""
         session.proceeds |= admission.proceeds
         self.hold = self.hold or admission.hold_of(paths, session)
+        # Only a call without a context uses a cookie, because a context passes on the markers of
+        # the user's cookie itself. A nested application keeps the outer one's cookie.
         if self._cookie is None and self._received is None and admission.cookie is not None:
             self._cookie = admission.cookie
             if self._tokens:
@@ -360,6 +362,7 @@ class IncomingCall:
         # If nobody else knows the request's id (`is_private`), nobody else can still write for it.
         is_finished, context = session.is_private, session.context_for_cookie()
         if not context.fits:
+            # A summary branch needs the cluster, and `session.context` starts the registrations.
             context = _fitting(session, session.context)
         # A read that meets a lost marker finishes its request. See `tracking/lost_markers.py`.
         finished = session.earlier.with_lost_markers if session.earlier else set()

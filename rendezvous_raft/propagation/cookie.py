@@ -115,6 +115,7 @@ class BrowserCookie:
         """Turns on fresh reads if a request is so large that its browser may have got no cookie."""
         if request.may_lack_space(_SMALLEST_BYTES, _names(self.secret)):
             session.follow_unknown()
+            # This adds no request, and only sets the cookie's time limit for those reads.
             session.follow((), patience_s=self.timeout_s)
 
     def with_lost(self, header: str) -> str:
@@ -256,6 +257,7 @@ class BrowserCookie:
         cookies = self._cookies(
             token, attributes, received, space=cookie_space, jar_space=jar_space
         )
+        # `_delivery` remembers the value, to notice if the cookie does not reach the browser.
         if has_cookie := any(not text.endswith(_DELETED) for _, text in cookies):
             self._delivery.note(own, received, token)
 
@@ -288,6 +290,7 @@ class BrowserCookie:
         # The bytes that remain for the values of the cookie and the backup, beside the stamps.
         in_request = min(jar_space - GROWTH_BYTES, COOKIES_BYTES_MAX)
         in_request -= cookie_overwrites.BYTES_MAX + _NAMES_BYTES
+        # The three headers beside the stamps are the cookie, the backup and the list of stamps.
         framing = (cookie_overwrites.COPIES + 3) * len(f"set-cookie: {attributes}\r\n")
         in_response = space - framing - cookie_overwrites.NEW_BYTES_MAX - _NAMES_BYTES
         in_both = min(in_request, in_response)
@@ -346,6 +349,7 @@ class BrowserCookie:
         if len(whole := abridged(token)) <= bytes_max:
             return whole
         value = verified(self.secret, token)
+        # Base64 turns three bytes of text into four.
         space, kept, cut_until_s = (bytes_max - BACKUP_BYTES_MIN) * 3 // 4, [], value.cut_until_s
         for line in value.lines:
             if (space := space - len(line.text) - 1) >= 0:
@@ -365,6 +369,7 @@ class BrowserCookie:
             return token, 0
         value, dropped_until_s = verified(self.secret, token), 0
         (newest, *older), cut_until_s = value.lines, value.cut_until_s
+        # The signature follows the dot, and Base64 turns three bytes of text into four.
         first, space = newest.text, (bytes_max - len(token[token.index(".") :])) * 3 // 4
         shorter_texts = newest.shorter_texts()
         while True:
@@ -379,6 +384,7 @@ class BrowserCookie:
                 return "", 0
             if dropped.names_writes:
                 dropped_until_s = max(dropped_until_s, dropped.expires_s)
+            # With a cluster, even a line without markers is a loss: a node may know its writes.
             if dropped.names_writes or not self.is_standalone:
                 cut_until_s = max(cut_until_s, dropped.expires_s - ceil(self.max_age_s) + cut_s)
 

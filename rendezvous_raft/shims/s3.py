@@ -363,6 +363,7 @@ class MarkedPut:
         """
         attempts = 0
         conflict: ClientError | None = None
+        # A conflict is final if the condition is the application's, or the file cannot be rewound.
         can_retry = not self._own_condition and self._start is not None
         assumes_new = new and not self._own_condition
         condition, branches = (NEW, []) if assumes_new else self._read_branches()
@@ -390,6 +391,7 @@ class MarkedPut:
             conflict = self._put(self._own_condition or condition, branches)
             if conflict is None:
                 return
+            # No condition was sent, so the error is no conflict that another attempt could avoid.
             if not self._own_condition and not condition:
                 raise conflict
             condition, branches = self._read_branches()
@@ -452,6 +454,7 @@ class MarkedPut:
             metadata[self._layout.bid_name] = branches[-1].branch_id
         options = {**self._options, "Metadata": metadata}
         self._attempt = _Attempt(self._store, condition)
+        # An instrumented write may drop the condition that Rendezvous has added.
         is_optional = self._is_instrumented and condition and not self._own_condition
         try:
             self._send(self._attempt, self._bucket, self._key, self._body, options)

@@ -132,6 +132,7 @@ class SqlShim:
                 yield tracked_id
                 if tracked_id:
                     transaction.add_marker(tracked_id)
+                # Each further database that a SQLAlchemy session has written gets its own branch.
                 while transaction.unmarked:
                     transaction.add_marker(branches.enter_context(track()))
                 transaction.is_committing = True
@@ -239,6 +240,8 @@ class _AnyTransaction:
     def rolling_back(self) -> Generator[None]:
         """Only logs an error of the rollback, so that the application gets the original error."""
         if self.is_committing:
+            # A connection of SQLAlchemy that has committed has no transaction any more. The error
+            # then came from a later step, such as a hook or another database's COMMIT.
             self.is_committed = any(one.get_transaction() is None for one in self._marked)
         try:
             yield
@@ -251,6 +254,7 @@ class _AnyTransaction:
             return True
         if self.is_committed:
             return False
+        # The COMMIT itself has failed. PostgreSQL's error codes are texts, and MySQL's are numbers.
         code = error_code(error)
         if isinstance(code, str):
             return not code.startswith(UNKNOWN_TO_POSTGRES)

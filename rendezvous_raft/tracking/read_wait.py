@@ -128,6 +128,7 @@ class ReadWait:
         checks = MarkerChecks(self._session, self._rule, source)
         self._source, self._checks, self._memory = source, checks, memory
         changes, has_fallen_back = self._session.changes, False
+        # No wait can bring a replica the writes of a transaction that the request still has open.
         misses_own_transaction = await checks.misses_own_transaction()
         try:
             are_markers_enough = await self._seek_evidence()
@@ -170,6 +171,7 @@ class ReadWait:
             cause = CheckpointCause.FRESH if session.fresh_block else CheckpointCause.COOKIE
             required = CheckpointWrites(session, self._rule, cause)
             self._note_no_checkpoint(self._rule.service, required)
+        # A call to a node always takes some time, so only a longer one counts as a wait.
         self._has_paused = self._limits.waited_s() > FREE_S
         self._charge()
 
@@ -181,6 +183,7 @@ class ReadWait:
                 if gap in missing_evidence.REMEDIES:
                     error.add_note(missing_evidence.REMEDIES[gap])
                 raise error
+        # The read is counted once. An optional checkpoint is the cause only if there is no other.
         required, gap, error = min(self.problems, key=lambda one: is_optional(one.required))
         if self._startup is not None:
             self._startup.is_counted = True
@@ -244,6 +247,8 @@ class ReadWait:
                     await self._decide(required, gap)
                 self.problems.append(_Problem(required, gap, uncertainty))
         has_asked_node |= self._has_paused and any(one.has_node for one in self._required)
+        # Behind a pooler, the next read may reach another server. A snapshot ends with its
+        # transaction. In both cases, this read's evidence does not hold for later reads.
         keeps_markers = self._rule.trust_connection and not (checks.seen.is_pooled or snapshot)
         return keeps_markers and not (self.problems or has_asked_node)
 
@@ -276,6 +281,8 @@ class ReadWait:
             _FellBack: The replica is known to lag, and the primary needs no checkpoint.
         """
         rule, added = self._rule, CheckpointWrites(self._session, self._rule, requirement.cause)
+        # `upstream` returns the checkpoint writer. Without one, or without trust in a marker check,
+        # `added` remains a failed checkpoint.
         if self._source.upstream is not None and rule.trust_connection:
             writer = self._source.upstream()
             queue = self._memory.queue_of(writer, rule)
@@ -338,11 +345,13 @@ class ReadWait:
         """Checks for the markers. Returns the writes that the read keeps waiting for."""
         by_request = {one: one.wanted(in_snapshot=self._checks.in_snapshot) for one in pending}
         wanted = {branch: origin for one in by_request.values() for branch, origin in one.items()}
+        # If a read of the request has just fallen back, this one skips the check. See `LAGGING_S`.
         until_s = self._checks.seen.lagging_until_s
         was_lagging = until_s and clock.monotonic() < until_s and self._rule.when_late == "primary"
         if was_lagging and self._checks.unknown(wanted):
             await self._try_fallback(pending, is_new_lag=False)
         absent = await self._checks.absent(wanted)
+        # Behind a pooler, `hold` keeps the read on a server that has the markers.
         if not absent and self._source.hold is not None:
             absent = await self._checks.hold(wanted)
         if not (absent or any(one.needs_wait for one in pending)):
@@ -358,6 +367,7 @@ class ReadWait:
             else:
                 self._note_unclear_server(required, lacking)
         for required in list(blocked):
+            # A new checkpoint gets `GRACE_S` to arrive, unless the marker check itself has failed.
             is_in_grace = _grace_s(required) > 0 and self._checks.failure is None
             if not (is_in_grace or await self._keeps_waiting(required, blocked[required])):
                 del blocked[required]
@@ -411,6 +421,7 @@ class ReadWait:
         return staying
 
     def _can_fall_back(self) -> bool:
+        # Only some libraries can `move` a read, and a snapshot ties its reads to one server.
         return bool(self._source.move) and not self._source.snapshot and self._rule.trust_connection
 
     async def _try_fallback(

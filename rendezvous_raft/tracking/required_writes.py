@@ -304,6 +304,9 @@ class RequiredWrites:
         if not self.has_node or LOST in self._unacknowledged or clock.monotonic() < self._again_s:
             return
         known = self._answer = self._node_answers.answers.get(key)
+        # An earlier answer holds until the request learns of a write that its markers do not name:
+        # through a newer revision, or a further unacknowledged branch. A request without a revision
+        # cannot tell, and always asks.
         is_current = (
             known
             and session.min_revision
@@ -325,6 +328,7 @@ class RequiredWrites:
         if known is not None:
             answer.closed |= known.closed
         is_unchecked = self._rule.service not in self._cluster.known_services
+        # The branches in `others` may have no marker, so the read may wait for an open one.
         will_wait = is_blocked or answer.needs_wait or not answer.closed.issuperset(answer.others)
         if not will_wait and (self._has_unnamed or is_unchecked):
             # Only a wait reports an evicted request or a mistyped service.
@@ -351,7 +355,7 @@ class RequiredWrites:
         known, listed = self._node_answers.answers.get(key), frozenset(session.unacknowledged)
         if known and 0 < session.min_revision <= known.revision and listed <= known.unacknowledged:
             return None  # An earlier wait has covered these writes, and they stay visible.
-        self.is_complete = False
+        self.is_complete = False  # Without a marker check, only the node can give evidence.
         timeout_s = max(left_s, min(self._rule.timeout, POLL_TIMEOUT_S))
         if (revision := await self._call(self._granted, timeout_s, continues=False)) is not None:
             self._node_answers.answers[key] = NodeAnswer(revision, listed)

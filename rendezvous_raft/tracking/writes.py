@@ -258,6 +258,7 @@ class Write:
         if self._end(_EVERYWHERE, is_marked=False):
             self._must_confirm = False
             self.session.drop_markers(branch_id for _, branch_id in self.markers)
+            # If `exports` has grown, a context that names the markers may have left.
             self.is_awaited = bool(self.markers) and self.session.exports != self._exports
             self._is_withdrawn = True
             self._withdraw()
@@ -288,6 +289,7 @@ class Write:
         """
         if not checks_server:
             self._replaces = []
+        # A rolled-back write has ended already, but needs its marker if a reader may wait.
         is_due = self._end(self._identity, is_marked=False) or self.is_awaited
         self.is_awaited = False
         if not (is_due and self.markers):
@@ -359,6 +361,7 @@ class Write:
             # If other services may know the old marker, the context tells them to drop it too.
             if not session.is_unsent(branch_id):
                 self.session.note_replaced([branch_id])
+            # An explicit wait for the rule's tag still needs the old marker's branch.
             session.drop_markers([branch_id], keeps_branches=bool(rule.tag and self._client))
         self._replaces = []
         for _, branch_id in self.markers:

@@ -227,6 +227,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             raise
         await self._finish(call.writes)
         is_listing = method.startswith("list_collection") and current_session() is not None
+        # The marker collection stays hidden, unless the application's filter asks for it.
         if is_listing and MARKER_TABLE not in str(named.get("filter")):
             _hide_markers(result)
         return result
@@ -276,8 +277,10 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             call.session = session
         falls_back = await self._wait(call, client, member, session, selector)
         if falls_back:
+            # The primary needs a check too, because a failover may have lost a write.
             member = await primary_of(client)
             await self._wait(call, client, member, session, selector)
+        # A secondary refuses a write, unless it forwards the write to the primary, as for `$out`.
         if call.effects.written and (member.description.is_writable or call.effects.is_forwarded):
             await self._before_write(call, client, member, session)
         return member
@@ -318,6 +321,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             return False
         level = "local" if call.owner.read_concern.level in (None, "local") else "majority"
         markers = MarkerCollection(client, member, place[0], "majority" if snapshot else level)
+        # Only a check within the application's session shows what its snapshot contains.
         if snapshot is not None and snapshot.is_taken:
             markers = replace(markers, session=session, collection=place[1])
         rules = self._rules_for(_address(member), place)
@@ -500,6 +504,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             await resolved(original(session))
         except BaseException as error:
             is_aborted = isinstance(error, PyMongoError) and error.has_error_label(_ABORTED)
+            # An abort proves nothing if an earlier attempt to commit had an unknown outcome.
             if is_aborted and not writes.may_be_committed:
                 _withdraw(writes)
                 await _mark(writes, error)

@@ -271,18 +271,21 @@ class RedisInstrumentor(OrderedInstrumentor):
                 if call.checkpoint is not None:
                     call.checkpoint += call.written
         elif len(read) == 1 and not effects.is_unrepeatable:
+            # This saves a round trip, but may discard the result and send the read again.
             result = await self._read_with_check(call, session, read[0])
             if result is not _UNPROVEN:
                 return result
+        # A command such as SCAN may read keys that it does not name.
         if effects.reads_any:
             read = await self._rules_for_any_key(call, read)
         if read and not self.reader.is_idle(session):
             writes_on_primary = effects.writes and role is not None and not role.is_replica
             source = self._source(call, is_write=writes_on_primary and not effects.has_script)
             await self.reader.wait(read, source, is_async=call.is_async)
+        # `loss` is the error with which an added command has broken the connection.
         if borrowed.loss and (borrowed.mode.has_selected or call.is_watching):
             raise borrowed.loss  # a new connection would silently lack the SELECT or the WATCH
-        borrowed.mode = after
+        borrowed.mode = after  # Any further added command follows those of the application.
         if role is None:
             result = await resolved(call.send(call.connection))
         else:
@@ -317,6 +320,8 @@ class RedisInstrumentor(OrderedInstrumentor):
         """
         borrowed, seen, changes = call.borrowed, self._peer(call.borrowed).seen, session.changes
         markers = self.reader.sufficient_markers(session, rule)
+        # Without sufficient markers, the caller's wait decides. If the connection has shown them
+        # before (`is_settled`), that wait sends no check.
         if not markers or seen.is_settled(session, rule.service):
             return _UNPROVEN
         # A discarded read may end the connection, and with it a SELECT or a WATCH.
@@ -350,6 +355,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         be a replica, where a script is only a read. The branch then begins after the answer.
         """
         borrowed, peer = call.borrowed, self._peer(call.borrowed)
+        # An *occupied* connection, as within MULTI, would queue a marker or not answer it.
         marks_later = call.effects.may_block or peer.role.is_replica or borrowed.mode.is_occupied
         writer = None
         if not marks_later and CommandAppender.fits(call.connection):
@@ -378,7 +384,7 @@ class RedisInstrumentor(OrderedInstrumentor):
                     writer = _MarkerWriter(self, call, peer, origin)
                     await writer.end_afterwards(error)
         if borrowed.loss and call.is_watching:
-            raise borrowed.loss
+            raise borrowed.loss  # A new connection would silently lack the WATCH.
         if writer is not None:
             await writer.write.confirm_async()
             if call.checkpoint is not None:
@@ -701,6 +707,7 @@ def _is_rejected(call: _Call, error: BaseException | None) -> bool:
         # The cause of an error can also be an older one that the application is handling.
         cause = error.__context__
         return isinstance(cause, ExecAbortError) and _was_caught_within(cause, error)
+    # A script can fail after it has written. Only NOSCRIPT shows that it has not run.
     may_be_partial = call.effects.has_script or call.effects.writes_any
     return isinstance(error, NoScriptError if may_be_partial else redis.ResponseError)
 

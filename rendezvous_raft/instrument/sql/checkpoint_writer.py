@@ -236,6 +236,7 @@ class SqlCheckpointWriter:
         if seen.is_primary:
             return not (internal.dialect.is_mysql and (await internal.facts()).is_galera)
         facts = await internal.facts()
+        # `may_lag` says that the server applies the writes of others, even if it is writable.
         if facts.may_lag or not facts.identity:
             return False
         if internal.dialect.is_mysql:
@@ -376,6 +377,7 @@ class SqlCheckpointWriter:
             except NoCheckpoint as error:
                 failures[target] = error
                 continue
+            # A last choice that is still possible ends the search too, which saves further logins.
             if rank == _PROVEN or (rank == _POSSIBLE and target == last):
                 return target
             if rank > best_rank:
@@ -497,10 +499,12 @@ class SqlCheckpointWriter:
                     if not (is_stuck := await self._is_stuck(primary)):
                         result = await self._run(primary, step)
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
+            # After a timeout, the statement may still wait on the server. `_is_stuck` checks that.
             if primary.has_expired:
                 self._known.abandoned.add(address.server)
             if shared_pool.may_retry(primary, error):
                 return await self._on_connection(target, step)
+            # `_untried` must know of a refused login, so that it is not repeated.
             if login_factories.is_refusal(error) or is_full(error):
                 self._tried.add(login)
             raise _as_failure(target, error) from None
@@ -524,6 +528,7 @@ class SqlCheckpointWriter:
     async def _run(self, primary: PrimaryConnection, step: _Step[ResultT]) -> ResultT:
         """Runs a step, after any `_set_up` and `_admit` that the connection still needs."""
         link, owner = primary.link, self._owner
+        # `state` is the time limit for which `_set_up` has last prepared the connection.
         if primary.state != self._timeout_s:
             await _set_up(primary, self._timeout_s)
         if not primary.is_admitted:
@@ -531,6 +536,8 @@ class SqlCheckpointWriter:
         catalog = owner.catalog(link.dialect, owner.tracked(link).address)
         internal = InternalStatements.apart(link, catalog)
         result = await step(_Candidate(primary, internal))
+        # `internal.ask` returns None both for a refused query and for a lost connection (`fatal`).
+        # A lost connection must not pass for a refusal.
         if internal.fatal is not None and result is None:
             raise internal.fatal
         return result
@@ -556,6 +563,7 @@ class _Candidate(NamedTuple):
         """Raises `NoCheckpoint` unless the server takes writes, and follows no other server."""
         await self.require_writes(rule)
         internal = self.internal
+        # A logical subscriber of PostgreSQL and a replica of MySQL can both take writes.
         if (await internal.facts()).is_subscriber or (
             internal.dialect.is_mysql and await replication_proof.as_replica(internal, rule)
         ):

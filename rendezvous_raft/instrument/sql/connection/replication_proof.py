@@ -373,6 +373,7 @@ class _Standby(Replica):
         self, ask_primary: Ask, proof: StandbyProof, *, is_named: bool, written: Sequence[str] = ()
     ) -> ProofResult:
         if (before := self.position) and (primary := await _position(ask_primary, _OF_PRIMARY)):
+            # The standby's first position may be proof enough, which saves a second query.
             if proof.holds(before, primary, before, clock.monotonic()):
                 return ProofResult.FOLLOWS
             after = await _position(self._internal.ask_if_allowed, _OF_STANDBY)
@@ -417,6 +418,7 @@ class _MysqlReplica(Replica):
         sources = await internal.ask_if_allowed("SHOW REPLICA STATUS")
         if sources is None:
             sources = await internal.ask_if_allowed("SHOW SLAVE STATUS")
+        # `sources` is None if the server does not show the status, and empty without a source.
         if sources is not None:
             is_running = any(set(row[_THREADS]) != {"No"} for row in sources)
         else:
@@ -427,6 +429,7 @@ class _MysqlReplica(Replica):
             return None
         self = cls(internal, schema)
         self._sources, self._is_running, self._variables = sources or (), is_running, variables
+        # The transaction numbers grow all the time, so only the ids of their writers count.
         self.identity = (
             *sorted(one for one in variables.items() if not one[0].startswith("gtid_")),
             frozenset(_applied(variables)),
@@ -442,11 +445,13 @@ class _MysqlReplica(Replica):
         self, ask_primary: Ask, proof: StandbyProof, *, is_named: bool, written: Sequence[str] = ()
     ) -> ProofResult:
         markers = await self._read_markers(written)
+        # Only Oracle's MySQL has a `server_uuid`.
         state = _OF_MYSQL if "server_uuid" in self._variables else _OF_MARIADB
         columns = f"{state}, {markers.columns}" if markers else state
         server_id, uuid, gtids, *values = await self._ask_as_primary(ask_primary, columns)
         is_source = self._has_source(server_id, uuid, _gtids(gtids))
         await self._check_filters()
+        # The markers alone are proof only for a read-only server.
         if not (is_source or _is_on(self._variables, "read_only", "innodb_read_only")):
             raise NotItsPrimary("the replica takes writes. Set its `read_only`")
         proof.shared_s = SHARED_S
@@ -470,6 +475,7 @@ class _MysqlReplica(Replica):
         applied = _applied(self._variables)
         has_other_feed = _is_on(self._variables, "innodb_read_only", "wsrep_on")  # Aurora, Galera
         has_replicated = applied or self._sources or self._is_running or has_other_feed
+        # A replica of a server with transactions would show some sign of replication.
         if server_gtids and not has_replicated:
             raise NotItsPrimary(_OTHER_HISTORY)  # The replica may be a restored dump.
         # Only MariaDB's ids name the `server_id` of their writer, so this list is empty in MySQL.

@@ -105,6 +105,8 @@ class PrimaryPool:
         loop, now_s = asyncio.get_running_loop() if is_async else None, clock.monotonic()
 
         def is_reserved(one: PrimaryConnection) -> bool:
+            # `state` stands for the connection's settings, and `user()` for the application's
+            # connection that it has last served.
             is_for_other_reader = one.state not in (None, state) and one.user() not in (None, user)
             return is_for_other_reader and _serves_request(one)
 
@@ -127,6 +129,7 @@ class PrimaryPool:
             choice, replaced = policy.PoolChoice.WAIT, None
             if best is None or (is_reserved(best) and policy.is_ample(budget, now_s)):
                 new = PrimaryConnection(address, loop, kind=kind, budget=budget)
+                # A refused first connection and a refused further one have separate back-offs.
                 refusals = budget.refusals.get(self._has_others(new))
                 is_paused = self._is_paused(wanted) or bool(refusals and refusals.is_active)
                 choice, replaced = policy.choose(
@@ -136,9 +139,10 @@ class PrimaryPool:
                     best = new
                     self._all.append(new)
             if best is not None:
-                best.idle_since_s = None
+                best.idle_since_s = None  # The connection now belongs to the caller.
         if choice is policy.PoolChoice.GIVE_UP:
             raise BudgetExhausted
+        # The policy may have chosen a connection that closes in exchange for the new one.
         if replaced:
             self._retire([replaced])
         return best
@@ -178,6 +182,7 @@ class PrimaryPool:
         """Keeps a connection whose login has outlasted its read. The next read must admit it."""
         with self._lock:
             has_idle = any(one.budget is primary.budget and one.is_idle for one in self._all)
+            # The connection closes if an idle one can serve instead, or if the server is full.
             primary.is_unwanted = has_idle or self._is_vacated(primary.address.place)
             self._all.append(primary)
         self._make_idle(primary, clock.monotonic())
@@ -206,6 +211,8 @@ class PrimaryPool:
         idle connection. In the second, the server has refused an additional connection, and the
         caller can wait for one that the process already has.
         """
+        # In these cases, the server has not refused a login. Another attempt can then help only if
+        # the server has closed a connection that had worked before (`was_lost`).
         if failed.is_admitted or failed.was_lost or isinstance(error, TimeoutError):
             return failed.was_lost
         with self._lock:
@@ -299,10 +306,13 @@ class PrimaryPool:
     def _make_idle(self, primary: PrimaryConnection, idle_since_s: float) -> None:
         """Makes a connection available, or closes one that cannot serve again."""
         status = primary.link.status()
+        # A connection with a transaction stays even if it `must_close`, so that the upkeep can roll
+        # back first. See `_closes_without_rollback`.
         stays_open = primary.transaction is not None and status in {Status.OPEN, Status.READY}
         can_serve_again = stays_open or (
             status in {Status.IDLE, Status.READY} and not primary.must_close()
         )
+        # The watchdog has shut the socket down (`has_expired`), or may do so (`has_yielded`).
         if primary.has_expired or primary.has_yielded or not can_serve_again:
             self.discard(primary)
             return
