@@ -83,6 +83,15 @@ async def test_the_synchronous_client_and_instrumented_code_spread_requests(worl
         assert {shard_of(incoming.new_request().request_id) for _ in range(99)} == {"home", "s2"}
 
 
+async def test_a_blocking_client_that_only_reads_soon_calls_the_shard_itself(world):
+    home, s2 = await world.shards("s2")
+    context, _ = await post(world.sdk(s2), id_in("s2"))
+    with Client(home.grpc_address, region="eu") as reader, use_context(context):
+        for _ in range(5):
+            assert (await asyncio.to_thread(reader.check_request)).status is Status.OPEN
+    assert await metric(home, "forwarded_calls_total") == 1
+
+
 async def test_every_node_and_a_gateway_answer_for_every_shard(world):
     nodes = await world.shards("s2", "s3")
     for entry in (*nodes, await world.gateway(nodes[0])):
