@@ -121,7 +121,7 @@ class FakeNode:
         self.delay_ms = 0
         self.streams_opened = self.streams_open = 0
         self.hold = asyncio.Event()
-        """Results of streams are held back until it is set."""
+        """Unary calls and the results of streams are held back until it is set."""
         self.hold.set()
         self.refuse = asyncio.Event()
         self.batch_arrived = asyncio.Event()
@@ -156,6 +156,7 @@ class FakeNode:
 
     def unary(self, name: str) -> Callable[[Any, Context], Awaitable[Any]]:
         async def play(request: Any, context: Context) -> Any:
+            await self.hold.wait()
             return await self._play(name, request, context.time_remaining(), context)
 
         return play
@@ -166,7 +167,10 @@ class FakeNode:
         self.call_arrived.set()
         step = self.script[name].popleft() if self.script[name] else None
         if step is None:
-            return self._answer(name, request)
+            try:
+                return self._answer(name, request)
+            except RendezvousError as error:
+                step = error
         return await self._step(step, context)
 
     async def _step(self, step: Step, context: Context | None) -> Any:

@@ -92,7 +92,8 @@ async def test_one_call_at_a_time_probes(node, client):
     await outage.lasts(3)
     write(client, 50)
     await outage.lasts(20)
-    assert max(len(batch.items) for batch in node.batches) == 1
+    # Calls that overlap would share a batch. Without them, a client may need no stream.
+    assert {len(batch.items) for batch in node.batches} <= {1}
     await outage.end(client)
     assert len(outage.taken) == 51
 

@@ -24,8 +24,8 @@ COPIES: list[Callable[[Any], Any]] = [pickled, copy.copy, copy.deepcopy]
 VALUES = [
     cls(**{field.name: f"a {field.name}" for field in dataclasses.fields(cls)})
     for module in (results, arguments)
-    for cls in vars(module).values()
-    if inspect.isclass(cls) and dataclasses.is_dataclass(cls) and cls.__module__ == module.__name__
+    for name in module.__all__
+    if inspect.isclass(cls := getattr(module, name)) and dataclasses.is_dataclass(cls)
 ]
 
 
