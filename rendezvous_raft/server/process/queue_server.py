@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -44,7 +43,6 @@ QUIET_TURNS = 2
 """Turns without a completion before the watcher takes over. Most answers leave within them."""
 _NO_DEADLINE_S = 1e12
 """gRPC gives a call without a deadline one that is even later."""
-_EAGER: dict[str, Any] = {"eager_start": True} if sys.version_info >= (3, 12) else {}
 _core: Any = cygrpc
 _EMPTY = _core.CompletionType.queue_timeout
 _Status = _core.StatusCode
@@ -144,14 +142,11 @@ class QueueServer:
 
     def _turn(self, event: Any = None, quiet_turns: int = 0) -> None:
         """Handles the completions that are ready, and decides who reads the queue next."""
-        is_woken = event is not None
         try:
-            if self._new:
-                self._follow_blocked_calls()
-            if self._finished:
-                self._send_finished()
-            if self._accepting < CALLS_PER_TURN_MAX:
-                self._accept_more()
+            self._slice_end_s = None
+            self._follow_blocked_calls()
+            self._send_finished()
+            self._accept_more()
             for _ in range(COMPLETIONS_PER_TURN_MAX):
                 event = event or self._queue.poll(0)
                 if event.completion_type == _EMPTY:
@@ -160,11 +155,7 @@ class QueueServer:
                 quiet_turns = 0
                 event.tag(event)
                 event = None
-                if is_woken and self._finished:  # A quiet server's call probably came alone.
-                    is_woken = False
-                    self._send_finished()
         finally:
-            self._slice_end_s = None  # The next slice begins with the postponed handlers.
             if quiet_turns < QUIET_TURNS or self._postponed:
                 self.loop.call_soon(self._turn, None, quiet_turns + 1)
             elif self.operations:
@@ -198,10 +189,8 @@ class QueueServer:
     # What calls need
 
     def run_handler(self, call: _Call) -> None:
-        """Gives a call its task, which takes its first step at once, or before the next `_turn`."""
-        task = asyncio.Task(call.serve(), loop=self.loop, **_EAGER)
-        if not task.done():
-            self._new.append((call, task))
+        """Gives a call its task, which takes its first step before the next `_turn`."""
+        self._new.append((call, self.loop.create_task(call.serve())))
 
     def _follow_blocked_calls(self) -> None:
         """Lets clients cancel the new calls that have blocked. The others save that operation."""
