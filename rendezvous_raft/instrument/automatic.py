@@ -146,7 +146,8 @@ def instrument_process(environ: Mapping[str, str] = os.environ) -> None:
         # The application has not begun. The full command reports the mistake, or starts it again.
         # `cli/launch.py` leaves each command line with --quiet to that command.
         run = [sys.executable, "-P", "-m", "rendezvous_raft", "run", "--quiet", "--rules"]
-        variables = os.environ | {"RENDEZVOUS_AUTO": "0"}
+        _, _, own_paths = os.environ.get("PYTHONPATH", "").partition(os.pathsep)  # ours is first
+        variables = os.environ | {"RENDEZVOUS_AUTO": "0", "PYTHONPATH": own_paths}
         os.execve(run[0], [*run, unchecked, "--", *sys.orig_argv], variables)  # noqa: S606
     file = environ.get(RULES_VARIABLE) or RULES_FILE
     switches, tables = _read(file)

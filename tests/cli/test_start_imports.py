@@ -95,6 +95,21 @@ def test_a_python_application_starts_only_with_correct_rules(text, status, messa
     assert message in done.stderr if message else not done.stderr
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("path", ["", "first:second"])
+def test_a_warning_about_the_rules_changes_no_variable_of_the_application(path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", path)
+    program = "import os; print(sorted(os.environ.items()))"
+    command = [sys.executable, "-m", "rendezvous_raft", "run", sys.executable, "-c", program]
+    printed = []
+    for text in ("[[receive]]", ""):
+        FILE.write_text(text)
+        printed.append(subprocess.run(command, capture_output=True, text=True, check=True))
+    correct, empty = printed
+    assert "has no rules" in empty.stderr
+    assert empty.stdout == correct.stdout
+
+
 def test_a_helper_process_only_reads_the_rules():
     loaded = modules_after("", environment_for(str(FILE), {}))
     assert "instrument.automatic" in loaded
