@@ -66,5 +66,5 @@ def test_a_process_forks_and_exits_during_work(rig, library, scenario):
     assert len(set(re.findall(r"in process (\d+) so far", log))) == processes, log
     # The cluster has the branch of each commit. Those of rollbacks and jobs are closed again.
     lost = 1 if scenario == "silent cluster" else 0
-    assert len(rig.node.open_branches()) == len(rig.sql(COMMITS)) - lost
+    assert len(rig.node.open_branches()) == len(rig.sql(COMMITS)) - lost, log
     assert re.findall(r"The process exits, and (\d+)", log) == ["2"] * lost, log
