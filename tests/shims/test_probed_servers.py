@@ -31,7 +31,7 @@ from rendezvous_raft.monitor.probes.mysql import MysqlServer
 from rendezvous_raft.monitor.probes.postgres import PostgresServer
 from rendezvous_raft.monitor.probes.sql import create_marker_table
 from rendezvous_raft.monitor.settings import WatchConfig
-from rendezvous_raft.settings.datastores import Server
+from rendezvous_raft.settings.servers import Server
 
 pytestmark = [
     pytest.mark.slow,
