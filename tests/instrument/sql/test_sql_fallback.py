@@ -874,7 +874,8 @@ def test_a_fallback_read_leaves_its_warnings_on_the_connection(rig, monkeypatch,
     rig.sql(ORIGIN, INSERT)
     rig.servers.replicate()
     monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 30.0)
-    rig.instrument(standalone=True, is_in_driver=is_in_driver, when_late="primary", timeout=30)
+    rule = {"when_late": "primary", "timeout": 30, "pairs": rig.servers.needed_pairs}
+    rig.instrument(standalone=True, is_in_driver=is_in_driver, **rule)
     with Application(rig, monkeypatch) as app, rig.servers.paused():
         writer, reader = map(app.add, rig.servers.urls.values())
         with request() as counts:
