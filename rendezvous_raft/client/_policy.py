@@ -239,6 +239,8 @@ class Retries:
         self.chance = chance
         self.failed_at = -math.inf
         """When a call last failed repeatedly on all endpoints. A successful write resets it."""
+        self.failing_since = math.inf
+        """When the first attempt of a write failed after the last successful write."""
 
     def first(
         self, kind: CallKind, now: float, deadline: float, blocked_until: float | None
@@ -259,6 +261,8 @@ class Retries:
 
     def note(self, kind: CallKind, name: str, error: RendezvousError, now: float) -> None:
         """Notes what a failed attempt or stream says about its endpoint."""
+        if kind is not _READ and error.retryable:
+            self.failing_since = min(self.failing_since, now)
         if isinstance(error, NoLeader):
             from rendezvous_raft.client._rerouting import Rerouting  # noqa: PLC0415 - rarely needed
 
@@ -277,7 +281,7 @@ class Retries:
         self._endpoints_for(kind).succeeded(attempt.endpoint)
         self.budget.deposit()
         if kind is not _READ:
-            self.failed_at = -math.inf
+            self.failed_at, self.failing_since = -math.inf, math.inf
 
     def _endpoints_for(self, kind: CallKind) -> Endpoints:
         return self.endpoints if kind is _READ else self.write_endpoints

@@ -22,13 +22,16 @@ from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.context import Session, entered_session
 from rendezvous_raft.context.session import hurry_hooks
 from rendezvous_raft.errors import Overloaded
 from rendezvous_raft.system import Logger, clock, process
+
+if TYPE_CHECKING:
+    from rendezvous_raft.client._policy import Retries
 
 RUNNING_MAX = 1_000
 """The most threads that `run_in_thread` runs at once."""
@@ -44,7 +47,7 @@ EXIT_SILENCE_S = 4.0
 """The exit takes a cluster for down after this longer silence, because work that the exit gives up
 is lost. The time suffices for an election, or for the failover from a silent endpoint."""
 LAST_PROBE_S = 1.0
-"""How long the exit waits at most during an outage: time for one attempt on a new connection."""
+"""How long the exit waits in an outage of that length: time for one attempt on a new connection."""
 POLL_S = 0.001
 """The pauses of `finish`. It polls, so that work needs no object that could wake it."""
 UNFINISHED = (
@@ -58,6 +61,7 @@ _log = Logger(__name__)
 class Backlog(Protocol):
     """Work that waits for one shard. Times are monotonic seconds."""
 
+    retries: Retries
     silent_since: float
     """When the shard last answered, or when the work began."""
 
@@ -101,22 +105,17 @@ def is_down(client: object = None) -> bool:
 
     It does no I/O. Callers that would wait for registrations ask it first, and while they wait.
     """
-    return any(_is_stuck(one, SILENCE_S) for one in _backlogs_of(client))
+    return any(map(_is_stuck, _backlogs_of(client)))
 
 
 def _backlogs_of(client: object) -> list[Backlog]:
     return [one for one, owner in backlogs.copy().items() if client in (None, owner)]
 
 
-def _is_stuck(backlog: Backlog, silence_s: float) -> bool:
-    """Returns whether a shard has failed since its last answer, or is silent for `silence_s`."""
+def _is_stuck(backlog: Backlog) -> bool:
+    """Returns whether a shard has failed since its last answer, or is silent for `SILENCE_S`."""
     since = backlog.silent_since
-    return backlog.failed_at > since or clock.monotonic() - since > silence_s
-
-
-def _failed_at(client: Any) -> float:
-    """Returns when any call of a client last failed on all endpoints of a shard."""
-    return float(client._routes.failed_at)  # noqa: SLF001 - this module is a part of the clients
+    return backlog.failed_at > since or clock.monotonic() - since > SILENCE_S
 
 
 def start_now() -> None:
@@ -198,13 +197,24 @@ def _has_long_failed(client: object, now: float) -> bool:
 
     The shard's last failed call must come after both moments in the `max`:
 
-    - `silent_since + FINISH_S_MAX`: the outage has already outlasted a whole wait.
+    - `_outage_since + FINISH_S_MAX`: the outage has already outlasted a whole wait.
     - `now - FINISH_S_MAX`: the failure is recent, so the outage probably continues.
     """
     waiting = _backlogs_of(client)
     return bool(waiting) and all(
-        max(one.silent_since + FINISH_S_MAX, now - FINISH_S_MAX) < one.failed_at for one in waiting
+        max(_outage_since(one, now) + FINISH_S_MAX, now - FINISH_S_MAX) < one.failed_at
+        for one in waiting
     )
+
+
+def _outage_since(backlog: Backlog, waits_since: float) -> float:
+    """Returns since when this process has listened for a shard in vain.
+
+    The age of the work proves no outage, because the process itself may have stood still: it was
+    frozen, or a driver has blocked all threads or greenlets. So silence counts only from a moment
+    at which the process ran. Either it noticed a failed attempt, or the caller began to wait.
+    """
+    return max(backlog.silent_since, min(backlog.retries.failing_since, waits_since))
 
 
 def _working_clients() -> set[Any]:
@@ -248,18 +258,18 @@ def _finish_unless_down(clients: Collection[Any], deadline_s: float) -> None:
         _finish(client, deadline_s, partial(_is_hopeless, client, began_s))
 
 
-def _is_hopeless(client: object, began_s: float) -> bool:
-    """Returns whether the exit should stop the wait for a client that it began at `began_s`.
+def _is_hopeless(client: Any, began_s: float) -> bool:
+    """Returns whether the exit should stop the wait for a client that it began at `began_s`."""
+    if waiting := _backlogs_of(client):
+        return all(_stays_down(one, began_s) for one in waiting)
+    return bool(client._routes.failed_at >= began_s)  # noqa: SLF001 - a part of the clients
 
-    It should if each shard with work is stuck, and has failed again or had `LAST_PROBE_S` to
-    answer. If the client has no lane with work, a call that has failed since `began_s` decides.
-    """
-    if not (waiting := _backlogs_of(client)):
-        return _failed_at(client) >= began_s
-    is_late = clock.monotonic() > began_s + LAST_PROBE_S
-    return all(
-        _is_stuck(one, EXIT_SILENCE_S) and (is_late or one.failed_at >= began_s) for one in waiting
-    )
+
+def _stays_down(backlog: Backlog, began_s: float) -> bool:
+    """Returns whether a shard has failed repeatedly since `began_s`, or is silent for too long."""
+    has_failed_again = backlog.retries.failed_at >= max(began_s, backlog.silent_since)
+    answer_due_s = max(_outage_since(backlog, began_s) + EXIT_SILENCE_S, began_s + LAST_PROBE_S)
+    return has_failed_again or clock.monotonic() > answer_due_s
 
 
 def _give_up() -> None:

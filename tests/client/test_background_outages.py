@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import sys
 import threading
 import tracemalloc
 import weakref
@@ -145,6 +146,54 @@ async def test_a_silent_cluster_counts_as_down_and_holds_up_a_report(node, clien
     assert not done.done()
     node.hold.set()
     await asyncio.wrap_future(done)
+
+
+FROZEN = """
+import os, select, sys
+from rendezvous_raft import Client
+from rendezvous_raft.client import RetryPolicy, background, batches
+from rendezvous_raft.shims.tracking import WriteTracker
+from rendezvous_raft.system import clock, process
+background.EXIT_SILENCE_S = background.FINISH_S_MAX = process.EXIT_S_MAX = batches.CALL_S = 120
+background.LAST_PROBE_S = 0  # A distant cluster needs longer than any probe.
+client = Client(sys.argv[1], retry=RetryPolicy(attempt_s_max=120))
+with client.request(), WriteTracker(client, "posts", regions=["eu"]).track(bool):
+    pass
+select.select([sys.stdin], [], [])
+(lane,) = background.backlogs
+clock.monotonic = lambda real=clock.monotonic: real() + 3_600  # a stand-in for the freeze
+print(flush=True)
+"""
+END_OF_JOB = """
+while lane.failed_at < 0:
+    select.select([], [], [], 0.001)
+background.finish()
+os._exit(0)
+"""
+PATCHES = {
+    "threads": "",
+    "gevent": "import gevent.monkey; gevent.monkey.patch_all()",
+    "eventlet": "import eventlet; eventlet.monkey_patch()",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["", END_OF_JOB], ids=["exit", "end of a job"])
+@pytest.mark.parametrize("library", PATCHES)
+async def test_a_process_does_not_take_its_own_freeze_for_an_outage(node, library, ending):
+    outage = Outage(node, lambda *_: not outage.refusals, ProposalTimeout)
+    node.hold.clear()
+    has_arrived, hold = asyncio.Event(), node.hold.wait
+    node.hold.wait = lambda: has_arrived.set() or hold()
+    command = "-W", "ignore", "-c", PATCHES[library] + FROZEN + ending, node.address
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), asyncio.subprocess.PIPE)
+    application = await asyncio.create_subprocess_exec(sys.executable, *command, **pipes)
+    await has_arrived.wait()
+    application.stdin.close()
+    await application.stdout.readline()
+    node.hold.set()
+    _, log = await application.communicate()
+    assert (outage.taken, log) == (["register_branch"], b"")
 
 
 class Body:
