@@ -24,6 +24,9 @@ SLICE_S = 0.01
 STEPS_MAX = 128
 """Steps in one turn. Time alone is not enough: a step that only wakes a task takes a microsecond,
 and the task then takes a hundred times as long."""
+ENDINGS_MAX = 16
+"""Calls that a disconnect or a shutdown ends in one turn. gRPC's threads close the connections at
+the same time, and the event loop has to wait for their cores and for the locks of `malloc`."""
 
 T = TypeVar("T", bound=Hashable)
 _END = object()
@@ -41,7 +44,7 @@ def copy_of(calls: Iterable[T]) -> Iterator[T]:
 
 
 class Slicer:
-    """Runs at most `STEPS_MAX` steps, for about `SLICE_S`, in each turn of the event loop.
+    """Runs at most `steps_max` steps, for about `SLICE_S`, in each turn of the event loop.
 
     A piece of work is an iterator, and each `next` is a step. The pieces take turns step by step,
     so a lone call does not queue behind a crowd. Other code runs between two steps. So iterate over
@@ -51,7 +54,8 @@ class Slicer:
         slicer.run(map(answer, copy_of(waiters)))
     """
 
-    def __init__(self) -> None:
+    def __init__(self, steps_max: int = STEPS_MAX) -> None:
+        self._steps_max = steps_max
         self._work: deque[Iterator[object]] = deque()
         self._steps = 0
         self._used_s = 0.0
@@ -72,7 +76,7 @@ class Slicer:
         """Counts steps that a task takes itself. If this returns False, await `turn` first."""
         self._schedule()
         self._steps += steps
-        return self._steps - steps < STEPS_MAX
+        return self._steps - steps < self._steps_max
 
     async def turn(self, steps: int = 1) -> None:
         """Blocks until a later turn has room for steps that `take` has refused."""
@@ -100,7 +104,7 @@ class Slicer:
         now_s, work = asyncio.get_running_loop().time, self._work
         zero_s, self._is_stepping = now_s() - self._used_s, True
         try:
-            while work and self._steps < STEPS_MAX and self._used_s < SLICE_S:
+            while work and self._steps < self._steps_max and self._used_s < SLICE_S:
                 steps = work[0]
                 work.rotate(-1)  # first, so that a step that raises loses no work
                 if next(steps, _END) is not _END:

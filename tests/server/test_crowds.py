@@ -15,7 +15,7 @@ from grpc_health.v1 import health_pb2
 from support.cluster import start_server
 
 from chaos.benches.virtual_time import advance, run_virtual, settle, turns
-from rendezvous_raft.protocol.slices import STEPS_MAX
+from rendezvous_raft.protocol.slices import ENDINGS_MAX, STEPS_MAX
 from rendezvous_raft.server.api.drain import DrainSignal
 from rendezvous_raft.server.api.health import HealthService
 from rendezvous_raft.server.gateway.process import Gateway
@@ -56,7 +56,8 @@ def test_health_watches_share_one_check_and_learn_of_a_change_in_slices(event):
 
     run_virtual(run())
     assert [status for _, status in sent] == [health_pb2.HealthCheckResponse.NOT_SERVING] * CROWD
-    assert max(Counter(turn for turn, _ in sent).values()) <= STEPS_MAX
+    most = ENDINGS_MAX if event == "shutdown" else STEPS_MAX
+    assert max(Counter(turn for turn, _ in sent).values()) <= most
 
 
 @pytest.mark.parametrize(("is_gateway", "fitting"), [(False, 3), (True, 5)])

@@ -20,6 +20,7 @@ from support.cluster import start_server
 from support.waiting import until
 
 from rendezvous_raft import AsyncClient
+from rendezvous_raft.protocol.slices import ENDINGS_MAX
 from rendezvous_raft.server.gateway.process import Gateway
 from rendezvous_raft.server.gateway.settings import GatewayConfig
 from rendezvous_raft.server.process import queue_server
@@ -109,6 +110,27 @@ async def test_a_flood_leaves_turns_for_heartbeats(monkeypatch, cost_s, most):
             await asyncio.sleep(0)
     assert flood.result() == [b""] * 200
     assert max(started.values()) <= most
+
+
+async def test_a_crowd_that_disconnects_leaves_turns_for_heartbeats():
+    blocked, ended, turn = [], Counter(), 0
+
+    async def block(request, context):
+        blocked.append(request)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            ended[turn] += 1
+
+    async with AsyncExitStack() as stack:
+        channel = await serve(stack, block)
+        calls = [channel.unary_unary("/s/m")(b"") for _ in range(200)]
+        await until(lambda: len(blocked) == len(calls))
+        await channel.close()
+        while ended.total() < len(calls):
+            turn += 1
+            await asyncio.sleep(0)
+    assert max(ended.values()) <= ENDINGS_MAX
 
 
 async def test_a_call_that_cannot_be_answered_fails_alone_and_no_thread_stays():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from rendezvous_raft.protocol.slices import Slicer, copy_of
+from rendezvous_raft.protocol.slices import ENDINGS_MAX, Slicer, copy_of
 
 
 class DrainSignal:
@@ -30,7 +30,7 @@ class DrainSignal:
             return
         self.given = True
         if listeners := self._listeners:
-            Slicer().run(listener() for listener in copy_of(listeners) if listener in listeners)
+            Slicer(ENDINGS_MAX).run(end() for end in copy_of(listeners) if end in listeners)
 
     def add_listener(self, listener: Callable[[], None]) -> None:
         """Registers a listener. Remove it when its stream ends."""

@@ -33,7 +33,7 @@ import grpc.aio
 from grpc._cython import cygrpc  # type: ignore[attr-defined]  # noqa: TID251
 
 from rendezvous_raft.observability.logs import get_logger
-from rendezvous_raft.protocol.slices import SLICE_S
+from rendezvous_raft.protocol.slices import ENDINGS_MAX, SLICE_S
 
 CALLS_PER_TURN_MAX = 64
 """New calls in one turn of the event loop. The others wait in gRPC's core."""
@@ -55,6 +55,8 @@ class QueueServer:
         self.loop = asyncio.get_running_loop()
         self.operations = 0
         """Operations whose completion has not been read."""
+        self.endings = 0
+        """Blocked calls whose client has left, in this turn."""
         self._queue = _core.CompletionQueue()
         self._server = _core.Server(tuple(options), xds=False)
         self._server.register_completion_queue(self._queue)
@@ -143,7 +145,7 @@ class QueueServer:
     def _turn(self, event: Any = None, quiet_turns: int = 0) -> None:
         """Handles the completions that are ready, and decides who reads the queue next."""
         try:
-            self._slice_end_s = None
+            self._slice_end_s, self.endings = None, 0
             self._follow_blocked_calls()
             self._send_finished()
             self._accept_more()
@@ -155,6 +157,8 @@ class QueueServer:
                 quiet_turns = 0
                 event.tag(event)
                 event = None
+                if self.endings >= ENDINGS_MAX:
+                    break
         finally:
             if quiet_turns < QUIET_TURNS or self._postponed:
                 self.loop.call_soon(self._turn, None, quiet_turns + 1)
@@ -298,6 +302,7 @@ class _Call:
         task, self._task, self._is_over = self._task, None, True
         if task is not None:
             task.cancel()
+            self._server.endings += 1
 
     def _finish(self, code: int, details: str, last: bytes | None = None) -> None:
         if self._is_over:
