@@ -68,9 +68,11 @@ class Run(Command):
             environment |= fork_observed()
         try:
             os.execvpe(program, self.command, environment)  # noqa: S606 - the user asks for it
-        except OSError as error:
+        except (OSError, ValueError) as error:  # the latter for an empty name
             raise OperationFailed(
-                f"{program}: {error.strerror}",
+                f"{program}: {error.strerror}"
+                if isinstance(error, OSError)
+                else "the command is empty",
                 next_step="check the command after the options",
                 cause=Cause.USAGE,
             ) from None

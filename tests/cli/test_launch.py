@@ -117,6 +117,11 @@ def test_wrong_variables_for_the_output_stop_no_application_without_click():
     assert (done.returncode, done.stdout) == (0, "started\n")
 
 
+def test_an_empty_command_is_a_mistake_of_usage():
+    done = rendezvous("none", "run", "--region=eu", "")
+    assert (done.returncode, "the command is empty" in done.stderr) == (2, True), done.stderr
+
+
 def test_the_entry_point_knows_the_options_before_a_command() -> None:
     before = {name for option in app.params if not option.is_flag for name in option.opts}
     assert before == OPTIONS_WITH_VALUES
