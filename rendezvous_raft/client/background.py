@@ -21,7 +21,6 @@ import time
 from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from rendezvous_raft.client import evidence
@@ -50,6 +49,9 @@ LAST_PROBE_S = 1.0
 """How long the exit waits in an outage of that length: time for one attempt on a new connection."""
 POLL_S = 0.001
 """The pauses of `finish`. It polls, so that work needs no object that could wake it."""
+STANDSTILL_S = 0.5
+"""A longer time between two polls shows that the process stood still. The exit does not count that
+time as silence of the cluster."""
 UNFINISHED = (
     "The process exits, and %d branches are not registered or not closed. Readers without the"
     " context of their requests may miss the data"
@@ -68,6 +70,11 @@ class Backlog(Protocol):
     @property
     def failed_at(self) -> float:
         """When a call last failed on all endpoints."""
+        ...
+
+    @property
+    def failing_since(self) -> float:
+        """When the first attempt failed after the last answer. Infinite if none has."""
         ...
 
     def probe_at(self, when_s: float) -> None:
@@ -189,7 +196,7 @@ def finish(client: object = None, timeout_s: float = FINISH_S_MAX) -> None:
     now = clock.monotonic()
     for one in _working_clients() if client is None else (client,):
         if client is not None or not _has_long_failed(one, now):
-            _finish(one, now + timeout_s, lambda: False)
+            _finish(one, now + timeout_s, lambda _: False)
 
 
 def _has_long_failed(client: object, now: float) -> bool:
@@ -214,21 +221,21 @@ def _outage_since(backlog: Backlog, waits_since: float) -> float:
     frozen, or a driver has blocked all threads or greenlets. So silence counts only from a moment
     at which the process ran. Either it noticed a failed attempt, or the caller began to wait.
     """
-    return max(backlog.silent_since, min(backlog.retries.failing_since, waits_since))
+    return max(backlog.silent_since, min(backlog.failing_since, waits_since))
 
 
 def _working_clients() -> set[Any]:
     return set((pending | _threads | unreported).values())
 
 
-def _finish(client: object, deadline_s: float, gives_up: Callable[[], bool]) -> None:
+def _finish(client: object, deadline_s: float, gives_up: Callable[[object], bool]) -> None:
     """Blocks until a client's work has ended, the deadline has passed, or `gives_up` says so."""
     for _ in range(2):  # the end of a registration may start the thread that closes its branch
         if unfinished := running(client):
             hurry()
         for work in unfinished:
             while work in pending or work in _threads or work in unreported:
-                if clock.monotonic() >= deadline_s or gives_up():
+                if clock.monotonic() >= deadline_s or gives_up(client):
                     return
                 # Without a background thread, this runs the next due function, if any.
                 if not thread.stand_in():
@@ -239,8 +246,8 @@ def _finish_for_exit() -> None:
     """Waits for all work, but not for the end of an outage. Counts and logs what is left."""
     with process.the_exit.waiting() as limit_s:
         deadline_s = limit_s - END_S_MAX  # leaves time for the next step
-        _finish_unless_down(_working_clients(), min(deadline_s, clock.monotonic() + FINISH_S_MAX))
-        # Queued branches get the remaining time, as long as their cluster answers.
+        _finish_unless_down(_working_clients(), deadline_s)
+        # Other threads may have queued more branches in the meantime.
         _finish_unless_down(
             {one for one in pending.copy().values() if not is_down(one)}, deadline_s
         )
@@ -249,27 +256,39 @@ def _finish_for_exit() -> None:
 
 def _finish_unless_down(clients: Collection[Any], deadline_s: float) -> None:
     """Waits for the work of clients. A client in an outage gets one more attempt at once."""
-    began_s = clock.monotonic()
+    began_s = polled_s = clock.monotonic()
+
+    def gives_up(client: object) -> bool:
+        nonlocal began_s, polled_s
+        now = clock.monotonic()
+        # Without a background thread, the time between two polls is that of a blocking call.
+        if now - polled_s > STANDSTILL_S and not thread.lacks_thread:
+            began_s += now - polled_s
+        polled_s = now
+        return _is_hopeless(client, began_s, now)
+
     for client in filter(is_down, clients):
         client.renew_connections()  # gRPC may pause before it connects again
         for backlog in _backlogs_of(client):
             backlog.probe_at(0.0)
     for client in clients:
-        _finish(client, deadline_s, partial(_is_hopeless, client, began_s))
+        _finish(client, deadline_s, gives_up)
 
 
-def _is_hopeless(client: Any, began_s: float) -> bool:
+def _is_hopeless(client: Any, began_s: float, now: float) -> bool:
     """Returns whether the exit should stop the wait for a client that it began at `began_s`."""
     if waiting := _backlogs_of(client):
-        return all(_stays_down(one, began_s) for one in waiting)
+        return all(_stays_down(one, began_s, now) for one in waiting)
+    if now > began_s + FINISH_S_MAX:  # Only queued branches get more time.
+        return True
     return bool(client._routes.failed_at >= began_s)  # noqa: SLF001 - a part of the clients
 
 
-def _stays_down(backlog: Backlog, began_s: float) -> bool:
+def _stays_down(backlog: Backlog, began_s: float, now: float) -> bool:
     """Returns whether a shard has failed repeatedly since `began_s`, or is silent for too long."""
     has_failed_again = backlog.retries.failed_at >= max(began_s, backlog.silent_since)
     answer_due_s = max(_outage_since(backlog, began_s) + EXIT_SILENCE_S, began_s + LAST_PROBE_S)
-    return has_failed_again or clock.monotonic() > answer_due_s
+    return has_failed_again or now > answer_due_s
 
 
 def _give_up() -> None:

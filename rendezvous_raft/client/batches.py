@@ -106,12 +106,17 @@ class _Lane(Generic[BranchT]):
         self.busy: set[WeakSession] = set()
         """The requests that occupy a worker."""
         self.silent_since = clock.monotonic()
-        self._failed_at = -math.inf
+        self._failed_at, self._failing_since = -math.inf, math.inf
 
     @property
     def failed_at(self) -> float:
         """When a call last failed on all endpoints. A call in progress may know that already."""
         return max(self._failed_at, self.retries.failed_at)
+
+    @property
+    def failing_since(self) -> float:
+        """When the failures began. The lane keeps that time even if other kinds of writes work."""
+        return min(self._failing_since, self.retries.failing_since)
 
     def room(self) -> int:
         """Returns how many more calls may begin."""
@@ -181,7 +186,7 @@ class _Lane(Generic[BranchT]):
         self._in_window.discard(branches[0])
         now_s = clock.monotonic()
         if error is None or not evidence.is_temporary(error):
-            self.silent_since = now_s
+            self.silent_since, self._failing_since = now_s, math.inf
             self.window.answered(now_s, sent_s=sent_s)
             is_refused_batch = len(branches) != 1 and isinstance(error, RendezvousError)
             if not is_refused_batch:
@@ -189,7 +194,7 @@ class _Lane(Generic[BranchT]):
             self._alone.update(branches)  # the node may have refused only one of them
             self._put_back(branches)
             return False
-        self._failed_at = now_s
+        self._failed_at, self._failing_since = now_s, min(self._failing_since, now_s)
         self._put_back(branches)
         self._backlog.update(self._recent)
         self._recent.clear()

@@ -11,6 +11,7 @@ import weakref
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from dataclasses import replace
+from importlib.util import find_spec
 
 import pytest
 from either_client import close
@@ -154,17 +155,26 @@ from rendezvous_raft import Client
 from rendezvous_raft.client import RetryPolicy, background, batches
 from rendezvous_raft.shims.tracking import WriteTracker
 from rendezvous_raft.system import clock, process
-background.EXIT_SILENCE_S = background.FINISH_S_MAX = process.EXIT_S_MAX = batches.CALL_S = 120
+background.EXIT_SILENCE_S = background.FINISH_S_MAX = batches.CALL_S = 120
+process.EXIT_S_MAX = 7_200
 background.LAST_PROBE_S = 0  # A distant cluster needs longer than any probe.
 client = Client(sys.argv[1], retry=RetryPolicy(attempt_s_max=120))
 with client.request(), WriteTracker(client, "posts", regions=["eu"]).track(bool):
     pass
 select.select([sys.stdin], [], [])
 (lane,) = background.backlogs
-clock.monotonic = lambda real=clock.monotonic: real() + 3_600  # a stand-in for the freeze
-print(flush=True)
+def freeze():  # a stand-in
+    clock.monotonic = lambda real=clock.monotonic: real() + 3_600
+    print(flush=True)
+"""
+DURING_EXIT = """
+def freeze_once(hurry=background.hurry):  # The exit calls this when it has begun to wait.
+    background.hurry = hurry
+    freeze()
+background.hurry = freeze_once
 """
 END_OF_JOB = """
+freeze()
 while lane.failed_at < 0:
     select.select([], [], [], 0.001)
 background.finish()
@@ -178,9 +188,13 @@ PATCHES = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ending", ["", END_OF_JOB], ids=["exit", "end of a job"])
+@pytest.mark.parametrize(
+    "ending", ["freeze()", DURING_EXIT, END_OF_JOB], ids=["before exit", "during exit", "job"]
+)
 @pytest.mark.parametrize("library", PATCHES)
 async def test_a_process_does_not_take_its_own_freeze_for_an_outage(node, library, ending):
+    if PATCHES[library] and not find_spec(library):  # as in `scripts/test_sdk`
+        pytest.skip(f"{library} is not installed")
     outage = Outage(node, lambda *_: not outage.refusals, ProposalTimeout)
     node.hold.clear()
     has_arrived, hold = asyncio.Event(), node.hold.wait
