@@ -88,6 +88,8 @@ class World:
         self.judge = Judge(Electorate(Membership(initial_members)))
         self._judges = [self.judge]
         faults = self.profile.faults
+        # A clone starts with a copy of a member's directory. The foreign machines form a second
+        # cluster, whose members have the same names.
         clones = [f"{name}-clone" for name in names if "clone" in faults]
         foreign = [f"other-{name}" for name in names[:count] if "move_address" in faults]
         self.network = Network(
@@ -287,7 +289,10 @@ class World:
                     self._write(host, number, accepted)
             self.versions.finish()
             self.advance(self.profile.quiet_s / 8)
-        if judge.violations or not (must_recover or self._has_converged(accepted)):
+        if judge.violations:
+            return
+        if not (must_recover or self._has_converged(accepted)):
+            self.waiters.check()  # A cluster that may stay down must still have answered rightly.
             return
         judge.check(
             "every node accepts writes after the faults",
@@ -360,7 +365,7 @@ class World:
         self.versions.check()
 
     def _check_acknowledged(self, host: Host, expired: set[str]) -> None:
-        """An expiry spares the requests of the clients, unless one of them has overtaken it."""
+        """Checks that a node has all acknowledged requests and branches, except expired ones."""
         state, facts = host.running.engine.machine.state, self.clients.facts
         missing = [
             c.request_id
