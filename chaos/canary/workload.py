@@ -1,4 +1,4 @@
-"""Runs the callers and the operator, and gives each long fault its idle period and its time.
+"""Runs the callers and the operator. A long fault begins on an idle cluster, before the load.
 
 A *long* fault runs alone, and lasts longer than a caller may wait. *Short* faults may overlap. *Net
 time* leaves out the time that a busy machine has taken from the run (`chaos/starvation.py`).
@@ -163,8 +163,11 @@ class CanaryWorkload:
             def passed_s() -> float:
                 return self._lost.net_s(began_s, time.monotonic())
 
-            await self._pass(HOLD_S, lambda: time.monotonic() - began_s - passed_s() > SHED_AFTER_S)
-            self._stage.traffic.clear()
+            def is_starved() -> bool:
+                return time.monotonic() - began_s - passed_s() > SHED_AFTER_S
+
+            await self._pass(HOLD_S, is_starved)
+            self._stage.traffic.clear()  # The rest of the fault gets the other workloads' CPU time.
             if not await self._pass(HOLD_S - passed_s()):
                 raise Void(f"the machine gave the run less than {HOLD_S:g} of {WALL_S_MAX:g} s")
 
@@ -175,7 +178,8 @@ class CanaryWorkload:
                 idle.enter_context(self._idle())
                 await asyncio.sleep(self._idle_s)
                 await evidence(self._signals.are_scraped, "Prometheus did not answer")
-                return await CAUSES[name][1](turn, hold)
+                _, inject = CAUSES[name]
+                return await inject(turn, hold)
         finally:
             self._writes_per_s = WRITES_PER_S
             self._stage.traffic.set()

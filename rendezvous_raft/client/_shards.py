@@ -22,7 +22,7 @@ from rendezvous_raft.system import clock
 AVOID_S = 30.0
 """How long a shard gets no new requests after all its endpoints have failed a write."""
 
-_OF_ALL_SHARDS = (pb.SubscribeRequest, pb.ListRequestsRequest)
+_WITH_SHARD_FIELD = (pb.SubscribeRequest, pb.ListRequestsRequest)
 
 
 class Router:
@@ -59,7 +59,8 @@ class Router:
         """Takes the serialized map from an answer. Empty: the node knows no shards."""
         # Only the home shard can say that there are no shards. At the address of another shard, an
         # unrelated cluster may have started after that shard was retired.
-        if message != self._reported and (message or endpoint in self.home.endpoints.names):
+        is_credible = message or endpoint in self.home.endpoints.names
+        if is_credible and message != self._reported:
             self.learn(ShardMap.from_message(types.ShardMap.FromString(message)))
             self._reported = message
 
@@ -74,6 +75,7 @@ class Router:
             if shard.name != HOME
         }
         others = [address for some in endpoints.values() for address in some]
+        # `ANY` is for calls that concern several shards. Every node forwards those.
         endpoints[ANY] = (*self.home.endpoints.names, *others)
         retries = {}
         for name, addresses in endpoints.items():
@@ -107,10 +109,10 @@ class Router:
         active = self._active
         if not active:
             return ulid
-        first, since = zlib.crc32(ulid.encode()), clock.monotonic() - AVOID_S
+        id_hash, since = zlib.crc32(ulid.encode()), clock.monotonic() - AVOID_S
         candidates = list(active)
         while True:
-            name = candidates.pop(first % len(candidates))
+            name = candidates.pop(id_hash % len(candidates))
             is_down = any(
                 router.retries_of(name).write_endpoints.have_all_failed(since)
                 for router in (self, *others)
@@ -127,4 +129,4 @@ def shard_named_by(request: Any, owner_of: Callable[[str], str] = shard_of) -> s
     if closes is not None:
         names = {owner_of(one.request_id) if one.request_id else ANY for one in closes}
         return names.pop() if len(names) == 1 else ANY
-    return request.shard if isinstance(request, _OF_ALL_SHARDS) else HOME
+    return request.shard if isinstance(request, _WITH_SHARD_FIELD) else HOME

@@ -125,8 +125,8 @@ def check_adapters(rules_file: Path) -> list[versions.AdapterCheck]:
         if table is None:
             checks += versions.check_adapter(library, partial(resolve_name, INSTRUMENTORS[name][0]))
         elif name in INSTRUMENTORS:
-            # `table` is the instrumentor's class and its rules.
-            checks += table[0]._check_adapters(table[1], library)  # noqa: SLF001 - not for users
+            instrumentor, rules = table
+            checks += instrumentor._check_adapters(rules, library)  # noqa: SLF001 - not for users
     # A library can have several adapters, but gets one result. A problem sorts last, and so wins.
     checks.sort(key=lambda check: (check.library, check.problem))
     return list({check.library: check for check in checks}.values())
@@ -143,12 +143,7 @@ def instrument_process(environ: Mapping[str, str] = os.environ) -> None:
             raised later, by the import of the table's library.
     """
     if (unchecked := os.environ.pop(UNCHECKED_VARIABLE, "")) and not is_faultless(unchecked):
-        # The application has not begun. The full command reports the mistake, or starts it again.
-        # `cli/launch.py` leaves each command line with --quiet to that command.
-        run = [sys.executable, "-P", "-m", "rendezvous_raft", "run", "--quiet", "--rules"]
-        _, _, own_paths = os.environ.get("PYTHONPATH", "").partition(os.pathsep)  # ours is first
-        variables = os.environ | {"RENDEZVOUS_AUTO": "0", "PYTHONPATH": own_paths}
-        os.execve(run[0], [*run, unchecked, "--", *sys.orig_argv], variables)  # noqa: S606
+        _restart_with_full_check(unchecked)
     file = environ.get(RULES_VARIABLE) or RULES_FILE
     switches, tables = _read(file)
     for name, is_on in switches.items():
@@ -168,6 +163,18 @@ def instrument_process(environ: Mapping[str, str] = os.environ) -> None:
     unsupported_queues.warn_after_import(tables)
 
 
+def _restart_with_full_check(rules_file: str) -> None:
+    """Replaces this process with `rendezvous run`, before any code of the application has run.
+
+    That command reports the mistake in the rules, or else starts the application again. With
+    `--quiet`, it skips the quick launcher in `cli/launch.py`, which would lead back here.
+    """
+    run = [sys.executable, "-P", "-m", "rendezvous_raft", "run", "--quiet", "--rules"]
+    _, _, own_paths = os.environ.get("PYTHONPATH", "").partition(os.pathsep)  # ours is first
+    variables = os.environ | {"RENDEZVOUS_AUTO": "0", "PYTHONPATH": own_paths}
+    os.execve(run[0], [*run, rules_file, "--", *sys.orig_argv], variables)  # noqa: S606
+
+
 def _track_outside() -> None:
     """Turns `outside_requests` on. It runs only in a process that has loaded an instrumentor."""
     resolve_name("rendezvous_raft.instrument.outside_requests:OutsideInstrumentor")(()).instrument()
@@ -182,6 +189,7 @@ def _instrument_once(file: Path | str, name: str, entries: Any) -> Callable[[], 
         if not first_call.acquire(blocking=False):
             return
         try:
+            # `instrument_process` has copied the file's switches into the environment.
             patcher_type, rules = _load_table(file, name, entries, standalone=is_standalone({}))
         except _Unloadable as error:
             versions.warn_not_instrumented(DRIVERS[name], error.args[0])

@@ -41,9 +41,11 @@ def test_the_text_of_an_origin_stays_readable_for_other_versions():
     ],
 )
 def test_any_sign_of_the_same_data_counts(writer, reader, absence, is_detached):
+    """`writer` and `reader` say how the server of each differs from `PRIMARY`."""
     text, here, marker = replace(PRIMARY, **writer).text, replace(PRIMARY, **reader), new_id()
     assert here.explain({marker: text}, "") == {marker: AbsenceReason[absence]}
     assert here.is_detached_from(text) == is_detached
+    # Once the horizon includes the marker, a writer may have deleted it.
     covered = AbsenceReason.DELETED if absence == "LAGGING" else AbsenceReason.DELETED_OR_FOREIGN
     assert here.explain({marker: text}, horizon.as_digits(horizon.time_ms(marker))) == {
         marker: covered

@@ -21,16 +21,17 @@ from chaos.costs import ADDED_STATEMENTS_MAX
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(4 * PATIENCE_S)]
 
 EDITS = 20
-"""The cheapest one counts, because new connections and timers add statements to some of them."""
+"""In each phase. The cheapest edit counts, because logins and timers add statements to some."""
 
 
 @dataclass(frozen=True)
 class Outcome:
+    """The stale pages of a phase, and the statements and HTTP requests of its cheapest edit."""
+
     stale_pages: int
     on_primary: int
     on_both: int
     requests: int
-    """Of one edit, like the statements."""
 
 
 def worse_phases(old, new):
@@ -40,7 +41,9 @@ def worse_phases(old, new):
             return True
         protects_more = new[rules, "stuck"].stale_pages < old[rules, "stuck"].stale_pages
         total_max = before.on_both + protects_more * ADDED_STATEMENTS_MAX * after.requests
-        if protects_more and replica == "stuck":  # The number of marker checks varies.
+        if protects_more and replica == "stuck":
+            # Reads fall back, so the primary may take the whole total. The replica's statements do
+            # not count, because its number of marker checks varies.
             return after.on_primary > total_max
         return after.on_primary > before.on_primary or after.on_both > total_max
 
