@@ -11,8 +11,11 @@ the read would wait for 0.3 s.
 
 from __future__ import annotations
 
+import math
+
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.context.deadline import seconds_to_deadline
+from rendezvous_raft.system import clock
 
 OPEN_SHARE = 0.6
 """The share for waits that fail open. The handler needs the rest, to finish its work."""
@@ -42,3 +45,14 @@ def within_deadline(timeout_s: float) -> float:
         while timeout_s > allowed_s:
             timeout_s /= 2
     return timeout_s
+
+
+def last_start_s(timeout_s: float) -> float:
+    """Returns the last monotonic time at which a step with this timeout may begin.
+
+    A search for the primary has several steps, and may try several servers. Their timeouts can add
+    up to more than the caller has left, although `within_deadline` has shortened each one.
+    """
+    if (session := current_session()) is None:
+        return math.inf
+    return clock.monotonic() + allowance_s(session, 0.0, proceeds=False) - timeout_s

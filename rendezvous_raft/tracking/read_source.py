@@ -135,7 +135,8 @@ class CheckpointWriter(Protocol):
     ) -> Collection[str]:
         """Returns the branches whose markers the primary has. Raises `NoCheckpoint`.
 
-        It finds the primary as `commit` does, but writes nothing.
+        It finds the primary as `commit` does, but writes nothing. The read can do without the
+        answer, so the search stops at `call_deadlines.last_start_s`.
         """
 
 

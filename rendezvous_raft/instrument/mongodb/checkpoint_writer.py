@@ -19,6 +19,7 @@ awaitable, and `run_now` runs a synchronous client's coroutine without an event 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
@@ -34,7 +35,9 @@ from pymongo.topology_description import TOPOLOGY_TYPE
 from rendezvous_raft.instrument.mongodb.markers import DatabaseNotes, MarkerCollection
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.ids import branch_prefix
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import suppress
+from rendezvous_raft.tracking.call_deadlines import last_start_s
 from rendezvous_raft.tracking.checkpoints import note_answer
 from rendezvous_raft.tracking.primary_liveness import EXTENSION_S_MAX, start_login, wait_for_login
 from rendezvous_raft.tracking.read_source import NoCheckpoint
@@ -83,13 +86,20 @@ class MongoDbCheckpointWriter:
     ) -> set[str]:
         """Returns the branches whose markers the primary has, or raises `NoCheckpoint`."""
         return await self._on_primary(
-            rule, lambda one: one.find_markers(rule, branch_ids), timeout_s
+            rule, lambda one: one.find_markers(rule, branch_ids), timeout_s, last_start_s(timeout_s)
         )
 
     async def _on_primary(
-        self, rule: Rule, step: Callable[[MarkerCollection], Awaitable[ResultT]], timeout_s: float
+        self,
+        rule: Rule,
+        step: Callable[[MarkerCollection], Awaitable[ResultT]],
+        timeout_s: float,
+        until_s: float = math.inf,
     ) -> ResultT:
-        """Runs a step on the markers of the reader's primary, or raises `NoCheckpoint`."""
+        """Runs a step on the markers of the reader's primary, or raises `NoCheckpoint`.
+
+        After `until_s`, a failure ends the search.
+        """
 
         async def run(client: Any, member: Any) -> ResultT | None:
             markers = MarkerCollection(client, member, self.read.database)
@@ -105,7 +115,7 @@ class MongoDbCheckpointWriter:
             except PyMongoError as error:
                 # `is_silent` tells the read that a fallback to this primary would stall too.
                 failures.append(NoCheckpoint(f"{error!s:.200}", is_silent=error.timeout))
-                if error.timeout and client is self.read.client:
+                if (error.timeout and client is self.read.client) or clock.monotonic() > until_s:
                     break
         raise NoCheckpoint.of_all(failures)
 

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -38,6 +39,7 @@ from rendezvous_raft.instrument.rule_types.redis import MarkerPlace
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import NO_CLUSTER
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.call_deadlines import last_start_s
 from rendezvous_raft.tracking.checkpoints import note_answer
 from rendezvous_raft.tracking.read_source import NoCheckpoint
 from rendezvous_raft.tracking.sync_async import run_now
@@ -146,13 +148,16 @@ class RedisCheckpointWriter:
     ) -> list[str]:
         """Returns the branches whose markers the primary has, or raises `NoCheckpoint`."""
         return await self._on_primary(
-            rule, lambda one: one.find_markers(rule, branch_ids), timeout_s
+            rule, lambda one: one.find_markers(rule, branch_ids), timeout_s, last_start_s(timeout_s)
         )
 
-    async def _on_primary(self, rule: Rule, step: _Step[ResultT], timeout_s: float) -> ResultT:
+    async def _on_primary(
+        self, rule: Rule, step: _Step[ResultT], timeout_s: float, until_s: float = math.inf
+    ) -> ResultT:
         """Runs a step on the primary of the read's server, or raises `NoCheckpoint`.
 
-        An address that has not answered within `timeout_s` is not tried with another login.
+        An address that has not answered within `timeout_s` is not tried with another login. After
+        `until_s`, a failure ends the search.
         """
         key = os.getpid(), self.key, rule.service, self.is_async, timeout_s
         failures: list[NoCheckpoint] = []
@@ -200,6 +205,8 @@ class RedisCheckpointWriter:
         if not role.replication_ids:
             raise NoCheckpoint("the server does not answer INFO replication")
         for connection in self._candidates(rule, role, timeout_s):
+            if failures and clock.monotonic() > until_s:
+                break
             primary = _PrimaryConnection(connection, clock.monotonic() + CHOICE_S)
             is_silent = BorrowedConnection(connection).address in silent
             if not is_silent and (result := await run(primary, role)) is not None:

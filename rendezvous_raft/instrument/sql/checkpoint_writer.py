@@ -57,6 +57,7 @@ from rendezvous_raft.protocol.markers import MARKER_TABLE
 from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
 from rendezvous_raft.system import Logger, clock, process
 from rendezvous_raft.tracking import checkpoints
+from rendezvous_raft.tracking.call_deadlines import last_start_s
 from rendezvous_raft.tracking.read_source import AbsenceReason, NoCheckpoint, SeenMarkers
 from rendezvous_raft.tracking.sync_async import run_now
 
@@ -160,7 +161,7 @@ class SqlCheckpointWriter:
         self._known, self._tracked = owner.primaries, owner.tracked(link)
         self.key = self._tracked.address
         """The address of the reader's connection. Reads with the same key share checkpoints."""
-        self._timeout_s = 0.0
+        self._timeout_s, self._last_start_s = 0.0, math.inf
         self._tried: set[tuple[str, str]] = set()
         """Each server and user whose login was accepted or refused, or whose connections were all
         busy. `_untried` uses this to avoid a second login."""
@@ -281,9 +282,13 @@ class SqlCheckpointWriter:
         self, rule: Rule, branch_ids: Sequence[str], timeout_s: float
     ) -> list[str]:
         """Returns the branches whose markers the primary has, or raises `NoCheckpoint`."""
-        rows = await self._on_primary(
-            rule, lambda one: one.internal.find_markers(rule, branch_ids), timeout_s
-        )
+        self._last_start_s = last_start_s(timeout_s)
+        try:
+            rows = await self._on_primary(
+                rule, lambda one: one.internal.find_markers(rule, branch_ids), timeout_s
+            )
+        finally:
+            self._last_start_s = math.inf
         return [row[0] for row in rows]
 
     async def _on_primary(self, rule: Rule, step: _Step[ResultT], timeout_s: float) -> ResultT:
@@ -472,6 +477,8 @@ class SqlCheckpointWriter:
 
         Each `note_answer` tells the reads that wait for this checkpoint to keep waiting.
         """
+        if clock.monotonic() > self._last_start_s:
+            raise NoCheckpoint("the caller's deadline allows no longer search")
         (address, factory), timeout_s = target, self._timeout_s
         # The role `CHECKPOINTS` keeps these connections apart from those for fallback reads.
         # `state` prefers a connection that is already set up for this timeout.

@@ -8,22 +8,26 @@ evidence by reason, and `warnings` has the log lines.
 from __future__ import annotations
 
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import freezegun
 import pytest
-from sql_rig import BOTH, BUMP, INSERT, READ, ROWS, is_held, using
+from sql_rig import BOTH, BUMP, INSERT, READ, ROWS, Proxy, address_of, is_held, using
 from support.generated_rules import Costs, generated
 from support.waiting import until_sync
 
 from rendezvous_raft import RendezvousContext, current_context
 from rendezvous_raft.context import serving
+from rendezvous_raft.context.deadline import note_timeout
 from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.instrument import receiving
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
+from rendezvous_raft.instrument.sql import checkpoint_writer
 from rendezvous_raft.propagation import context_headers, update_context
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.cookie import BrowserCookie
 from rendezvous_raft.propagation.edge import http_headers
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.writes import recent_writes
 
@@ -201,6 +205,24 @@ def test_reads_stop_waiting_for_a_stuck_replica_but_not_after_a_lost_write(rig, 
         before = costs.pauses
         assert reader.execute(READ) == ROWS
     assert costs.pauses > before
+
+
+@using(BOTH)
+def test_the_search_for_a_slow_primary_ends_before_the_caller_gives_up(rig, costs, monkeypatch):
+    monkeypatch.setattr(checkpoints, "ANSWER_S", 1_000.0)
+    primary = rig.enter_context(Proxy(rig.servers.urls["eu"]))
+    servers = [f"{address_of(url)}/*" for url in (primary.url, rig.servers.urls["us"])]
+    rig.instrument(standalone=True, **BRIEF | {"servers": servers})
+    _, message = post(rig.connect(url=primary.url))
+    reader, trips, real = rig.connect("us"), primary.round_trips, clock.monotonic
+    # A stand-in for distance: for the search, each round trip to the primary takes 200 s.
+    slow = SimpleNamespace(monotonic=lambda: real() + 200 * (primary.round_trips - trips))
+    monkeypatch.setattr(checkpoint_writer, "clock", slow)
+    with called(message) as call:
+        note_timeout(call.session, 2_000)
+        assert reader.execute(READ) == []
+    assert costs.counted == {"timeout": 1}
+    assert "the caller's deadline allows no longer search" in costs.warnings[0]
 
 
 @using(["psycopg"])
