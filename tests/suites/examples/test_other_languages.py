@@ -30,7 +30,7 @@ from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, Node
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(300),  # a new machine first compiles gRPC for Go
+    pytest.mark.timeout(900),  # A new machine first compiles gRPC for Go, beside busy clusters.
     pytest.mark.xdist_group("other languages"),
 ]
 
@@ -245,7 +245,6 @@ def test_a_client_does_not_repeat_a_call_that_a_proxy_refuses(
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
 async def test_a_rolling_restart_fails_no_call_of_the_client_in_node_js(tmp_path: Path) -> None:
     program, changes = install_node(tmp_path), []
     (program / "load.js").write_text(LOAD, encoding="utf-8")
