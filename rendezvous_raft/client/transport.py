@@ -54,6 +54,7 @@ from rendezvous_raft.client._errors import (
 from rendezvous_raft.client._messages import AnswerT, Method, Registered, ResultT
 from rendezvous_raft.client._pipeline import (
     EXTRA_S_MAX,
+    RECONNECT_MS,
     Item,
     Loop,
     Pipeline,
@@ -100,7 +101,7 @@ CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.keepalive_permit_without_calls", 0),
     ("grpc.http2.max_pings_without_data", 0),
     # Find a restarted node within a second; the default backoff grows to two minutes.
-    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.initial_reconnect_backoff_ms", RECONNECT_MS),
     ("grpc.min_reconnect_backoff_ms", 3_000),  # time for one handshake across the world
     ("grpc.max_reconnect_backoff_ms", 1_000),
     # Find a node that was replaced and has another address; the default is 30 s.

@@ -23,9 +23,10 @@ from rendezvous_raft.errors import (
     Overloaded,
     PermissionDenied,
     Unavailable,
+    Unreachable,
 )
 from rendezvous_raft.protocol.ids import IdFactory
-from rendezvous_raft.system import process
+from rendezvous_raft.system import clock, process
 
 PATIENCE_S = 30
 WRITE = (_messages.CLOSE_BRANCH, pb.CloseBranchRequest(close=pb.CloseSpec(branch_id="b")))
@@ -59,8 +60,8 @@ class Stream:
         results = [pb.ExecuteResult(sequence=n, **outcome) for n in sequences]
         self.responses.put(pb.ExecuteResponse(results=results))
 
-    def fail(self, status):
-        self.responses.put(status and grpc.aio.AioRpcError(status, None, None, "gone"))
+    def fail(self, status, details="gone"):
+        self.responses.put(status and grpc.aio.AioRpcError(status, None, None, details))
 
 
 class Rig:
@@ -288,6 +289,31 @@ def test_a_refusal_is_definite_only_at_the_start_of_a_stream(rig, has_answered):
     with pytest.raises(PermissionDenied) as caught:
         answer_of(write)
     assert caught.value.definite is not has_answered
+
+
+def test_the_calls_to_an_unreachable_node_share_one_stream_for_each_pause(rig, monkeypatch):
+    now = clock.monotonic()
+    monkeypatch.setattr(clock, "monotonic", lambda: now)
+    (first,) = rig.start()
+    rig.stream.fail(grpc.StatusCode.UNAVAILABLE, "failed to connect to all addresses")
+    with pytest.raises(Unreachable) as original:
+        answer_of(first)
+    original.value.definite = False  # A caller may change its own error.
+    advice = original.value.details.pop("next")
+
+    later = rig.start(50) + rig.start(50, READ)
+    assert len(rig.streams) == 1
+    for item in later:
+        with pytest.raises(Unreachable) as repeated:
+            answer_of(item)
+        assert str(repeated.value) == str(original.value)
+        assert repeated.value.details.pop("next") == advice
+        assert repeated.value.definite
+
+    now += 0.11
+    (after_the_pause,) = rig.start()
+    rig.stream.answer(*rig.stream.take())
+    assert answer_of(after_the_pause).closed
 
 
 def test_a_cancelled_call_ends_at_the_node_or_never_leaves(rig):
