@@ -36,6 +36,8 @@ from chaos.waits import utc
 LIMIT_S = 10.0
 """How long a caller may go unserved. The time allows for an election, for two attempts of 3 s at a
 silent node, and for their pauses."""
+PROBE_S = 3.0
+"""Timeout of a write at a single node."""
 PROMPT_S = 0.5
 """A write that takes longer has waited for more than loopback and working disks. With distance,
 the longest round trip comes on top."""
@@ -69,9 +71,11 @@ class Availability:
         if probes:
             self._judge_progress(events, probes)
         for node in sorted({probe.node for probe in probes}):
-            writes = [(e.called_s, e.at_s, not e.error) for e in probes if e.node == node]
+            writes = [e for e in probes if e.node == node]
+            failing = list(self._outages(writes))
+            serving = list(_streaks(((e.called_s, e.at_s, not e.error) for e in writes), of=True))
             for name in sorted({e.signal for e in signals}):
-                self._judge_truth(node, writes, [e for e in signals if e.signal == name])
+                self._judge_truth(node, failing, serving, [e for e in signals if e.signal == name])
         for event in events:
             if isinstance(event, history.Recounted):
                 self._judge_registrations(event)
@@ -103,10 +107,33 @@ class Availability:
         text = f"no member completed a write within {prompt_s:g} s"
         self._limit("slow majority", text, _streaks(prompt, of=False), excused)
 
+    def _outages(self, probes: list[history.Probed]) -> Iterator[Span]:
+        """Yields the spans in which one member has failed all its probes.
+
+        A span ends with the start of its last probe, because the member may have recovered while
+        that probe was waiting. A recovered member can also fail a probe for another reason: a short
+        fault begins during the probe, or a busy machine uses up most of the probe's timeout.
+        """
+        short_faults_s = [fault.at_s for fault, _ in self._faults if not fault.is_long]
+
+        def was_hit(probe: history.Probed) -> bool:
+            return any(probe.called_s <= at_s <= probe.at_s for at_s in short_faults_s)
+
+        def was_starved(probe: history.Probed) -> bool:
+            net_s = self.lost.net_s(probe.called_s, probe.at_s)
+            return probe.at_s - probe.called_s - net_s > PROBE_S / 2
+
+        for _, streak in itertools.groupby(probes, key=lambda probe: not probe.error):
+            failed = [probe for probe in streak if probe.error and not was_hit(probe)]
+            if failed and was_starved(failed[-1]):
+                failed.pop()  # Only the last one, or a busy machine would hide a whole outage.
+            if failed:
+                yield failed[0].called_s, failed[-1].called_s
+
     def _judge_truth(
-        self, node: str, writes: list[_Sample], signals: list[history.Signalled]
+        self, node: str, failing: list[Span], serving: list[Span], signals: list[history.Signalled]
     ) -> None:
-        """Compares what one signal has said about a node with the writes through that node."""
+        """Compares one signal with the spans in which a node has failed or served all writes."""
 
         def during(spans: Iterable[Span], excused: Spans) -> Iterator[tuple[float, list[_Sample]]]:
             """Yields the start and the signals of each part of the spans that has no excuse."""
@@ -118,10 +145,8 @@ class Availability:
 
         name = signals[0].signal
         excused = self._excused(lambda fault: not fault.is_long)
-        # A member may have recovered while its last failed write was still waiting.
-        starts = ((called_s, called_s, served) for called_s, _, served in writes)
         for state, unable in (
-            ("which had failed all writes", _streaks(starts, of=False)),
+            ("which had failed all writes", failing),
             ("whose disk had hung", ((e.began_s, e.at_s) for e in self._hung if e.node == node)),
         ):
             for from_s, said in during(unable, excused):
@@ -130,7 +155,7 @@ class Availability:
                 text = f"{name} found no fault with {node}, {state}"
                 self._limit("false health", text, spans[-1:], excused)
         excused = self._excused(lambda fault: not fault.is_long or fault.target == node)
-        for _, said in during(_streaks(writes, of=True), excused):
+        for _, said in during(serving, excused):
             text = f"{name} blamed {node}, which served all writes"
             self._limit("false alarm", text, _streaks(said, of=True), excused)
 

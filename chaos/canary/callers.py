@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from chaos import history
+from chaos.availability import PROBE_S
 from chaos.load import REGIONS, connect
 from chaos.stage import Stage
 from rendezvous_raft.client import AsyncClient
@@ -28,8 +29,6 @@ PATIENCE_S = 200.0
 """Timeout of a measured call. It outlasts every fault, so that no timeout helps a stuck client."""
 ATTEMPT_S = 1.0
 """Timeout of one question to a single node, within a measured step."""
-PROBE_S = 3.0
-"""Timeout of a write at a single node."""
 RETRY_S = 0.2
 PARKED_S = 1.5
 """Time between the start of a wait and the close of its branch."""

@@ -73,6 +73,20 @@ def timeouts(*, copies, times=DURING):
     return [write, *(h.Read(at_s=now, called_s=now - 5, **post) for now in times)]
 
 
+def early_readiness(*more):
+    """Returns a history in which `/readyz` clears n1 at 49 s, and then one more write times out."""
+    last = h.Probed(at_s=52.5, node="n1", called_s=49.5, error="disconnected")
+    events = run(last, *more, blames={("/readyz", "n1"): range(25, 49)})
+    return [e for e in events if not (isinstance(e, h.Probed) and 49.5 < e.called_s < 52.5)]
+
+
+def with_hanging_writes(events):
+    """Returns a history in which each failed write has waited 3 s for its timeout."""
+    failed = [e for e in events if isinstance(e, h.Probed) and e.error]
+    hanging = [replace(e, at_s=e.called_s + 3) for e in failed[::3]]
+    return sorted([e for e in events if e not in failed] + hanging, key=lambda event: event.at_s)
+
+
 HUNG = h.Hung(at_s=50, node="n1", began_s=20)
 SILENT = {("/readyz", "n1"): ()}
 PASSING = {
@@ -83,6 +97,10 @@ PASSING = {
     "the machine takes most of the time": run(served(20, 50), *starved(0.7), blames=SILENT),
     "the machine slows all writes down": run(*starved(0.5), slow=NODES),
     "nobody calls in an idle period": run(h.Idled(at_s=42, began_s=25), blames=SILENT),
+    "the next fault hits the first write of a recovered member": early_readiness(
+        replace(SHORT, at_s=51, number=2), h.FaultEnded(at_s=53, number=2, proof="seen")
+    ),
+    "the machine starves that write": early_readiness(h.Starved(at_s=52, began_s=50)),
     "one member is slow": run(slow=("n2",)),
     "a member fails for a moment": run(fails={"n2": range(30, 38)}),
     "a signal errs for a moment": run(blames={("/readyz", "n2"): range(30, 38)}),
@@ -103,12 +121,17 @@ FAILING = {
         for signal in SIGNALS
     },
     "silent on a busy machine": (run(*starved(0.6), blames=SILENT), "false health"),
+    "silent while writes time out on a busy machine": (
+        with_hanging_writes(run(*starved(0.55), blames=SILENT)),
+        "false health",
+    ),
     "silent without a quorum": (run(fault=NO_QUORUM, blames=SILENT), "false health"),
     "a member serves, but stores nothing": (
         run(HUNG, fails={"n1": ()}, blames=SILENT),
         "false health",
     ),
     "a signal is late": (run(blames={("/readyz", "n1"): range(33, 50)}), "false health"),
+    "a member is ready before it serves": (early_readiness(), "false health"),
     "a signal flaps": (run(blames={("/readyz", "n1"): NOTICED[::2]}), "false health"),
     "a sound member is blamed": (run(blames={("the alerts", "n2"): DURING}), "false alarm"),
     "the blame outlasts the fault": (run(blames={("/readyz", "n1"): range(25, 70)}), "false alarm"),
