@@ -98,7 +98,7 @@ async def drive(
         try:
             await call()
         except Exception as error:  # noqa: BLE001 - the report names it
-            errors[type(error).__name__] += 1
+            errors[_name_of(error)] += 1
             await asyncio.sleep(ERROR_PAUSE_S)
         else:
             tally.latencies_ms.append((time.monotonic() - due_s) * 1_000)
@@ -123,6 +123,13 @@ async def drive(
     tally.seconds = max(time.monotonic() - began_s, started / rate if rate else 0.0)
     tally.errors = dict(errors)
     return tally
+
+
+def _name_of(error: BaseException) -> str:
+    """Returns the name of an error. For the tasks of a group, that is the first one to fail."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return type(error).__name__
 
 
 class LoadProcess:

@@ -75,3 +75,10 @@ async def test_a_load_process_reports_errors_and_ends_with_its_parent() -> None:
         assert await child._process.wait() == 0
         with pytest.raises(ChildProcessError, match="has ended"):
             await child.call("listen")
+
+
+async def test_a_call_with_several_tasks_is_counted_by_its_first_error():
+    async def call():
+        raise ExceptionGroup("tasks", [ExceptionGroup("inner", [KeyError()]), ValueError()])
+
+    assert (await drive(call, count=1)).problems == ["1 failed with KeyError"]
