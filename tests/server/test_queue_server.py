@@ -81,10 +81,10 @@ def test_ci_runs_the_oldest_and_the_newest_tested_grpcio():
     assert f"grpcio {oldest} to {newest}" in (ROOT / "docs/configuration.md").read_text()
 
 
-async def serve(stack, handler):
-    """Returns a channel to a queue server with the unary method `/s/m`."""
+async def serve(stack, handler, kind=grpc.unary_unary_rpc_method_handler):
+    """Returns a channel to a queue server with the method `/s/m`."""
     server = queue_server.QueueServer([])
-    methods = {"m": grpc.unary_unary_rpc_method_handler(handler, bytes, bytes)}
+    methods = {"m": kind(handler, bytes, bytes)}
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("s", methods)])
     port = server.add_insecure_port(ANY_PORT)
     await server.start()
@@ -110,6 +110,39 @@ async def test_a_flood_leaves_turns_for_heartbeats(monkeypatch, cost_s, most):
             await asyncio.sleep(0)
     assert flood.result() == [b""] * 200
     assert max(started.values()) <= most
+
+
+@pytest.mark.parametrize(
+    ("size", "count", "most"),
+    [
+        (4, 300, queue_server.READ_AHEAD_MESSAGES_MAX),
+        (queue_server.READ_AHEAD_BYTES_MAX // 4, 12, 4),
+    ],
+)
+async def test_the_backlog_of_a_stream_arrives_in_order_and_shares_turns(size, count, most):
+    sent = [number.to_bytes(size) for number in range(count)]
+    received, per_turn, turn, is_free = [], Counter(), 0, asyncio.Event()
+
+    async def read(requests, context):
+        await is_free.wait()
+        async for request in requests:
+            received.append(request)
+            per_turn[turn] += 1
+        return b""
+
+    async with AsyncExitStack() as stack:
+        channel = await serve(stack, read, grpc.stream_unary_rpc_method_handler)
+        call = channel.stream_unary("/s/m")()
+        for message in sent:
+            await call.write(message)
+        await call.done_writing()
+        await channel.unary_unary("/s/other")(b"").code()  # follows them on the connection
+        is_free.set()
+        while not call.done():
+            turn += 1
+            await asyncio.sleep(0)
+    assert received == sent
+    assert 1 < max(per_turn.values()) <= most
 
 
 async def test_a_crowd_that_disconnects_leaves_turns_for_heartbeats():

@@ -20,6 +20,7 @@ import asyncio
 import contextvars
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -41,6 +42,9 @@ COMPLETIONS_PER_TURN_MAX = 4 * CALLS_PER_TURN_MAX
 """A unary call has up to four. Thousands arrive at once when a client with parked waits leaves."""
 QUIET_TURNS = 2
 """Turns without a completion before the watcher takes over. Most answers leave within them."""
+READ_AHEAD_MESSAGES_MAX = 64
+READ_AHEAD_BYTES_MAX = 16_384
+"""A stream stops reading at either limit, until its handler has taken all that it has read."""
 _NO_DEADLINE_S = 1e12
 """gRPC gives a call without a deadline one that is even later."""
 _core: Any = cygrpc
@@ -234,7 +238,7 @@ class QueueServer:
 
 
 class _Call:
-    """One call. Its handler gets it as the context, and as the stream of requests.
+    """One call. Its handler gets it as the context.
 
     A node's garbage collector never looks at old objects, so an ended call must leave no reference
     cycle. The call therefore forgets its task when it is over, and keeps no exception.
@@ -278,7 +282,8 @@ class _Call:
             if not self._server.has_time():
                 await self._server.wait_for_time()
             if self._request is None:
-                response = await (handler.stream_stream or handler.stream_unary)(self, self)
+                requests = _Requests(self, handler.request_deserializer)
+                response = await (handler.stream_stream or handler.stream_unary)(requests, self)
             else:
                 request, self._request = handler.request_deserializer(self._request), None
                 response = await (handler.unary_unary or handler.unary_stream)(request, self)
@@ -333,35 +338,26 @@ class _Call:
         else:
             self._server.operations += 1
 
-    def _perform(self, operations: list[Any]) -> asyncio.Future[Any]:
-        """Starts operations. The future gets the first one, or is cancelled with the call."""
+    def perform(self, operations: list[Any], then: Callable[[Any], None]) -> None:
+        """Starts operations. `then` gets the first one, or None if the call is over."""
         if self._is_over:
-            raise asyncio.CancelledError
-        done: asyncio.Future[Any] = self._server.loop.create_future()
-        self.start(operations, partial(self._performed, done))
-        return done
+            then(None)
+        else:
+            self.start(operations, partial(self._performed, then))
 
-    def _performed(self, done: asyncio.Future[Any], event: Any) -> None:
+    def _performed(self, then: Callable[[Any], None], event: Any) -> None:
         if not event.success:  # gRPC has ended the call
             self._closed()
-            done.cancel()
-        elif not done.done():
-            done.set_result(event.batch_operations[0])  # the event itself refers to `done`
+        then(event.batch_operations[0] if event.success else None)
 
     # What handlers use
 
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> Any:
-        received = await self._perform([_core.ReceiveMessageOperation(0)])
-        if (message := received.message()) is None:
-            raise StopAsyncIteration
-        return self._handler.request_deserializer(message)
-
     async def write(self, message: object) -> None:
         """Sends one response. Blocks while the client does not read."""
-        await self._perform(self._sending(self._handler.response_serializer(message)))
+        sent: asyncio.Future[None] = self._server.loop.create_future()
+        operations = self._sending(self._handler.response_serializer(message))
+        self.perform(operations, partial(_resolve, sent))
+        await sent
 
     async def abort(
         self, code: grpc.StatusCode, details: str = "", trailing_metadata: Iterable[Any] = ()
@@ -392,6 +388,62 @@ class _Call:
     def auth_context(self) -> dict[str, list[bytes]]:
         """Returns what TLS has verified."""
         return {key.decode(): values for key, values in _core.auth_context(self._call).items()}
+
+
+class _Requests:
+    """The messages of a client's stream. Those that have arrived reach the handler in one turn.
+
+    gRPC delivers one message for each operation. If only the handler started the next operation,
+    each message would take several turns. A busy node would then fall behind a client that sends
+    many small messages, and work only on calls that the client has already given up.
+    """
+
+    __slots__ = ("_arrived", "_call", "_inbox", "_is_reading", "_parse", "_read_bytes")
+
+    def __init__(self, call: _Call, parse: Callable[[bytes], object]) -> None:
+        self._call, self._parse = call, parse
+        self._inbox: deque[bytes | None] = deque()
+        """None is the end of the stream."""
+        self._arrived: asyncio.Future[None]
+        self._is_reading = False
+        self._read_bytes = 0
+        """Since the handler last had to wait."""
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> object:
+        if not self._inbox:
+            self._arrived, self._read_bytes = asyncio.get_running_loop().create_future(), 0
+            if not self._is_reading:
+                self._read()
+            await self._arrived
+        if (message := self._inbox.popleft()) is None:
+            raise StopAsyncIteration
+        return self._parse(message)
+
+    def _read(self) -> None:
+        self._is_reading = True
+        self._call.perform([_core.ReceiveMessageOperation(0)], self._received)
+
+    def _received(self, operation: Any) -> None:
+        self._is_reading = False
+        _resolve(self._arrived, operation)
+        if operation is None:
+            return
+        self._inbox.append(message := operation.message())
+        if message is not None and len(self._inbox) < READ_AHEAD_MESSAGES_MAX:
+            self._read_bytes += len(message)
+            if self._read_bytes < READ_AHEAD_BYTES_MAX:
+                self._read()
+
+
+def _resolve(done: asyncio.Future[None], operation: object) -> None:
+    """Wakes the task that waits for an operation. Cancels that task if the call is over."""
+    if operation is None:
+        done.cancel()
+    elif not done.done():
+        done.set_result(None)
 
 
 def _ignore(_event: object) -> None:
