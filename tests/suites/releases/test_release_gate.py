@@ -83,7 +83,7 @@ LATER_BREAKS = [
         "python client.mistakes.unknown_names: removed",
     ),
     (
-        "rendezvous_raft/instrument/receive.py",
+        "rendezvous_raft/instrument/rule_types/context.py",
         "cookie_max_age: float",
         "cookie_age: float",
         "setting rules.receive.cookie_max_age: removed",
@@ -101,6 +101,11 @@ LATER_BREAKS = [
         "metric rendezvous_gateway_calls: removed",
     ),
 ]
+
+
+def test_each_break_still_applies_to_the_source():
+    breaks = BREAKS + LATER_BREAKS
+    assert [old for name, old, *_ in breaks if old not in (ROOT / name).read_text()] == []
 
 
 @pytest.mark.slow
