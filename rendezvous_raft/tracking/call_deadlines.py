@@ -47,12 +47,12 @@ def within_deadline(timeout_s: float) -> float:
     return timeout_s
 
 
-def last_start_s(timeout_s: float) -> float:
-    """Returns the last monotonic time at which a step with this timeout may begin.
+def search_end_s() -> float:
+    """Returns the monotonic time at which a request gives up a question to the primary.
 
-    A search for the primary has several steps, and may try several servers. Their timeouts can add
-    up to more than the caller has left, although `within_deadline` has shortened each one.
+    A search for the primary has many round trips, and may try several servers. They can add up to
+    more than the caller has left, although `within_deadline` has shortened the timeout of each.
     """
     if (session := current_session()) is None:
         return math.inf
-    return clock.monotonic() + allowance_s(session, 0.0, proceeds=False) - timeout_s
+    return clock.monotonic() + max(allowance_s(session, 0.0, proceeds=True), STEP_S_MIN)

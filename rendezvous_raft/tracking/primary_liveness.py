@@ -8,7 +8,8 @@ Drivers report no progress during a login, so this module asks Linux when the pr
 data from the server. It sends nothing: MySQL blocks a host that opens connections without logging
 in. On other systems, a limit applies to the whole login.
 
-The SQL and MongoDB instrumentation use this module when they contact a primary on behalf of a read.
+The instrumentation uses this module when it contacts a primary on behalf of a read. Work that must
+end at a fixed time, however well the server answers, goes through `run_until`.
 """
 
 from __future__ import annotations
@@ -20,18 +21,24 @@ import os
 import socket
 import struct
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Coroutine
 from concurrent import futures
 from contextlib import suppress as ignore
-from typing import Any
+from typing import Any, TypeVar
 
 from rendezvous_raft.system import clock, process
+from rendezvous_raft.tracking.sync_async import run_now
 
 EXTENSION_S_MAX = 5.0
 """How far answers can extend a time limit, so that a login cannot stall a request forever. It
 allows for 16 more round trips of 300 ms."""
 _TCP_INFO = struct.Struct("52xI72xQ")
 """The fields `tcpi_last_data_recv`, in milliseconds, and `tcpi_bytes_received`."""
+
+ResultT = TypeVar("ResultT")
+_Work = Callable[[], Coroutine[Any, Any, ResultT]]
+_tasks: set[asyncio.Task[Any]] = set()
+"""References to the tasks of `start_work`, so that they are not collected while they run."""
 
 
 def start_login(log_in: Callable[[], Any]) -> futures.Future[Any]:
@@ -51,6 +58,38 @@ def start_login(log_in: Callable[[], Any]) -> futures.Future[Any]:
 
     process.start_thread("connect", run, keeps_context=True)
     return login
+
+
+def start_work(
+    work: _Work[ResultT], *, is_async: bool
+) -> futures.Future[ResultT] | asyncio.Future[ResultT]:
+    """Runs work in a task, or in a thread as `start_login` does. Nobody needs to wait for it."""
+    if not is_async:
+        return start_login(lambda: run_now(work()))
+    _tasks.add(task := asyncio.create_task(work()))
+    task.add_done_callback(_forget)
+    return task
+
+
+def _forget(task: asyncio.Task[Any]) -> None:
+    _tasks.discard(task)
+    if not task.cancelled():
+        task.exception()  # The read has reported the failure, so asyncio need not log it.
+
+
+async def run_until(end_s: float, work: _Work[ResultT], *, is_async: bool) -> ResultT:
+    """Returns the result of work, or raises `TimeoutError` at a time of the monotonic clock.
+
+    The work then continues, so that its connection can serve a later read. It must therefore not
+    use the connection of the application's read.
+    """
+    if end_s == math.inf:
+        return await work()
+    if clock.monotonic() < end_s:
+        result = start_work(work, is_async=is_async)
+        if await _ends_within(result, end_s - clock.monotonic()):
+            return result.result()
+    raise TimeoutError("the caller's deadline allows no longer search")
 
 
 async def wait_for_login(

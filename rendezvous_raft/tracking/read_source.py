@@ -136,7 +136,7 @@ class CheckpointWriter(Protocol):
         """Returns the branches whose markers the primary has. Raises `NoCheckpoint`.
 
         It finds the primary as `commit` does, but writes nothing. The read can do without the
-        answer, so the search stops at `call_deadlines.last_start_s`.
+        answer, so this method raises `TimeoutError` at `call_deadlines.search_end_s`.
         """
 
 

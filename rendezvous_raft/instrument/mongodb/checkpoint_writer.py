@@ -18,10 +18,7 @@ awaitable, and `run_now` runs a synchronous client's coroutine without an event 
 
 from __future__ import annotations
 
-import asyncio
-import math
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterator, Sequence
-from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
@@ -35,13 +32,17 @@ from pymongo.topology_description import TOPOLOGY_TYPE
 from rendezvous_raft.instrument.mongodb.markers import DatabaseNotes, MarkerCollection
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.ids import branch_prefix
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.call_deadlines import last_start_s
+from rendezvous_raft.tracking.call_deadlines import search_end_s
 from rendezvous_raft.tracking.checkpoints import note_answer
-from rendezvous_raft.tracking.primary_liveness import EXTENSION_S_MAX, start_login, wait_for_login
+from rendezvous_raft.tracking.primary_liveness import (
+    EXTENSION_S_MAX,
+    run_until,
+    start_work,
+    wait_for_login,
+)
 from rendezvous_raft.tracking.read_source import NoCheckpoint
-from rendezvous_raft.tracking.sync_async import resolved, run_now
+from rendezvous_raft.tracking.sync_async import resolved
 
 ROUND_TRIPS_MAX = 16
 """The most round trips that a login, a checkpoint and the deletion of old markers take together.
@@ -51,8 +52,6 @@ Otherwise a read far from the primary would never get its checkpoint.
 """
 
 ResultT = TypeVar("ResultT")
-_tasks: set[asyncio.Task[Any]] = set()
-"""References to the tasks of `_in_background`, so that they are not collected while they run."""
 
 
 @dataclass(slots=True)
@@ -85,21 +84,16 @@ class MongoDbCheckpointWriter:
         self, rule: Rule, branch_ids: Sequence[str], timeout_s: float
     ) -> set[str]:
         """Returns the branches whose markers the primary has, or raises `NoCheckpoint`."""
-        return await self._on_primary(
-            rule, lambda one: one.find_markers(rule, branch_ids), timeout_s, last_start_s(timeout_s)
+        search = partial(
+            self._on_primary, rule, lambda one: one.find_markers(rule, branch_ids), timeout_s
         )
+        is_async = isinstance(self.read.client, AsyncMongoClient)
+        return await run_until(search_end_s(), search, is_async=is_async)
 
     async def _on_primary(
-        self,
-        rule: Rule,
-        step: Callable[[MarkerCollection], Awaitable[ResultT]],
-        timeout_s: float,
-        until_s: float = math.inf,
+        self, rule: Rule, step: Callable[[MarkerCollection], Awaitable[ResultT]], timeout_s: float
     ) -> ResultT:
-        """Runs a step on the markers of the reader's primary, or raises `NoCheckpoint`.
-
-        After `until_s`, a failure ends the search.
-        """
+        """Runs a step on the markers of the reader's primary, or raises `NoCheckpoint`."""
 
         async def run(client: Any, member: Any) -> ResultT | None:
             markers = MarkerCollection(client, member, self.read.database)
@@ -115,7 +109,7 @@ class MongoDbCheckpointWriter:
             except PyMongoError as error:
                 # `is_silent` tells the read that a fallback to this primary would stall too.
                 failures.append(NoCheckpoint(f"{error!s:.200}", is_silent=error.timeout))
-                if (error.timeout and client is self.read.client) or clock.monotonic() > until_s:
+                if error.timeout and client is self.read.client:
                     break
         raise NoCheckpoint.of_all(failures)
 
@@ -209,23 +203,12 @@ async def _in_background(
 
     Raises `NetworkTimeout` if the server sends nothing for `timeout_s`. The work then continues.
     """
-    result: Future[ResultT] | asyncio.Task[ResultT]
-    if isinstance(client, AsyncMongoClient):
-        _tasks.add(result := asyncio.create_task(work))
-        result.add_done_callback(_forget)
-    else:
-        try:
-            result = start_login(partial(run_now, work))
-        except RuntimeError:  # The process is exiting, or has too many threads.
-            with timeout(timeout_s):
-                return await work
+    try:
+        result = start_work(lambda: work, is_async=isinstance(client, AsyncMongoClient))
+    except RuntimeError:  # The process is exiting, or has too many threads.
+        with timeout(timeout_s):
+            return await work
     # The functions for logins suit any work. This waits while the server keeps sending data.
     if not await wait_for_login(result, *address, timeout_s):
         raise NetworkTimeout(f"no primary has answered within {timeout_s:g} s")
     return result.result()
-
-
-def _forget(task: asyncio.Task[Any]) -> None:
-    _tasks.discard(task)
-    if not task.cancelled():
-        task.exception()  # The read has reported the failure, so asyncio need not log it.

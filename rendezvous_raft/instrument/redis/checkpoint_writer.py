@@ -25,6 +25,7 @@ import math
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
@@ -39,8 +40,9 @@ from rendezvous_raft.instrument.rule_types.redis import MarkerPlace
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import NO_CLUSTER
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking.call_deadlines import last_start_s
+from rendezvous_raft.tracking.call_deadlines import search_end_s
 from rendezvous_raft.tracking.checkpoints import note_answer
+from rendezvous_raft.tracking.primary_liveness import run_until
 from rendezvous_raft.tracking.read_source import NoCheckpoint
 from rendezvous_raft.tracking.sync_async import run_now
 
@@ -148,7 +150,7 @@ class RedisCheckpointWriter:
     ) -> list[str]:
         """Returns the branches whose markers the primary has, or raises `NoCheckpoint`."""
         return await self._on_primary(
-            rule, lambda one: one.find_markers(rule, branch_ids), timeout_s, last_start_s(timeout_s)
+            rule, lambda one: one.find_markers(rule, branch_ids), timeout_s, search_end_s()
         )
 
     async def _on_primary(
@@ -156,8 +158,8 @@ class RedisCheckpointWriter:
     ) -> ResultT:
         """Runs a step on the primary of the read's server, or raises `NoCheckpoint`.
 
-        An address that has not answered within `timeout_s` is not tried with another login. After
-        `until_s`, a failure ends the search.
+        An address that has not answered within `timeout_s` is not tried with another login. At
+        `until_s`, the search ends with `TimeoutError`.
         """
         key = os.getpid(), self.key, rule.service, self.is_async, timeout_s
         failures: list[NoCheckpoint] = []
@@ -188,10 +190,14 @@ class RedisCheckpointWriter:
             self.known.idle[key] = primary
             return result
 
-        async def run(primary: _PrimaryConnection, reader: Role | None) -> ResultT | None:
+        async def off_loop(primary: _PrimaryConnection, reader: Role | None) -> ResultT | None:
             if self.is_async:
                 return await asyncio.to_thread(attempt, primary, reader)
             return attempt(primary, reader)
+
+        async def run(primary: _PrimaryConnection, reader: Role | None) -> ResultT | None:
+            work = partial(off_loop, primary, reader)
+            return await run_until(until_s, work, is_async=self.is_async)
 
         # Try the last connection first. If that choice has expired, `attempt` confirms it.
         if (last := self.known.idle.pop(key, None)) is not None:
@@ -205,8 +211,6 @@ class RedisCheckpointWriter:
         if not role.replication_ids:
             raise NoCheckpoint("the server does not answer INFO replication")
         for connection in self._candidates(rule, role, timeout_s):
-            if failures and clock.monotonic() > until_s:
-                break
             primary = _PrimaryConnection(connection, clock.monotonic() + CHOICE_S)
             is_silent = BorrowedConnection(connection).address in silent
             if not is_silent and (result := await run(primary, role)) is not None:

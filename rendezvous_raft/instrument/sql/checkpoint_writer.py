@@ -35,6 +35,7 @@ import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from contextlib import suppress as ignore
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from rendezvous_raft.instrument.rule import Rule
@@ -57,7 +58,8 @@ from rendezvous_raft.protocol.markers import MARKER_TABLE
 from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
 from rendezvous_raft.system import Logger, clock, process
 from rendezvous_raft.tracking import checkpoints
-from rendezvous_raft.tracking.call_deadlines import last_start_s
+from rendezvous_raft.tracking.call_deadlines import search_end_s
+from rendezvous_raft.tracking.primary_liveness import run_until
 from rendezvous_raft.tracking.read_source import AbsenceReason, NoCheckpoint, SeenMarkers
 from rendezvous_raft.tracking.sync_async import run_now
 
@@ -161,7 +163,7 @@ class SqlCheckpointWriter:
         self._known, self._tracked = owner.primaries, owner.tracked(link)
         self.key = self._tracked.address
         """The address of the reader's connection. Reads with the same key share checkpoints."""
-        self._timeout_s, self._last_start_s = 0.0, math.inf
+        self._timeout_s, self._end_s = 0.0, math.inf
         self._tried: set[tuple[str, str]] = set()
         """Each server and user whose login was accepted or refused, or whose connections were all
         busy. `_untried` uses this to avoid a second login."""
@@ -282,13 +284,13 @@ class SqlCheckpointWriter:
         self, rule: Rule, branch_ids: Sequence[str], timeout_s: float
     ) -> list[str]:
         """Returns the branches whose markers the primary has, or raises `NoCheckpoint`."""
-        self._last_start_s = last_start_s(timeout_s)
+        self._end_s = search_end_s()
         try:
             rows = await self._on_primary(
                 rule, lambda one: one.internal.find_markers(rule, branch_ids), timeout_s
             )
         finally:
-            self._last_start_s = math.inf
+            self._end_s = math.inf
         return [row[0] for row in rows]
 
     async def _on_primary(self, rule: Rule, step: _Step[ResultT], timeout_s: float) -> ResultT:
@@ -463,8 +465,13 @@ class SqlCheckpointWriter:
     async def _on(self, target: Target, step: _Step[ResultT]) -> ResultT:
         """Runs a step on a connection to a target, within the time limit, or raises `NoCheckpoint`.
 
-        If only one of the reader and the factory uses asyncio, the step runs in another thread.
+        Within `find_markers`, it raises `TimeoutError` when the time for the whole search is over.
         """
+        work = partial(self._on_suitable_thread, target, step)
+        return await run_until(self._end_s, work, is_async=self._link.is_async)
+
+    async def _on_suitable_thread(self, target: Target, step: _Step[ResultT]) -> ResultT:
+        """Runs a step, in another thread if only one of the reader and the factory uses asyncio."""
         if target.factory.is_async == self._link.is_async:
             return await self._on_connection(target, step)
         if self._link.is_async:
@@ -477,8 +484,6 @@ class SqlCheckpointWriter:
 
         Each `note_answer` tells the reads that wait for this checkpoint to keep waiting.
         """
-        if clock.monotonic() > self._last_start_s:
-            raise NoCheckpoint("the caller's deadline allows no longer search")
         (address, factory), timeout_s = target, self._timeout_s
         # The role `CHECKPOINTS` keeps these connections apart from those for fallback reads.
         # `state` prefers a connection that is already set up for this timeout.

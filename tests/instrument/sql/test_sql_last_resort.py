@@ -22,13 +22,12 @@ from rendezvous_raft.context.deadline import note_timeout
 from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.instrument import receiving
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
-from rendezvous_raft.instrument.sql import checkpoint_writer
 from rendezvous_raft.propagation import context_headers, update_context
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.cookie import BrowserCookie
 from rendezvous_raft.propagation.edge import http_headers
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import checkpoints
+from rendezvous_raft.tracking import checkpoints, primary_liveness
 from rendezvous_raft.tracking.writes import recent_writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
@@ -217,7 +216,7 @@ def test_the_search_for_a_slow_primary_ends_before_the_caller_gives_up(rig, cost
     reader, trips, real = rig.connect("us"), primary.round_trips, clock.monotonic
     # A stand-in for distance: for the search, each round trip to the primary takes 200 s.
     slow = SimpleNamespace(monotonic=lambda: real() + 200 * (primary.round_trips - trips))
-    monkeypatch.setattr(checkpoint_writer, "clock", slow)
+    monkeypatch.setattr(primary_liveness, "clock", slow)
     with called(message) as call:
         note_timeout(call.session, 2_000)
         assert reader.execute(READ) == []

@@ -66,6 +66,8 @@ class Proxies:
         self.open_connections = set()
         self.fault_ends_s = None
         self.point = point
+        self.delays_s = {}
+        """How long each request to a server takes, by the server's name."""
         self._name_of, self._stalled, self._lock = name_of, "", threading.Lock()
 
     def listen(self, server, port):
@@ -109,6 +111,7 @@ class Proxies:
                         break
                     previous, drops_answer = name, drops_answer or fault == DROP_ANSWER
                     self._sit_out_stall(server)
+                    pause_until(time.monotonic() + self.delays_s.get(server, 0))
                     target.sendall(request)
             target.shutdown(socket.SHUT_RDWR)
             answers.join()

@@ -44,6 +44,8 @@ POLLS_MIN = 4
 """A read that sends one request so often has waited for its replica."""
 POOL_TIMEOUT_S = 2.0
 """How long the bystander waits for a connection. That is less than a read's generated timeout."""
+SLOW_ANSWER_S = 0.45
+"""Less than the time after which a primary counts as silent, even if a deadline halves it."""
 
 
 class Datastore(NamedTuple):
@@ -262,6 +264,20 @@ class Neighbours(_Scenario):
         # Only the primary can prove that the replica is stuck, so a fault there excuses a wait.
         is_excused = self.proxies.fault_ends_s is not None and step != "later"
         self._expect(answer.is_success or is_excused, "the bystander gets no connection")
+
+
+class SlowPrimary(Neighbours):
+    """The primary answers each request in time, but all of them together outlast the caller."""
+
+    @staticmethod
+    def is_fault_point(_trip):
+        return False
+
+    def _call(self, step, key, context):
+        self.proxies.delays_s["primary"] = SLOW_ANSWER_S
+        super()._call(step, key, context)
+
+    _call_beside_bystander = _call
 
 
 class Probes(_Scenario):

@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 import pytest
-from fault_scenarios import Datastore, Neighbours, Probes, Reads
+from fault_scenarios import Datastore, Neighbours, Probes, Reads, SlowPrimary
 from fault_sweep import side_by_side, sweep
 from pymongo import AsyncMongoClient
 from redis import Redis
@@ -76,6 +76,16 @@ async def test_every_fault_point(name, scenario, tmp_path, seed):
     async with lagging(name, tmp_path, is_stuck=scenario.is_stuck) as datastore:
         runs = await apart(sweep, scenario, datastore, tmp_path, seed=seed, only=only)
     check(runs, reached_share_min=0.7)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", STORES)
+async def test_a_slow_primary_does_not_outlast_the_caller(name, tmp_path, seed):
+    require(name)
+    async with lagging(name, tmp_path, is_stuck=True) as datastore:
+        runs = await apart(sweep, SlowPrimary, datastore, tmp_path, seed=seed)
+    assert [str(run) for run in runs if run.violations] == []
+    assert any(map(Neighbours.is_fault_point, runs[-1].trips)), "no call has asked the primary"
 
 
 def require(*names):
