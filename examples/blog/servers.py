@@ -9,19 +9,18 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import socket
 import tempfile
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.lab.stores.redis import RedisStore
 from rendezvous_raft.lab.stores.sql import PostgresStore
 
 
 def write_settings(database: PostgresStore, broker: RedisStore) -> None:
     """Writes the variables that each terminal needs."""
-    with socket.create_server(("127.0.0.1", 0)) as unused:
-        port = unused.getsockname()[1]
+    (port,) = free_ports(1)
     variables = {
         "PRIMARY_URL": database.url("eu"),
         "REPLICA_URL": database.url("us"),

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
+import random
 import re
 import shutil
 import signal
@@ -29,6 +31,9 @@ _GUARD = ("/bin/sh", "-c", "trap '' HUP INT TERM; read line; kill -s KILL 0")
 """Kills its process group when its input ends, which it does when the interceptor dies."""
 FILES_MAX = 1_000
 """Files that `Application.files` looks at. It runs on the event loop."""
+_PRIVATE_PORTS = range(61_000, 65_536)
+"""By default, Linux gives these ports to no outgoing connection, and to no server that asks for any
+free port. So they stay free while an application starts."""
 _PLACEHOLDER = re.compile(r"\{(\{(?:port|directory)\})\}|(?<!\$)\{(port|directory)\}")
 _SCRIPTS = frozenset(
     (".py", ".pyz", ".js", ".mjs", ".cjs", ".ts", ".rb", ".pl", ".php", ".sh", ".jar")
@@ -66,18 +71,24 @@ def reserve_port() -> socket.socket:
     """Returns a UDP socket on a port that is free for TCP.
 
     While it is open, no other interceptor chooses that port. Otherwise one could deliver its
-    requests to the application of another.
+    requests to the application of another. Nothing can hold the TCP port until the application
+    listens there, because an application without `SO_REUSEADDR` would then find it in use.
+
+    Raises:
+        OSError: No port is free.
     """
-    while True:
+    for port in random.SystemRandom().sample(_PRIVATE_PORTS, len(_PRIVATE_PORTS)):
         with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
             reservation = socket.socket(type=socket.SOCK_DGRAM)
             try:
-                reservation.bind(probe.getsockname())
+                reservation.bind(("127.0.0.1", port))
+                probe.bind(("127.0.0.1", port))
             except OSError:
                 reservation.close()
             else:
                 return reservation
+    first, last = _PRIVATE_PORTS[0], _PRIVATE_PORTS[-1]
+    raise OSError(errno.EADDRINUSE, f"no port from {first} to {last} is free on 127.0.0.1")
 
 
 class Application:
@@ -144,7 +155,10 @@ class Application:
         if self.is_child:
             port = self._config.app_port
             if not port:
-                self._reservation = reserve_port()
+                try:
+                    self._reservation = reserve_port()
+                except OSError as error:
+                    raise Broken(f"{CANNOT_START}: {error.strerror}; set app_port") from None
                 port = self._reservation.getsockname()[1]
             self.address = Address("127.0.0.1", port)
             candidates = [self.address]

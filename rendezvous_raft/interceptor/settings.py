@@ -33,7 +33,7 @@ class ReplicaConfig(NodeConfig):
     app_template: DirectoryPath | None = None
     """Directory with the files that the application has before the first request."""
     app_port: Annotated[int, Field(ge=0, le=65_535)] = 0
-    """Port of the application, which gets it as `PORT`. 0 chooses a free one at each start."""
+    """Port of the application, which gets it as `PORT`. 0 chooses a free one from 61000 up."""
     app_address: DialAddress | None = None
     """Address of an application that something else starts."""
     app_index_path: UrlPath | None = None

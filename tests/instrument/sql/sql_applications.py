@@ -11,7 +11,6 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 from collections import Counter
@@ -32,6 +31,7 @@ from support.waiting import until_sync
 
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import use_session
+from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.instrument import moved_reads
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sql.adapters import django_fallback as django_adapter
@@ -166,8 +166,7 @@ def copy_of(rig, url, *, follows):
         "-cfast",
     ]
     subprocess.run([*_without_root(), *backup, *["-R"] * follows], check=True, cwd=directory)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = str(free.getsockname()[1])
+    port = str(free_ports(1)[0])
     server = [find_postgres("postgres"), "-D", directory, "-F", "-h127.0.0.1", "-p", port, "-k", ""]
     process = rig.enter_context(subprocess.Popen([*_without_root(), *server], cwd=directory))
     rig.callback(process.send_signal, signal.SIGINT)

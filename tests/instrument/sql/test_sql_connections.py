@@ -10,7 +10,6 @@ import asyncio
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -31,6 +30,7 @@ from support.generated_rules import fix_backoffs
 from support.waiting import until_sync
 
 from rendezvous_raft.devcluster.delay_link import DelayLink
+from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.instrument import fresh
 from rendezvous_raft.instrument.sql.connection import login_factories
 from rendezvous_raft.instrument.sql.fallback import read as fallback_read
@@ -341,8 +341,7 @@ def pgbouncer(rig, url, settings):
         pytest.skip("PgBouncer is not installed; scripts/install_servers installs it")
     directory, parts = Path(rig.enter_context(tempfile.TemporaryDirectory())), urlsplit(url)
     directory.chmod(0o755)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    (port,) = free_ports(1)
     (directory / "pool.ini").write_text(
         f"[databases]\n* = host=127.0.0.1 port={parts.port} user={parts.username}\n[pgbouncer]\n"
         f"listen_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n"
