@@ -1,5 +1,7 @@
 """The port that an interceptor chooses stays free until its application listens there."""
 
+from __future__ import annotations
+
 import socket
 from contextlib import ExitStack
 from pathlib import Path
