@@ -488,6 +488,8 @@ class Delivery:
                 is_patient=not self._app.is_child,  # it cannot be killed, so it may still execute
                 spare=self._spare,
             )
+        except ConnectionRefusedError:  # The request has not arrived, so it is not to blame.
+            raise Broken(f"the application {self._ending() or 'refuses connections'}") from None
         except OSError as error:
             raise self._crash(_why(error)) from None
         except Unanswered as error:

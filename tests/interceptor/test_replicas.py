@@ -301,3 +301,15 @@ async def test_a_read_whose_application_dies_can_be_sent_elsewhere(tmp_path):
     async with running(tmp_path, count=1, reads="local") as (only,):
         assert (await only.call("GET /raise")).status == 502
         assert (await only.call("GET /crash")).status == 503
+
+
+async def test_a_request_is_not_blamed_for_an_application_that_had_died_before(tmp_path):
+    async with running(tmp_path, count=1) as (only,):
+        await insert(only, b"a")
+        for _ in range(3):  # The interceptor may notice the death before the request arrives.
+            pid = only.state["pid"]
+            os.kill(pid, signal.SIGKILL)
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+            reply = await only.call("GET /lines")
+            assert reply.status == 503 or (reply.status, reply.body) == (200, b"a")
+            await until(lambda pid=pid: only.state["pid"] not in (None, pid) and not only.problem)
