@@ -12,6 +12,7 @@ import threading
 from contextlib import ExitStack
 from pathlib import Path
 
+import psycopg
 import pytest
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -65,13 +66,19 @@ def test_the_blog_misses_its_posts_only_without_rendezvous(visits, tmp_path, mon
 
 @pytest.mark.long
 def test_observing_finds_as_many_stale_reads_as_the_visitor(tmp_path, monkeypatch):
-    monkeypatch.setenv("LAG", "2")  # no write arrives between a marker check and its read
-    (_, missed), log = follow({1, 3, 4}, 2, tmp_path, monkeypatch)
+    (_, missed), log = follow({1, 3, 4}, 2, tmp_path, monkeypatch, before_last_visit=pause_replica)
     places = dict(reversed(row) for row in re.findall(r"(\d+)  blog  (blog/\w+.py)", log))
     assert [places["blog/views.py"], places["blog/tasks.py"]] == re.findall(r"(\d+) of 200", missed)
 
 
-def follow(steps, visits, tmp_path, monkeypatch):
+def pause_replica():
+    """With any lag, a write could reach a late task's replica between marker check and read."""
+    (url,) = re.findall(r"REPLICA_URL=(.*)", Path("servers.env").read_text(encoding="utf-8"))
+    with psycopg.connect(url) as replica:
+        replica.execute("SELECT pg_wal_replay_pause()")
+
+
+def follow(steps, visits, tmp_path, monkeypatch, before_last_visit=lambda: None):
     """Returns the outputs of `visit.py` in these steps, and that of the servers."""
     leftovers = shutil.ignore_patterns("*.env", "*.toml")
     monkeypatch.chdir(shutil.copytree(ROOT / "examples/blog", tmp_path / "blog", ignore=leftovers))
@@ -93,6 +100,8 @@ def follow(steps, visits, tmp_path, monkeypatch):
             elif comment:
                 keep_running(blog if "blog." in command else servers, command, log)
             else:
+                if "visit.py" in command and len(counts) == visits - 1:
+                    before_last_visit()
                 process = start(blog, command)
                 output = process.communicate()[0]
                 assert process.returncode == 0, output
