@@ -27,6 +27,7 @@ from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.call_deadlines import within_deadline
+from rendezvous_raft.tracking.primary_liveness import EXTENSION_S_MAX
 from rendezvous_raft.tracking.read_source import CheckpointWriter, NoCheckpoint, RuleSettings
 
 ANSWER_S = 1.0
@@ -42,8 +43,9 @@ SKIP_S_MAX = 0.5
 """The longest time for which fresh reads fall back without trying a checkpoint. While a replica
 lags, this saves each request a write on the primary and `GRACE_S`."""
 _STEPS_MAX = 3
-"""A read waits this many timeouts for another read's checkpoint, which may try several servers.
-Without the limit, one hanging checkpoint would stall every read that shares its queue."""
+"""A read waits this many timeouts for another read's checkpoint, which may try several servers, or
+as long as one login may last. Without a limit, one hanging checkpoint would stall every read that
+shares its queue."""
 
 _committing: ContextVar[CheckpointQueue | None] = ContextVar("rendezvous_checkpoint", default=None)
 """The queue whose checkpoint the current thread or task is writing."""
@@ -134,7 +136,9 @@ class CheckpointQueue:
                         one.set_result(None)
                     with ignore(ValueError):  # The garbage collector ends an abandoned task.
                         _committing.reset(token)
-            patience_s = within_deadline(_STEPS_MAX * usual_s) if proceeds else _STEPS_MAX * usual_s
+            # A login reports only its end, and a distant primary can extend the login's timeout.
+            longest_s = max(_STEPS_MAX * usual_s, usual_s + EXTENSION_S_MAX)
+            patience_s = within_deadline(longest_s) if proceeds else longest_s
             try:
                 await self._wait_for_end(waiting, patience_s, is_async=is_async)
             except TimeoutError:

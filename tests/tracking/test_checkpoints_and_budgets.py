@@ -280,3 +280,28 @@ async def test_a_read_waits_for_the_checkpoint_of_another_while_the_primary_answ
     queue, answers = CheckpointQueue(), [True, True, False, True]
     await queue.take(SimpleNamespace(commit=commit), STRICT, 0, proceeds=False, is_async=True)
     assert answers == [True]
+
+
+@pytest.mark.parametrize(("login_s", "branch_id"), [(3.5, "shop-1"), (5.9, "shop-1"), (6.1, "")])
+async def test_a_read_waits_for_the_slow_login_of_another(world, monkeypatch, login_s, branch_id):
+    """A login reports progress only at its end, and a distant primary can extend it to 6 s."""
+
+    async def commit(*_):
+        await login
+        return "shop-1"
+
+    async def wait_for(future, timeout_s):
+        world.sleep(min(login_s, timeout_s))
+        login.set_result(None)
+        if timeout_s < login_s:
+            raise TimeoutError
+        await future
+
+    def read():
+        rule = replace(LENIENT, primary_after=0)
+        return queue.take(SimpleNamespace(commit=commit), rule, 0, proceeds=True, is_async=True)
+
+    monkeypatch.setattr(asyncio, "wait_for", wait_for)
+    queue, login = CheckpointQueue(), asyncio.Future()
+    first, second = await asyncio.gather(read(), read())
+    assert (first.branch_id, second.branch_id) == ("shop-1", branch_id)
