@@ -253,6 +253,24 @@ def test_a_request_that_needs_a_new_connection_to_mysql_adds_five_statements(
     assert len([one for one in queries if not one.startswith((READ, *of_driver))]) <= 5, queries
 
 
+@using(["postgresql+psycopg2"])
+def test_a_request_that_needs_a_new_connection_to_postgres_adds_three_statements(
+    rig, application, timeless, monkeypatch
+):
+    """They admit the connection, copy the settings, and check that the server is the primary."""
+    proxy, app = rig.enter_context(Proxy(rig.servers.urls["eu"], sent := [])), application()
+    writer, reader = app.add(proxy.url), app.add(rig.servers.urls["us"])
+    monkeypatch.setattr(replication_proof, "SHARED_S", 0.0)
+    for _ in range(2):  # The first request also looks for the primary.
+        primary_pool.shared_pool.close_idle()
+        with request() as counts:
+            writer(BUMP), sent.clear()
+            assert reader(READ)[0] != ROWS
+        assert counts == {"moved": 1}
+    queries = [one[5:].decode() for one in sent if one.startswith(b"Q")]
+    assert len([one for one in queries if READ not in one]) <= 3, queries
+
+
 @pytest.mark.parametrize("is_pooled", [False, True])
 @using(["mysql+pymysql"])
 def test_a_primary_connection_of_mysql_is_read_only_and_sees_each_new_commit(

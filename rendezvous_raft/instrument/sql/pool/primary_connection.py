@@ -54,7 +54,7 @@ serve the next request, but logins to a silent server must not pile up."""
 WATCH_S = 0.1
 """How often the watchdog checks the time limits. The interval is short, because a refused login of
 the application may be waiting for the watchdog to interrupt a query."""
-_IDENTIFY = """SELECT pg_backend_pid()::text,
+POSTGRES_IDENTIFY = """SELECT pg_backend_pid()::text,
   extract(epoch FROM pg_postmaster_start_time()) || '/' || current_database()"""
 """Returns PostgreSQL's `backend` and `identity`. Unlike `Dialect.identify`, it also works in a
 read-only transaction."""
@@ -218,7 +218,7 @@ class PrimaryConnection(policy.Slot):
 
     async def identify(self) -> None:
         """Asks the server for the `backend` and the `identity`."""
-        query = self.link.dialect.identify if self.link.dialect.is_mysql else _IDENTIFY
+        query = self.link.dialect.identify if self.link.dialect.is_mysql else POSTGRES_IDENTIFY
         ((backend, self.identity),) = await self.link.run(query)
         self.note_backend(backend)
 

@@ -31,7 +31,10 @@ from rendezvous_raft.instrument.sql.language.dialects import literals
 from rendezvous_raft.instrument.sql.language.statements import HIDDEN, Statement
 from rendezvous_raft.instrument.sql.pool import mysql_view_functions
 from rendezvous_raft.instrument.sql.pool.connection_budget import POSTGRES_USAGE, mysql_usage
-from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
+from rendezvous_raft.instrument.sql.pool.primary_connection import (
+    POSTGRES_IDENTIFY,
+    PrimaryConnection,
+)
 from rendezvous_raft.system import clock
 
 _NOT_SHOWN = "the server does not show its settings"
@@ -68,12 +71,13 @@ class PostgresSettings:
         Raises:
             UnsuitableFactory: The connection has another user.
         """
-        ((user, used, defaults),) = await primary.link.run(_ADMISSION)
+        ((backend, identity, user, used, defaults),) = await primary.link.run(_ADMISSION)
         if user != self.kind[0]:
             raise UnsuitableFactory(_OTHER_USER)
         primary.budget.note_usage(used, clock.monotonic())
         primary.defaults = json.loads(bytes.fromhex(defaults))
-        await primary.identify()
+        primary.identity = identity
+        primary.note_backend(backend)
 
     async def apply(self, primary: PrimaryConnection) -> None:
         """Gives a connection without a transaction these settings, and makes it read-only.
@@ -260,13 +264,14 @@ FROM json_each_text({values}::json) WHERE value IS DISTINCT FROM current_setting
 """Changes each setting that differs, and returns the backend's id and the number of changes."""
 # `client_connection_check_interval` makes the server stop a query whose connection was broken.
 _ADMISSION = f"""
-SELECT session_user::text, {POSTGRES_USAGE}, (
+{POSTGRES_IDENTIFY}, session_user::text, {POSTGRES_USAGE}, (
   SELECT encode(convert_to(json_object_agg(name, CASE name WHEN 'client_encoding' THEN setting
     WHEN 'client_connection_check_interval' THEN '100' ELSE boot_val END)::text, 'UTF8'), 'hex')
   FROM pg_catalog.pg_settings WHERE context = 'user' AND {_IS_COPIED} OR name = 'client_encoding'
     OR name = 'client_connection_check_interval' AND setting = '0' AND version() ~ 'linux')"""
-"""Returns the user, how full the server is, and the values that `apply` starts from. Those are
-mainly the built-in defaults of the settings that the primary's configuration has changed."""
+"""Returns the backend, the identity, the user, how full the server is, and the values that `apply`
+starts from. Those are mainly the built-in defaults of the settings that the primary's configuration
+has changed."""
 _CALLS_CURRENT_SETTING = "':funcid (2077|2078|3294) '"
 """Matches the OIDs of `current_setting` and `set_config` in a stored expression. Only matching
 expressions are converted to SQL, because the conversion locks their tables."""
