@@ -31,7 +31,13 @@ class _ManyConnections:
 
 
 class _Postgres(_ManyConnections, ordinary_stores.PostgresStore):
-    pass
+    """Keeps a stall in one run from stopping the replica of all runs.
+
+    Autovacuum removes old rows, and a standby replays that only after its older transactions end.
+    """
+
+    def _command(self, *arguments, **options):
+        return [*super()._command(*arguments, **options), "--autovacuum=off"]
 
 
 class _MariaDb(_ManyConnections, ordinary_stores.MysqlStore):
