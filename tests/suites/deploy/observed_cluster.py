@@ -17,6 +17,7 @@ import pytest
 import redis.asyncio
 import yaml
 from moto.server import ThreadedMotoServer
+from support.patient_nodes import patient_node
 
 from rendezvous_raft import AsyncClient
 from rendezvous_raft._proto.compat import main_pb2
@@ -215,7 +216,7 @@ async def observed_cluster(directory: Path) -> AsyncIterator[tuple[DevCluster, L
         compat=True,
         store=StoreSettings(services=(SERVICE,), replication_delay_s=0.1),
     )
-    async with DevCluster(settings, report=print) as cluster:
+    async with DevCluster(settings, report=print, command=patient_node) as cluster:
         targets = {f"{node.region}-1": node.http_address for node in cluster.nodes}
         targets["eu-monitor-1"] = cluster.process(MONITOR).http_address
         load = Load(cluster)

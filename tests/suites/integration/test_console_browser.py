@@ -25,10 +25,11 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from chromium import PATIENCE_S, Page, chromium
 from support.cluster import start_server
+from support.patient_nodes import patient_node
 
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.shard_admin import ShardAdmin
-from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, node_command
+from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
 from rendezvous_raft.devcluster.node_process import fetch_status
 from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
@@ -131,16 +132,8 @@ async def stage_incident(stack: AsyncExitStack, client: AsyncClient) -> asyncio.
 
 
 async def two_shards(stack: AsyncExitStack, tmp_path: Path) -> tuple[DevCluster, DevCluster]:
-    # Long election timeouts keep the leader in its place on a busy machine.
-    def command(_node, config: Path) -> list[str]:
-        slow = (
-            "RENDEZVOUS_TIMERS__ELECTION_MIN_MS=2000",
-            "RENDEZVOUS_TIMERS__ELECTION_MAX_MS=3000",
-        )
-        return ["env", *slow, *node_command(_node, config)]
-
     settings = ClusterSettings(node_count=3, regions=REGIONS, data_dir=tmp_path / "cluster")
-    cluster = DevCluster(settings, report=lambda _event: None, command=command)
+    cluster = DevCluster(settings, report=lambda _event: None, command=patient_node)
     await stack.enter_async_context(cluster)
     small = replace(settings, node_count=1, regions=("eu",), shard="s2")
     shard = await stack.enter_async_context(DevCluster(small, report=lambda _event: None))
