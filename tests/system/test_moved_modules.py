@@ -14,7 +14,7 @@ from support.released import CURRENT
 
 from rendezvous_raft.system.moved import places_of
 
-RELEASES = ["6c9b43bc", "2bd8a627"]
+RELEASES = ["6c9b43bc", "2bd8a627", "d8b66183"]
 
 
 @pytest.mark.parametrize(
