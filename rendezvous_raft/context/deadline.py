@@ -39,10 +39,19 @@ def read_timeout(session: Session, headers: Headers) -> None:
                 note_timeout(session, int(digits) / 1_000)
 
 
+def end_deadline(session: Session | None) -> None:
+    """Notes that an HTTP response has begun, which is all that the caller's timeout covers.
+
+    The deadline of gRPC covers a whole stream of responses, so it ends only with its session.
+    """
+    if session is not None:
+        session._progress.deadline_s = math.inf
+
+
 def seconds_to_deadline(session: Session) -> float:
     """Returns how long the caller still waits. The result is infinite if no caller is known to.
 
-    Work that outlasts its call or the deadline has nobody to hurry for.
+    Work that outlasts its call, the start of its response or the deadline need not hurry.
     """
     progress = session._progress
     left_s = progress.deadline_s - clock.monotonic()

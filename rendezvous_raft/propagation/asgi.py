@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator, MutableMapping
 from typing import Any
 
 from rendezvous_raft.context import serving
+from rendezvous_raft.context.deadline import end_deadline
 from rendezvous_raft.propagation.calls import CallDetails
 from rendezvous_raft.propagation.cookie import TOKEN_HEADER
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
@@ -25,6 +26,11 @@ Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 Application = Callable[[Scope, Receive, Send], Awaitable[None]]
+
+_RESPONSE_STARTS = frozenset(
+    {"http.response.start", "websocket.accept", "websocket.close", "websocket.http.response.start"}
+)
+"""The messages with which an application begins its response."""
 
 
 class ContextMiddleware(NestableMiddleware[Application]):
@@ -59,10 +65,12 @@ class ContextMiddleware(NestableMiddleware[Application]):
         owner = CallOwner(call, scope)
 
         async def send_with_context(message: Message) -> None:
-            if message["type"] in {"http.response.start", "websocket.accept"}:
+            if begins_response := message["type"] in _RESPONSE_STARTS:
                 owner.note_response()
             if call.hold is not None and scope["type"] == "http":
                 await call.hold.wait_async()
+            if begins_response:  # only now, because the caller also waits during the hold
+                end_deadline(call.session)
             if message["type"] == "http.response.start":
                 headers = list(message.get("headers", ()))
                 is_secure, method = scope.get("scheme") == "https", scope.get("method", "GET")

@@ -26,7 +26,7 @@ from rendezvous_raft.context import (
     _current,
     _detached,
 )
-from rendezvous_raft.context.deadline import TIMEOUT_HEADERS
+from rendezvous_raft.context.deadline import TIMEOUT_HEADERS, end_deadline
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
 from rendezvous_raft.propagation.header_limits import RequestSize, combined, uwsgi_buffer_bytes
@@ -81,7 +81,7 @@ class ContextMiddleware(NestableMiddleware[WSGIApplication]):
                 own=headers,
             )
             write = start_response(status, combined(headers, new) if new else headers, *exc_info)
-            return write if call.hold is None else partial(_write_after, call.hold.wait, write)
+            return partial(_write, call, write)
 
         request = _RequestSteps(call.session)
         file_wrapper = environ.get("wsgi.file_wrapper")
@@ -127,12 +127,20 @@ def _size_of(environ: WSGIEnvironment, cookies: str) -> RequestSize:
     return RequestSize(sum(sizes), cookies, buffer_bytes)
 
 
-def _write_after(
-    wait: Callable[[], object], write: Callable[[bytes], object], part: bytes
-) -> object:
-    """Applies a hold to the `write` function that `start_response` returns."""
-    wait()
+def _write(call: IncomingCall, write: Callable[[bytes], object], part: bytes) -> object:
+    """Replaces the `write` function that `start_response` returns."""
+    _release_part(call)
     return write(part)
+
+
+def _release_part(call: IncomingCall) -> None:
+    """Applies the hold before a part of the body leaves, and then ends the caller's deadline.
+
+    A server sends the headers only with the first part, so the caller waits until then.
+    """
+    if call.hold is not None:
+        call.hold.wait()
+    end_deadline(call.session)
 
 
 def _end(session: Session | None) -> None:
@@ -222,8 +230,7 @@ class _Body:
         try:
             return self._request.run(self._steps.__next__)
         finally:
-            if self._call.hold is not None:
-                self._call.hold.wait()
+            _release_part(self._call)
 
     def close(self) -> None:
         try:

@@ -23,6 +23,7 @@ import math
 from collections.abc import Iterable
 
 from rendezvous_raft.context import Session
+from rendezvous_raft.context.deadline import seconds_to_deadline
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import startup_reads
@@ -72,6 +73,8 @@ class ReadLimits:
 
     def left_s(self, required: RequiredWrites) -> float:
         """Returns how long the read may still wait for these writes. It may be negative."""
+        if seconds_to_deadline(self._session) == math.inf:  # The response may just have begun.
+            return self._left_of_limit_s(required)
         return min(self._left_of_limit_s(required), self._end_s - clock.monotonic())
 
     def describe_end(self, required: RequiredWrites) -> str:

@@ -8,7 +8,7 @@ from math import inf
 import pytest
 from tracking_bench import FALLBACK, STRICT, Server, context, request
 
-from rendezvous_raft.context.deadline import timeout_headers
+from rendezvous_raft.context.deadline import end_deadline, timeout_headers
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.tracking.read_source import NoCheckpoint
 
@@ -67,6 +67,17 @@ def test_work_that_outlasts_its_call_has_the_whole_time_limit(server, world, has
     else:
         world.sleep(2)
     assert server.read(session, PATIENT)[0] == "read"
+
+
+def test_a_read_that_is_waiting_when_the_response_begins_has_the_whole_time_limit(server, world):
+    session, began_s = called(server.write(5), {"rendezvous-timeout": "1000"}), world.now_s
+
+    def check_while_the_handler_answers(rule, markers):
+        if world.now_s > began_s + 0.1:
+            end_deadline(session)
+        return server.check(rule, markers)
+
+    assert server.read(session, PATIENT, look=check_while_the_handler_answers) == ("read", 5)
 
 
 def test_a_silent_primary_fails_no_short_call_and_that_call_harms_no_other(server, world):
