@@ -38,6 +38,7 @@ pytest_plugins = [
     "support.parts",
     "support.released",
     "support.shared_compilation",
+    "support.system_authorities",
 ]
 
 OF_THE_TESTS = {"RENDEZVOUS_REQUIRE_SERVERS", "RENDEZVOUS_CRASH_POINTS"}
