@@ -84,20 +84,31 @@ class Backlog(Protocol):
         """Lets the work of a request leave next."""
 
 
+class _Unfinished:
+    """The background work of one process."""
+
+    def __init__(self) -> None:
+        self.gathering: set[Any] = set()
+        """The `StreamBatches` whose next batch is not due yet."""
+        self.pending: dict[object, object] = {}
+        """The registrations and closes that have not ended, and the client of each."""
+        self.backlogs: dict[Backlog, object] = {}
+        """The queues of registrations (*lanes*) that have work, and the client of each."""
+        self.threads: dict[object, object] = {}
+        """The futures of the threads that run, and the client of each."""
+        self.unreported: dict[object, object] = {}
+        """The futures of the reports that have not ended, and the client of each."""
+
+    def clients(self) -> dict[object, Any]:
+        """Returns the client of each registration, close, thread and report."""
+        return self.pending | self.threads | self.unreported
+
+
+unfinished = process.per_process(_Unfinished)
 thread = process.ExitScheduler("background")
 """Sends registrations, and takes their answers."""
-gathering: set[Any] = set()
-"""The `StreamBatches` whose next batch is not due yet."""
 node_hurries: list[Callable[[], None]] = []
 """These functions tell the nodes that somebody waits for the writes which the nodes delay."""
-pending: dict[object, object] = {}
-"""The registrations and closes that have not ended, and the client of each."""
-backlogs: dict[Backlog, object] = {}
-"""The queues of registrations (*lanes*) that have work, and the client of each."""
-_threads: dict[object, object] = {}
-"""The futures of the threads that run, and the client of each."""
-unreported: dict[object, object] = {}
-"""The futures of the reports that have not ended, and the client of each."""
 _has_given_up = False
 """Whether the exit has left work undone. Later writes then do not wait again."""
 
@@ -116,7 +127,7 @@ def is_down(client: object = None) -> bool:
 
 
 def _backlogs_of(client: object) -> list[Backlog]:
-    return [one for one, owner in backlogs.copy().items() if client in (None, owner)]
+    return [one for one, owner in unfinished().backlogs.copy().items() if client in (None, owner)]
 
 
 def _is_stuck(backlog: Backlog) -> bool:
@@ -131,17 +142,18 @@ def start_now() -> None:
     The reads of other requests leave them alone. Otherwise nothing would gather in a process that
     both reads and writes.
     """
-    if gathering or backlogs:
+    own = unfinished()
+    if own.gathering or own.backlogs:
         session = entered_session()
         _prefer(session)
-        for batch in tuple(gathering):
+        for batch in tuple(own.gathering):
             if session is None or session.request_id in batch.request_ids:
                 batch.send_by(0.0)
 
 
 def _prefer(session: Session | None) -> None:
     if session is not None:
-        for backlog in backlogs.copy():
+        for backlog in unfinished().backlogs.copy():
             backlog.prefer(session)
 
 
@@ -149,7 +161,7 @@ def hurry() -> None:
     """Sends all registrations that are gathering, and tells the nodes that somebody waits."""
     _prefer(entered_session())
     with suppress(RuntimeError):  # no thread can start, so nothing was sent
-        for batch in tuple(gathering):
+        for batch in tuple(unfinished().gathering):
             batch.send_by(0.0)
         for tell in node_hurries:
             thread.call_at(clock.monotonic(), tell)  # after the batches
@@ -161,7 +173,8 @@ def run_in_thread(client: object, call: Callable[[], object]) -> Future[Any]:
     A thread for each call costs about 0.1 ms. Unlike a pool, it also works after a fork.
     """
     done: Future[Any] = Future()
-    if len(_threads) >= RUNNING_MAX:
+    threads = unfinished().threads
+    if len(threads) >= RUNNING_MAX:
         done.set_exception(Overloaded(f"not sent: {RUNNING_MAX} other calls are in progress"))
         return done
 
@@ -172,8 +185,8 @@ def run_in_thread(client: object, call: Callable[[], object]) -> Future[Any]:
             done.set_exception(error)
 
     process.prepare_exit()
-    _threads[done] = client
-    done.add_done_callback(lambda _: _threads.pop(done, None))
+    threads[done] = client
+    done.add_done_callback(lambda _: threads.pop(done, None))
     try:
         process.start_thread("worker", run)
     except RuntimeError as error:  # The process has reached its limit of threads.
@@ -183,9 +196,7 @@ def run_in_thread(client: object, call: Callable[[], object]) -> Future[Any]:
 
 def running(client: object = None) -> list[object]:
     """Returns the work of a client that is in progress. None: that of all clients."""
-    return [
-        work for work, owner in (pending | _threads | unreported).items() if client in (None, owner)
-    ]
+    return [work for work, owner in unfinished().clients().items() if client in (None, owner)]
 
 
 def finish(client: object = None, timeout_s: float = FINISH_S_MAX) -> None:
@@ -225,16 +236,17 @@ def _outage_since(backlog: Backlog, waits_since: float) -> float:
 
 
 def _working_clients() -> set[Any]:
-    return set((pending | _threads | unreported).values())
+    return set(unfinished().clients().values())
 
 
 def _finish(client: object, deadline_s: float, gives_up: Callable[[object], bool]) -> None:
     """Blocks until a client's work has ended, the deadline has passed, or `gives_up` says so."""
+    own = unfinished()
     for _ in range(2):  # the end of a registration may start the thread that closes its branch
-        if unfinished := running(client):
+        if awaited := running(client):
             hurry()
-        for work in unfinished:
-            while work in pending or work in _threads or work in unreported:
+        for work in awaited:
+            while work in own.pending or work in own.threads or work in own.unreported:
                 if clock.monotonic() >= deadline_s or gives_up(client):
                     return
                 # Without a background thread, this runs the next due function, if any.
@@ -248,9 +260,8 @@ def _finish_for_exit() -> None:
         deadline_s = limit_s - END_S_MAX  # leaves time for the next step
         _finish_unless_down(_working_clients(), deadline_s)
         # Other threads may have queued more branches in the meantime.
-        _finish_unless_down(
-            {one for one in pending.copy().values() if not is_down(one)}, deadline_s
-        )
+        late = unfinished().pending.copy().values()
+        _finish_unless_down({one for one in late if not is_down(one)}, deadline_s)
     _give_up()
 
 
@@ -294,12 +305,13 @@ def _stays_down(backlog: Backlog, began_s: float, now: float) -> bool:
 def _give_up() -> None:
     """Counts and forgets the remaining work, so that nothing waits for it again."""
     global _has_given_up  # noqa: PLW0603
-    if left := len(pending) + len(unreported):
+    own = unfinished()
+    if left := len(own.pending) + len(own.unreported):
         evidence.count_dropped("exit", left)
         if not _has_given_up:
             _log.error(UNFINISHED, left)
         _has_given_up = True
-    for work in (pending, unreported, _threads):
+    for work in (own.pending, own.unreported, own.threads):
         work.clear()
 
 
@@ -335,6 +347,5 @@ def _finish_imports() -> None:
 
 
 process.before_fork(_finish_imports)
-process.after_fork(gathering.clear, pending.clear, backlogs.clear, _threads.clear, unreported.clear)
 process.the_exit.add(process.ExitStep.SEND, _finish_for_exit)
 hurry_hooks.append(hurry)

@@ -230,21 +230,21 @@ class Batches(ABC, Generic[BranchT]):
     ) -> None:
         self._tell_end, self._calls_max = end, calls_max
         self._lanes: dict[Retries, _Lane[BranchT]] = {}
-        """One thread at a time may use the lanes. Lanes with work are in `background.backlogs`."""
+        """One thread at a time may use the lanes. `background.unfinished` has those with work."""
 
     def add(self, branch: BranchT, *, is_urgent: bool = False) -> None:
         """Sends a branch with the next batch, or at once if its writer waits for the answer."""
         if sys.is_finalizing() and process.are_threads_green():  # Every green lock would raise.
             self._end([branch], Unavailable("not sent: the process is exiting"), reason="exit")
             return
-        if not (is_urgent or budget.take(self, branch.size_bytes)):
+        if not (is_urgent or budget().take(self, branch.size_bytes)):
             self._end([branch], Overloaded(FULL), reason="queue_full")
             return
         try:
-            background.pending[self, branch] = branch.client
+            background.unfinished().pending[self, branch] = branch.client
             self._accept(branch, is_urgent=is_urgent)
         except BaseException:  # such as from a signal handler; the branch may not be queued
-            background.pending.pop((self, branch), None)
+            background.unfinished().pending.pop((self, branch), None)
             raise
         background.finish_if_late(branch.client)
 
@@ -262,7 +262,7 @@ class Batches(ABC, Generic[BranchT]):
             evidence.count_dropped(reason, len(branches))
         self._tell_end(branches, error)
         for branch in branches:
-            background.pending.pop((self, branch), None)
+            background.unfinished().pending.pop((self, branch), None)
 
     def _enqueue(self, branch: BranchT) -> _Lane[BranchT]:
         retries = branch.client._routes.retries_of_request(branch.request.request_id)
@@ -270,7 +270,7 @@ class Batches(ABC, Generic[BranchT]):
             lane = self._lanes[retries] = _Lane(retries, self._calls_max, self._resume)
         if not (lane.calls or lane.count):
             lane.silent_since = clock.monotonic()
-            background.backlogs[lane] = branch.client
+            background.unfinished().backlogs[lane] = branch.client
         lane.append(branch)
         return lane
 
@@ -284,11 +284,11 @@ class Batches(ABC, Generic[BranchT]):
         """Calls `_Lane.end_call`, frees the bytes of ended branches, and notes an idle lane."""
         if is_over := lane.end_call(branches, error, sent_s):
             for branch in branches:
-                budget.give_back(self, branch.size_bytes)
+                budget().give_back(self, branch.size_bytes)
         if not (lane.calls or lane.count):
             if lane.window.size < self._calls_max:
                 self._lanes.pop(lane.retries, None)  # the shard's next lane starts fully open
-            background.backlogs.pop(lane, None)
+            background.unfinished().backlogs.pop(lane, None)
         return is_over
 
 
@@ -327,7 +327,7 @@ class ThreadBatches(Batches[BranchT]):
 
     def _resume(self, lane: _Lane[BranchT]) -> None:
         with self._lock:
-            client = background.backlogs.get(lane)
+            client = background.unfinished().backlogs.get(lane)
             if not (client and lane.count and lane.room()):
                 return
             if lane.workers >= lane.window.size:
@@ -409,12 +409,14 @@ class StreamBatches(Batches[BranchT]):
             if is_urgent or self._due_at == math.inf:
                 background.thread.start()
         except RuntimeError as error:  # The process has reached its limit of threads.
-            budget.give_back(self, 0 if is_urgent else branch.size_bytes)
+            budget().give_back(self, 0 if is_urgent else branch.size_bytes)
             self._end([branch], Overloaded(f"not sent: {error}"))
             return
         if is_urgent:
             background.thread.call_soon(self._start, [branch], None, copy_context())
-            while background.thread.lacks_thread and (self, branch) in background.pending:
+            while (
+                background.thread.lacks_thread and (self, branch) in background.unfinished().pending
+            ):
                 if not background.thread.stand_in():  # its writer would wait in vain
                     time.sleep(background.POLL_S)
             return
@@ -430,14 +432,14 @@ class StreamBatches(Batches[BranchT]):
         if when_s < self._due_at:
             try:
                 self._due_at = when_s
-                background.gathering.add(self)
+                background.unfinished().gathering.add(self)
                 background.thread.call_at(when_s, self._send)
             except BaseException:  # such as from a signal handler
                 self._due_at = math.inf
                 raise
 
     def _send(self) -> None:
-        background.gathering.discard(self)
+        background.unfinished().gathering.discard(self)
         self.request_ids.clear()
         self._due_at = math.inf  # before the queue is read, so that a later branch sets a timer
         if self._new:

@@ -58,27 +58,22 @@ class Reason(enum.StrEnum):
 _log = Logger(__name__)
 _counts: dict[str, int] = {}
 _dropped: dict[str, int] = {}
-_lock = process.fork_lock
 
 
 class _Totals:
-    """Logs how many reads had no evidence, because most applications export no metrics.
+    """Logs how many reads had no evidence, because most applications export no metrics."""
 
-    `tracking/reads.py` sets `is_on` in an instrumented process.
-    """
+    is_on = False
+    """`tracking/reads.py` sets this in an instrumented process, and its forks inherit it."""
 
     def __init__(self) -> None:
-        self.is_on = False
-        self.forget()
-
-    def forget(self) -> None:
-        """Leaves the counts so far to the parent of a fork."""
-        self._inherited = _counts.copy()
+        self.counts: dict[str, int] = {}
+        """Unlike `_counts`, these leave out the reads of a parent process."""
         self._is_due = False
 
     def note_change(self) -> None:
         """Arranges for a line within `TOTALS_S`."""
-        with _lock:
+        with process.counter_lock():
             if self._is_due or not self.is_on:
                 return
             self._is_due = True
@@ -88,18 +83,16 @@ class _Totals:
     def log(self) -> None:
         """Logs the totals if they are due."""
         is_due, self._is_due = self._is_due, False
-        own = {name: n - self._inherited.get(name, 0) for name, n in _counts.copy().items()}
         if is_due:
             _log.warning(
                 "Reads without evidence in process %d so far: %s. See docs/guarantees.md",
                 os.getpid(),
-                ", ".join(f"{name}={n}" for name, n in sorted(own.items()) if n),
+                ", ".join(f"{name}={n}" for name, n in sorted(self.counts.copy().items())),
             )
 
 
-_totals = _Totals()
-process.after_fork(_totals.forget)
-process.the_exit.add(process.ExitStep.LOG, _totals.log)
+_totals = process.per_process(_Totals)
+process.the_exit.add(process.ExitStep.LOG, lambda: _totals().log())
 
 
 def reads_without_evidence() -> dict[str, int]:
@@ -130,13 +123,14 @@ def count(reason: Reason, warning: str = "") -> None:
     if warning:
         _log.warning("Reading although data may be missing (%s): %s", reason.value, warning)
     else:
-        _totals.note_change()
+        _totals().note_change()
 
 
 def _increment(reason: Reason) -> None:
     tracing.note_unproven(reason.value)
-    with _lock:
-        _counts[reason.value] = _counts.get(reason.value, 0) + 1
+    with process.counter_lock():
+        for counts in (_counts, _totals().counts):
+            counts[reason.value] = counts.get(reason.value, 0) + 1
         counter = prometheus_counter() if "prometheus_client" in sys.modules else None
         late_jobs = None if counter is None else _late_job_counter()
     if late_jobs is not None:
@@ -148,7 +142,7 @@ def _increment(reason: Reason) -> None:
 
 def count_late_job(reason: Reason) -> None:
     """Notes that a counted read has missed a job, so that alerts do not blame a replica."""
-    with _lock:
+    with process.counter_lock():
         counter = _late_job_counter() if "prometheus_client" in sys.modules else None
     if counter is not None:
         counter.labels(reason.value).inc()
@@ -176,7 +170,7 @@ def dropped_branches() -> dict[str, int]:
 
 def count_dropped(reason: str, branches: int) -> None:
     """Counts branches whose registration or close this process gives up."""
-    with _lock:
+    with process.counter_lock():
         _dropped[reason] = _dropped.get(reason, 0) + branches
         if "prometheus_client" not in sys.modules:
             return

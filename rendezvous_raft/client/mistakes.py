@@ -27,7 +27,6 @@ _ADVICE = "Correct the name, or start its monitor; see `rendezvous service list`
 _REGISTERED = (RegisterBranchResult, RegisterBranchesResult)
 _log = Logger(__name__)
 _counts: dict[str, int] = {}
-_lock = process.fork_lock
 
 
 def unknown_names() -> dict[str, int]:
@@ -86,7 +85,7 @@ class Mistakes:
 
 
 def _count(name: str) -> None:
-    with _lock:
+    with process.counter_lock():
         counted = name if name in _counts or len(_counts) < NAMES_MAX else OTHERS
         _counts[counted] = _counts.get(counted, 0) + 1
         increment = _increment(counted)

@@ -32,10 +32,6 @@ class QueueBudget:
     """Shares `BYTES_MAX` among the queues of a process, and counts their bytes. Thread-safe."""
 
     def __init__(self) -> None:
-        self.reset()
-
-    def reset(self) -> None:
-        """Forgets all queues. After a fork, their work is left to the parent."""
         # Reentrant for the garbage collector. Nothing blocks under it, so it suits greenlets too.
         self._lock = _thread.RLock()
         self._by_queue: dict[object, int] = {}
@@ -103,5 +99,4 @@ class WeakSession:
         return self.alive() or Session.blank(self.request_id, self.zone, is_new=False)
 
 
-budget = QueueBudget()
-process.after_fork(budget.reset)
+budget = process.per_process(QueueBudget)

@@ -47,8 +47,7 @@ BRANCH_ID_BYTES = 400
 Report: TypeAlias = Callable[[Callable[[float], None]], None]
 """Tells the cluster something as soon as other branches are registered, such as the end of a job.
 It gets a function that pauses between two of its attempts. See `report`."""
-_reports: WeakKeyDictionary[object, _ReportQueue] = WeakKeyDictionary()
-process.after_fork(_reports.clear)  # the parent does this work
+_reports = process.per_process(WeakKeyDictionary[object, "_ReportQueue"])
 
 
 def report(client: object, branches: int, work: Report) -> Future[None]:
@@ -60,7 +59,7 @@ def report(client: object, branches: int, work: Report) -> Future[None]:
     offer_summaries(client)
     size_bytes = REPORT_BYTES + BRANCH_ID_BYTES * branches
     done: Future[None] = Future()
-    if not budget.take(report, size_bytes):
+    if not budget().take(report, size_bytes):
         evidence.count_dropped("queue_full", 1)
         done.set_exception(Overloaded(FULL))
         return done
@@ -68,12 +67,12 @@ def report(client: object, branches: int, work: Report) -> Future[None]:
     def forget(ended: Future[None]) -> None:
         if ended.exception() is not None:
             evidence.count_dropped("failed", 1)
-        budget.give_back(report, size_bytes)
-        background.unreported.pop(ended, None)
+        budget().give_back(report, size_bytes)
+        background.unfinished().unreported.pop(ended, None)
 
-    background.unreported[done] = client
+    background.unfinished().unreported[done] = client
     done.add_done_callback(forget)
-    queue = _reports.get(client) or _reports.setdefault(client, _ReportQueue())
+    queue = _reports().get(client) or _reports().setdefault(client, _ReportQueue())
     queue.add(_Report(client, work, done))
     return done
 
@@ -143,7 +142,7 @@ class _ReportQueue:
             if not is_due or self._threads >= REPORTING_MAX:
                 return None
             # The first thread takes nothing from the budget, so one report can always run.
-            if self._threads and not budget.take(self, THREAD_BYTES):
+            if self._threads and not budget().take(self, THREAD_BYTES):
                 return None
             report = self._waiting.popleft()
             self._unanswered[report] = now_s
@@ -191,7 +190,7 @@ class _ReportQueue:
             self._unanswered.pop(report, None)
             self._threads -= 1
             if self._threads:
-                budget.give_back(self, THREAD_BYTES)
+                budget().give_back(self, THREAD_BYTES)
 
     def _put_back(self, report: _Report) -> None:
         """Queues a report again after a temporary error, and closes the window for a pause."""

@@ -336,11 +336,11 @@ class Transport:
                 health_check.end(error)
             except grpc.FutureCancelledError:
                 health_check.end(Unavailable("the process has forked"))
-            _health_checks.pop(health_check, None)
+            _health_checks().pop(health_check, None)
 
         with suppress(RuntimeError):  # no thread can start
             timer.start()
-            _health_checks[health_check] = sent
+            _health_checks()[health_check] = sent
             timer.call_soon(advance)
 
     def _watch(self, call: Call[AnswerT, ResultT], sent: Sent[AnswerT] | None) -> Standby | None:
@@ -658,7 +658,7 @@ class _Unary(Generic[AnswerT]):
 
 Sent: TypeAlias = Item[AnswerT] | _Unary[AnswerT]
 
-_health_checks: dict[HealthCheck, list[Sent[Any]]] = {}
+_health_checks = process.per_process(dict["HealthCheck", list[Sent[Any]]])
 """The attempts of all health checks that have not ended."""
 
 
@@ -666,7 +666,7 @@ def _cancel_unary_health_checks() -> None:
     """Prepares a fork. A check outlives its wait, and gRPC cannot fork safely during a call."""
     deadline = clock.monotonic() + background.END_S_MAX
     while clock.monotonic() < deadline:
-        attempts = [sent[-1] if sent else None for sent in _health_checks.copy().values()]
+        attempts = [sent[-1] if sent else None for sent in _health_checks().copy().values()]
         if all(isinstance(one, Item) for one in attempts):
             return  # the shared stream prepares the fork itself
         for one in attempts:
@@ -676,7 +676,6 @@ def _cancel_unary_health_checks() -> None:
 
 
 process.before_fork(_cancel_unary_health_checks)
-process.after_fork(_health_checks.clear)
 
 
 def _refuse_stream_at_exit() -> None:

@@ -21,6 +21,7 @@ A dictionary whose values are None serves as a set that keeps its order.
 from __future__ import annotations
 
 import math
+import os
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -51,17 +52,17 @@ class Progress:
     """What this process knows about a request. The lock protects the fields."""
 
     __slots__ = (
-        "__weakref__", "began_s", "begun", "callers_open", "changes", "cluster_identity",
+        "__weakref__", "_locks", "began_s", "begun", "callers_open", "changes", "cluster_identity",
         "deadline_s", "deferred", "earlier", "exports", "has_ended", "has_writes", "is_damaged",
-        "is_down", "is_new", "is_private", "lock", "lost_s", "markers", "min_revision", "open",
-        "others_open", "others_revision", "own", "owner", "paths", "proceeds", "reads",
-        "registrations", "replaced", "summarise", "summarised", "summary", "task", "unnamed",
-        "unneeded", "unsent", "weak_sessions",
+        "is_down", "is_new", "is_private", "lost_s", "markers", "min_revision", "open",
+        "others_open", "others_revision", "own", "owner", "paths", "proceeds", "process_id",
+        "reads", "registrations", "replaced", "summarise", "summarised", "summary", "task",
+        "unnamed", "unneeded", "unsent", "weak_sessions",
     )  # fmt: skip
 
     def __init__(self, *, is_new: bool) -> None:
-        # The garbage collector may end an abandoned block while this thread holds the lock.
-        self.lock = threading.RLock()
+        # A forked child has a copy of this object. `open` belongs to the process `process_id`.
+        self.process_id, self._locks = os.getpid(), dict[int, Any]()
 
         # The request in this process
         self.is_new = is_new
@@ -125,6 +126,15 @@ class Progress:
         # `others_revision` leaves out the revisions that only cover the request's own markers.
         self.min_revision = self.others_revision = 0
         self.cluster_identity = ""  # the cluster to which the revisions belong
+
+    @property
+    def lock(self) -> threading.RLock:
+        """This process's lock. A thread of the parent may have held the parent's during a fork.
+
+        It is reentrant, because the garbage collector may end an abandoned block under it.
+        """
+        locks, process_id = self._locks, os.getpid()
+        return locks.get(process_id) or locks.setdefault(process_id, threading.RLock())
 
     def fold(self, revision: int, cluster_identity: str) -> bool:
         """Raises the revisions. Ignores a revision of another cluster, and then returns False."""

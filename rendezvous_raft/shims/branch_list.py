@@ -90,7 +90,8 @@ def advise(error: Exception, branch_id: str, is_rejected: Callable[[Exception], 
 def pause_before(attempt: int) -> None:
     """Spreads out the writers of a contended item. `attempt` counts from 0."""
     if attempt >= ATTEMPTS_MAX:
-        time.sleep(random.uniform(0, CONFLICT_PAUSE_MAX_S))  # noqa: S311 - no secret
+        # Forked workers may share the state of `random`, and would then pause in step.
+        time.sleep(random.SystemRandom().uniform(0, CONFLICT_PAUSE_MAX_S))
 
 
 def new_entry(branch_id: str) -> ListedBranch:

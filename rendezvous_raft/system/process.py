@@ -7,8 +7,11 @@ exit must do. `instrument/DESIGN.md` lists all threads.
 process, a thread is a greenlet (*green*), unless its starter asks for a real one. The patch may
 come after the import of this module, so nothing here is decided at import.
 
-**A fork** leaves all work to the parent. The child has none of the parent's real threads, but it
-has a copy of each greenlet. Such a copy stops for good when it ends, or calls `stop_if_inherited`.
+**A fork** leaves all work to the parent. It may run none of Python's hooks, as in uWSGI, so nothing
+relies on a reset in the child. Instead, connections, locks and queues belong to a value of
+`per_process`, and a child cannot reach those of its parent. The child has none of the parent's real
+threads, but it has a copy of each greenlet. Such a copy stops for good when it ends, or calls
+`stop_if_inherited`.
 
 **The exit** runs the steps of `ExitStep` in their order, and waits at most `EXIT_S_MAX` in all.
 Python 3.12 starts no thread once the exit has begun. After the exit handlers, every Python stops
@@ -30,7 +33,6 @@ import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
-from functools import cache
 from typing import Any, TypeAlias, TypeVar
 
 from rendezvous_raft.system import Logger, clock
@@ -128,18 +130,18 @@ class Scheduler:
     def __init__(self, name: str) -> None:
         self._name = name
         self._numbers = itertools.count()
-        self._inboxes: dict[int, queue.SimpleQueue[_Due]] = {}
+        self._own_inbox = per_process(self._start_thread)
 
     def start(self) -> queue.SimpleQueue[_Due]:
         """Starts the thread unless it runs. Raises `RuntimeError` if the process cannot."""
-        pid = os.getpid()
-        inbox = self._inboxes.get(pid)
-        if inbox is None or sys.is_finalizing():
-            # gevent may have patched the queue alone, and its queue does not work between threads.
-            make = queue.SimpleQueue if are_threads_green() else _queue.SimpleQueue
-            new: queue.SimpleQueue[_Due] = make()  # calls in progress are limited
-            start_thread(self._name, self._run, new)
-            inbox = self._inboxes.setdefault(pid, new)
+        # At the very end, Python has stopped the thread, and the attempt to start one raises.
+        return self._start_thread() if sys.is_finalizing() else self._own_inbox()
+
+    def _start_thread(self) -> queue.SimpleQueue[_Due]:
+        # gevent may have patched the queue alone, and its queue does not work between threads.
+        make = queue.SimpleQueue if are_threads_green() else _queue.SimpleQueue
+        inbox: queue.SimpleQueue[_Due] = make()  # calls in progress are limited
+        start_thread(self._name, self._run, inbox)
         return inbox
 
     def call_at(self, when_s: float, function: Callable[..., object], *arguments: object) -> None:
@@ -211,36 +213,44 @@ def _call(function: Callable[..., object], arguments: tuple[object, ...] = ()) -
         _log.exception("A background function of Rendezvous has failed")
 
 
-timer = Scheduler("timer")
-"""The thread that all timed work shares, if it neither blocks nor runs the application's hooks."""
-
-
 # Forks
 
-fork_lock = threading.Lock()
-"""Protects counters. A fork waits for this lock, so that the child finds it free."""
+_generation = 0
+"""How many forks with Python's hooks have led to this process. It tells the process from a dead
+ancestor whose id it has received."""
 _preparations: list[Callable[[], object]] = []
 _resumptions: list[Callable[[], object]] = []
-_resets: list[Callable[[], object]] = []
 _inherited: list[threading.Event] = []
 """Keeps the stopped greenlets alive. Destroying one would run its `finally` blocks."""
 
 
 def before_fork(prepare: Callable[[], object], resume: Callable[[], object] | None = None) -> None:
-    """Calls `prepare` before each fork, and `resume` in the parent afterwards."""
+    """Calls `prepare` before a fork that runs Python's hooks, and then `resume` in the parent."""
     _preparations.append(prepare)
     _resumptions.extend([resume] if resume else [])
 
 
-def after_fork(*resets: Callable[[], object]) -> None:
-    """Calls functions in the child of each fork, so that it forgets the state of its parent."""
-    _resets.extend(resets)
-
-
 def per_process(create: Callable[[], ResultT]) -> Callable[[], ResultT]:
-    """Makes a function run once in each process, even after a fork that skips Python's hooks."""
-    created = cache(lambda _process_id: create())
-    return lambda: created(os.getpid())
+    """Returns a function that returns the current process's own result of `create`.
+
+    Call that function at each use, because a result that is kept elsewhere would outlast a fork.
+    Two threads may both run `create`, but they get the same result.
+
+    A child keeps its parent's result, because a destructor could close a connection for both.
+    """
+    results: dict[tuple[int, int], ResultT] = {}
+
+    def own() -> ResultT:
+        key = os.getpid(), _generation
+        return results[key] if key in results else results.setdefault(key, create())
+
+    return own
+
+
+timer = Scheduler("timer")
+"""The thread that all timed work shares, if it neither blocks nor runs the application's hooks."""
+counter_lock = per_process(threading.Lock)
+"""Protects counters. A fork waits for it, because its holder may hold a lock of Prometheus too."""
 
 
 def stop_if_inherited(process_id: int | None = None) -> None:
@@ -266,20 +276,23 @@ def pause(seconds: float) -> None:
 def _prepare_fork() -> None:
     for prepare in _preparations:
         _call(prepare)
-    fork_lock.acquire()  # last, because a preparation may wait for a thread that needs the lock
+    counter_lock().acquire()  # last, because a preparation may wait for a thread that needs it
 
 
-def _end_fork(functions: list[Callable[[], object]]) -> None:
-    fork_lock.release()
-    for function in functions:
-        _call(function)
+def _resume_parent() -> None:
+    counter_lock().release()
+    for resume in _resumptions:
+        _call(resume)
+
+
+def _begin_child() -> None:
+    global _generation  # noqa: PLW0603 - a fact about the whole process
+    _generation += 1
 
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
-        before=_prepare_fork,
-        after_in_parent=lambda: _end_fork(_resumptions),
-        after_in_child=lambda: _end_fork(_resets),
+        before=_prepare_fork, after_in_parent=_resume_parent, after_in_child=_begin_child
     )
 
 

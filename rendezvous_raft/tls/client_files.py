@@ -5,7 +5,6 @@ This module does without `cryptography`, so that the command line and monitors n
 
 from __future__ import annotations
 
-import os
 import ssl
 import threading
 from collections.abc import Callable
@@ -14,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.settings.inputs import Fingerprint, expand_path, fingerprint
-from rendezvous_raft.system import Logger
+from rendezvous_raft.system import Logger, process
 
 if TYPE_CHECKING:
     import grpc
@@ -23,11 +22,9 @@ _Contents = tuple[bytes, bytes | None, bytes | None]
 """The authorities, the key and the certificate chain, in the order in which gRPC takes them."""
 
 _log = Logger(__name__)
-_reloading = threading.RLock()
-# A fork waits for a reload. Otherwise the child could inherit this lock, or one of OpenSSL, locked.
-os.register_at_fork(
-    before=_reloading.acquire, after_in_parent=_reloading.release, after_in_child=_reloading.release
-)
+_reloading = process.per_process(threading.RLock)
+# A fork waits for a reload. Otherwise the child could inherit a lock of OpenSSL that is locked.
+process.before_fork(lambda: _reloading().acquire(), lambda: _reloading().release())
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +116,7 @@ class WatchedFiles:
 
         `on_change` runs when `credentials` is new, and before any other `reload` returns.
         """
-        with _reloading:
+        with _reloading():
             found = fingerprint(self._paths)
             if found == self._loaded:
                 return

@@ -50,10 +50,6 @@ class MarkerRetries:
     """Writes failed markers again, with one thread or task for each server."""
 
     def __init__(self) -> None:
-        self.reset()
-
-    def reset(self) -> None:
-        """Forgets all markers. After a fork, they are left to the parent."""
         self._lock = threading.RLock()
         self._queues: dict[_QueueKey, deque[tuple[str, float, Callable[[], object]]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -75,7 +71,7 @@ class MarkerRetries:
                 a session, an error or a connection alive.
         """
         server, loop = key
-        if not budget.take(key, RETRY_BYTES):
+        if not budget().take(key, RETRY_BYTES):
             _report_loss(server, branch_id, FULL)
             return
         with self._lock:
@@ -92,7 +88,7 @@ class MarkerRetries:
             with self._lock:
                 if self._queues.get(key) is queue:
                     del self._queues[key]
-                    budget.give_back(key, RETRY_BYTES * len(queue))
+                    budget().give_back(key, RETRY_BYTES * len(queue))
                     count_dropped("marker", len(queue))
                     for lost_id, _, _ in queue:
                         _log.error(MARKER_LOST, lost_id, "its event loop or thread has ended")
@@ -127,7 +123,7 @@ class MarkerRetries:
             process.stop_if_inherited()
             with self._lock:
                 queue.popleft()
-                budget.give_back(key, RETRY_BYTES)
+                budget().give_back(key, RETRY_BYTES)
                 if not queue:
                     del self._queues[key]
                     return
@@ -143,5 +139,4 @@ def _report_loss(server: str, branch_id: str, error: BaseException | str) -> Non
         _log.error(MARKER_LOST, branch_id, error)
 
 
-retries = MarkerRetries()
-process.after_fork(retries.reset)
+retries = process.per_process(MarkerRetries)

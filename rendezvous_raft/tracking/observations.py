@@ -75,8 +75,8 @@ _data: ContextVar[str] = ContextVar("rendezvous_observed_data", default="")
 _routes: dict[tuple[str, str], set[str]] = {}  # by the place and the data that it reads
 _log = Logger(__name__)
 _counts: Counter[Key] = Counter()
-_unsent: Counter[Key] = Counter()
-_lock = threading.RLock()
+_unsent = process.per_process(Counter[Key])
+_lock = process.per_process(threading.RLock)
 
 
 def is_on() -> bool:
@@ -97,13 +97,13 @@ def place_for_later() -> str:
 def note(finding: Finding, service: str, place: str = "", cause: str = "") -> None:
     """Counts a finding. Logs the 1st, the 10th, the 100th and so on at each place. Never blocks."""
     is_read = finding not in {Finding.REFUSED, Finding.UNTRACKED, Finding.UNCOVERED}
-    with _lock:
+    with _lock():
         place = place and _described(place, _data.get() if is_read else "")
         key = finding.value, service, place
         if key not in _counts and len(_counts) >= PLACES_MAX:
             key = finding.value, service, "other places"
         _counts[key] = count = _counts[key] + 1
-        _unsent[key] += 1
+        _unsent()[key] += 1
         counter = _cached_optional_counter(
             "rendezvous_observed", "Calls that --observe has seen.", "finding"
         )
@@ -173,27 +173,19 @@ def _send() -> None:
     with suppress(OSError):
         pipe = os.open(path, os.O_WRONLY | os.O_NONBLOCK)
         try:
-            for key, count in list(_unsent.items()):
+            for key, count in list(_unsent().items()):
                 os.write(pipe, json.dumps([*key, count], ensure_ascii=True).encode() + b"\n")
-                del _unsent[key]
+                del _unsent()[key]
         finally:
             os.close(pipe)
 
 
 def _print_unsent() -> None:
     """Prints the summary of a process that `rendezvous run` has not started, or has outlived."""
-    with _lock:
+    with _lock():
         _send()
-        if _unsent:
-            sys.stderr.write(summary(_unsent))
+        if unsent := _unsent():
+            sys.stderr.write(summary(unsent))
 
 
-def _forget() -> None:
-    """Leaves the unsent counts to the parent after a fork."""
-    global _lock  # noqa: PLW0603 - another thread may have held it
-    _lock = threading.RLock()
-    _unsent.clear()
-
-
-process.after_fork(_forget)
 process.the_exit.add(process.ExitStep.LOG, _print_unsent)

@@ -75,7 +75,7 @@ class Reader:
         self._memory = ServerMemory()
         # Log the number of counted reads periodically. Only instrumented processes need that,
         # because code that calls a client itself sees the outcome of each wait.
-        evidence._totals.is_on = True  # noqa: SLF001 - the module is public, and this is not
+        evidence._Totals.is_on = True  # noqa: SLF001 - the module is public, and this is not
         self._clusters = [
             None if one is None else ClusterAccess(one, is_async=one is async_client)
             for one in (client, async_client)

@@ -165,13 +165,13 @@ class _Queues:
         self.closes = ThreadBatches[Registration](partial(_run, _close), _end)
 
 
-_queues: WeakKeyDictionary[Client | AsyncClient, _Queues] = WeakKeyDictionary()
-process.after_fork(_queues.clear)  # The parent sends what was queued.
+_queues = process.per_process(WeakKeyDictionary[Client | AsyncClient, _Queues])
 
 
 def _submit(branch: Registration, *, is_urgent: bool = False) -> None:
     """Queues the registration of a branch, or its close if it is registered already."""
-    queues = _queues.get(branch.client) or _queues.setdefault(branch.client, _Queues())
+    known = _queues()
+    queues = known.get(branch.client) or known.setdefault(branch.client, _Queues())
     if branch.is_over:
         queues.closes.add(branch)
     elif type(branch.client) in {Client, AsyncClient} and not has_green_threads():

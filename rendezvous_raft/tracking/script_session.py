@@ -20,16 +20,15 @@ invoice's marker, so its worker waits for the invoice. Ten minutes later, the ma
 from __future__ import annotations
 
 import math
-import threading
+import os
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import islice
-from weakref import WeakSet
 
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import FIRST_REVISION, UNCONFIRMED, RendezvousContext, Session
 from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, UNREPORTED, Lineage
-from rendezvous_raft.system import clock, process
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX
 from rendezvous_raft.tracking.script_budget import ScriptBudget
 
@@ -73,13 +72,21 @@ class ScriptSession(Session):
         # Nobody else knows this session's id (`is_private`), and its reads fail open (`proceeds`).
         self._progress.is_private = self.proceeds = True
         self._new_id, self._serves_others, self._has_served = new_id, serves_others, has_served
-        self.budgets: dict[str, ScriptBudget] = {}
-        """The budget for checkpoints, by replica."""
+        self._budgets: dict[str, ScriptBudget] = {}
         self._lost_response = _LostResponse()
         self._expiries_s: dict[str, float] = {}
         self._sweep_s = -math.inf
         self.inherit(markers)
-        _all.add(self)
+
+    @property
+    def budgets(self) -> dict[str, ScriptBudget]:
+        """The budget for checkpoints, by replica."""
+        self._notice_fork()
+        return self._budgets
+
+    @budgets.setter
+    def budgets(self, shared: dict[str, ScriptBudget]) -> None:
+        self._budgets = shared
 
     @property
     def is_script(self) -> bool:
@@ -92,8 +99,15 @@ class ScriptSession(Session):
         return self.fresh_block is None and not self._has_served()
 
     @property
+    def markers(self) -> dict[str, str]:
+        """The origin of each marker, oldest first."""
+        self._notice_fork()
+        return super().markers
+
+    @property
     def context(self) -> RendezvousContext:
         """The context of a new request, which follows the writes so far."""
+        self._notice_fork()
         own = self.context_for_cookie()
         unacknowledged, lineage = own.unacknowledged, own.lineage
         if self.lacks_markers:
@@ -148,6 +162,7 @@ class ScriptSession(Session):
         self, branch_id: str, origin: str, *, is_registered: bool, is_open: bool = False
     ) -> None:
         """Adds a marker. Drops the oldest one if a single check could not cover them all."""
+        self._notice_fork()
         with self._progress.lock:
             super().name_marker(branch_id, origin, is_registered=is_registered, is_open=is_open)
             if len(self._progress.markers) > MARKERS_PER_CHECK_MAX:
@@ -175,12 +190,16 @@ class ScriptSession(Session):
     def end(self) -> None:
         """Does nothing: the session ends with its process or thread."""
 
-    def continue_in_child(self) -> None:
-        """Drops what stays with the parent in a fork: its lock, and its open transactions."""
-        self._progress.lock = threading.RLock()
-        self.drop_markers(list(self._progress.open))
-        self._progress.open.clear()
-        self.budgets = {}
+    def _notice_fork(self) -> None:
+        """In a forked child, drops the parent's open transactions and budgets, once."""
+        progress = self._progress
+        if progress.process_id != os.getpid():
+            with progress.lock:
+                if progress.process_id != os.getpid():
+                    self.drop_markers(list(progress.open))
+                    progress.open.clear()
+                    self._budgets.clear()
+                    progress.process_id = os.getpid()
 
 
 def committed_markers(sessions: Iterable[Session]) -> dict[str, str]:
@@ -191,14 +210,3 @@ def committed_markers(sessions: Iterable[Session]) -> dict[str, str]:
         for branch_id, origin in session.markers.items()
         if branch_id not in session._progress.open  # noqa: SLF001 - a base class of this module
     }
-
-
-_all: WeakSet[ScriptSession] = WeakSet()
-
-
-def _after_fork() -> None:
-    for session in list(_all):
-        session.continue_in_child()
-
-
-process.after_fork(_after_fork)

@@ -303,7 +303,7 @@ class Write:
         # `retries` logs the missing table. Mark it as reported, so that reads do not log it again.
         if isinstance(error, MissingTable):
             once.is_first(EvidenceGap.NO_TABLE, self.markers[0][0].service, hourly=True)
-        retries.add((self.server, loop), self.markers[0][1], error, retry)
+        retries().add((self.server, loop), self.markers[0][1], error, retry)
 
     def confirm(self) -> None:
         """Within `confirm_writes`, blocks until the branches are registered, or raises."""

@@ -129,7 +129,7 @@ async def test_a_shard_that_is_down_delays_no_other(node, client, monkeypatch):
     await until(lambda: outage.refusals and background.is_down(client))
     write(client, 10, "r{}".format)
     await until(lambda: len(outage.taken) == 10)
-    for lane in tuple(background.backlogs):
+    for lane in tuple(background.unfinished().backlogs):
         outage.refuses = lambda *_: False
         lane.probe_at(0.0)
     await outage.end(client)
@@ -162,7 +162,7 @@ client = Client(sys.argv[1], retry=RetryPolicy(attempt_s_max=120))
 with client.request(), WriteTracker(client, "posts", regions=["eu"]).track(bool):
     pass
 select.select([sys.stdin], [], [])
-(lane,) = background.backlogs
+(lane,) = background.unfinished().backlogs
 def freeze():  # a stand-in
     clock.monotonic = lambda real=clock.monotonic: real() + 3_600
     print(flush=True)
@@ -215,7 +215,9 @@ class Body:
 
 
 def lane_of(client):
-    (lane,) = [one for one, owner in background.backlogs.copy().items() if owner is client]
+    (lane,) = [
+        one for one, owner in background.unfinished().backlogs.copy().items() if owner is client
+    ]
     return lane
 
 
@@ -224,7 +226,7 @@ def budget(monkeypatch):
     """Counts only the memory that the queues take in this test."""
     budget = queue_budget.QueueBudget()
     for module in (batches, reports):
-        monkeypatch.setattr(module, "budget", budget)
+        monkeypatch.setattr(module, "budget", lambda: budget)
     return budget
 
 
@@ -277,7 +279,7 @@ async def test_a_request_learns_of_a_registration_whose_zone_has_ended(node, cli
 
 async def test_a_record_takes_no_more_memory_than_room(node, client, monkeypatch):
     outage, lane = await pause_lane(node, client, monkeypatch)
-    before = queue_budget.budget.taken_bytes
+    before = queue_budget.budget().taken_bytes
     tracemalloc.start()
     try:
         write(client, 350)
@@ -286,7 +288,7 @@ async def test_a_record_takes_no_more_memory_than_room(node, client, monkeypatch
         traced_bytes = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
-    taken_bytes = queue_budget.budget.taken_bytes - before
+    taken_bytes = queue_budget.budget().taken_bytes - before
     lane.probe_at(0.0)
     await outage.end(client)
     assert traced_bytes < taken_bytes
@@ -301,6 +303,9 @@ def test_all_queues_share_one_limit_and_none_takes_it_all():
 
 async def test_a_backlog_follows_its_answers(node, client, monkeypatch):
     outage, lane = await pause_lane(node, client, monkeypatch)
+    # For the window, no time passes during a call. A slow answer would shrink it.
+    note_answer = lane.window.answered
+    lane.window.answered = lambda now_s, **_: note_answer(now_s, sent_s=now_s)
     write(client, 100)
     await until(lambda: lane.count == 101)
     take, seen = lane.take, []

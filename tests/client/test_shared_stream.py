@@ -176,11 +176,15 @@ async def test_only_the_reads_of_its_request_keep_a_write_from_gathering(node, c
         with use_context(RendezvousContext("other")):
             await call(client, "check_request")
         await asyncio.to_thread(_pass_the_background)
-        assert any(current_session().request_id in one.request_ids for one in background.gathering)
+        assert any(
+            current_session().request_id in one.request_ids
+            for one in background.unfinished().gathering
+        )
         await call(client, "check_request")
         await asyncio.to_thread(_pass_the_background)
         assert not any(
-            current_session().request_id in one.request_ids for one in background.gathering
+            current_session().request_id in one.request_ids
+            for one in background.unfinished().gathering
         )
 
 

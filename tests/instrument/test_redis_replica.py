@@ -318,7 +318,7 @@ def test_one_failed_check_does_not_end_the_wait_of_a_read_that_may_proceed(serve
 
 
 def test_a_write_after_a_reset_succeeds_and_gets_its_marker(servers, connect):
-    primary_history.history_of.cache_clear()  # so that a write asks for the notes
+    primary_history._histories().cache_clear()  # so that a write asks for the notes
     RedisInstrumentor([SHOP], standalone=True).instrument()
     primary = connect(protocol=3)
     with use_session(new_request()):
@@ -472,7 +472,7 @@ def test_a_horizon_replaces_old_counters(servers, instrument):
     servers.pause()
     servers.primary.set(key, value)
     servers.primary.zadd(f"rendezvous:{counters.REGISTRY}", {"0" * 14: then_ms})
-    primary_history.history_of.cache_clear()  # or it tidies only in a minute
+    primary_history._histories().cache_clear()  # or it tidies only in a minute
     with instrument().request():
         servers.primary.set("a", 1)
     assert not servers.primary.exists(key)
@@ -490,7 +490,7 @@ def test_a_horizon_of_a_clock_that_was_ahead_covers_no_new_counter(servers, inst
     servers.primary.set(key, horizon.as_digits(int((time.time() + 86_400) * 1_000)))
     servers.pause()
     assert servers.replica.exists(key)
-    primary_history.history_of.cache_clear()
+    primary_history._histories().cache_clear()
     with instrument().request():
         servers.primary.set("a", 1)
         with pytest.raises(DeadlineExceeded):
@@ -781,7 +781,7 @@ def test_the_recipe_for_caches_stores_nothing_stale(
 def test_an_evicted_counter_costs_one_warning(servers, connect, request, monkeypatch, caplog):
     patches = RedisInstrumentor([replace(SHOP, **generated())], standalone=True)
     request.addfinalizer(patches.instrument().uninstrument)
-    primary_history.history_of.cache_clear()  # The fixture has flushed the registry of counters.
+    primary_history._histories().cache_clear()  # The fixture has flushed the registry of counters.
     with use_session(new_request()):
         servers.finish(connect().set("order", "book"))
         context = current_context()

@@ -14,7 +14,7 @@ def assert_retries_keep_no_request() -> None:
     """Follows the references of each retry, except into the objects of drivers."""
     left: list[object] = [
         retry
-        for queues in vars(retries).values()
+        for queues in vars(retries()).values()
         if isinstance(queues, dict)
         for (server, _), queue in queues.copy().items()
         if not server.endswith("(prepared)")  # its request still has to learn the outcome

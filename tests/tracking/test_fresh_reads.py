@@ -310,7 +310,7 @@ def test_a_healthy_server_starts_without_a_warning(
         replica.sleep(round_trip_s)
         return await Replica.commit(replica, *arguments)
 
-    monkeypatch.setattr(evidence._totals, "note_change", lambda: pytest.fail("totals are due"))
+    monkeypatch.setattr(evidence._Totals, "note_change", lambda _: pytest.fail("totals are due"))
     replica.lag_s, replica.commit = lag_s, commit_far_away
     rule = Rule(service="shop", **generated())
     with starting(is_server=True), caplog.at_level("INFO", "rendezvous_raft"):

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from rendezvous_raft.client import evidence, queue_budget
+from rendezvous_raft.system.process import per_process
 from rendezvous_raft.tracking import marker_retries
 
 
@@ -23,14 +24,15 @@ def threads(world, monkeypatch):
     started = []
     stand_in = SimpleNamespace(start_thread=start, pause=world.sleep, stop_if_inherited=bool)
     monkeypatch.setattr(marker_retries, "process", stand_in)
-    monkeypatch.setattr(marker_retries, "budget", queue_budget.QueueBudget())
+    monkeypatch.setattr(marker_retries, "budget", per_process(queue_budget.QueueBudget))
     return started
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
 async def test_markers_use_the_queue_budget_and_losses_are_counted(monkeypatch, is_cancelled):
     monkeypatch.setattr(queue_budget, "BYTES_MAX", 3 * marker_retries.RETRY_BYTES)
-    monkeypatch.setattr(marker_retries, "budget", budget := queue_budget.QueueBudget())
+    budget = queue_budget.QueueBudget()
+    monkeypatch.setattr(marker_retries, "budget", lambda: budget)
     queue, before = marker_retries.MarkerRetries(), evidence.dropped_branches().get("marker", 0)
 
     def view():
@@ -74,7 +76,7 @@ def test_markers_that_fail_take_turns(threads):
         queue.add(("db", None), name, None, lambda name=name: retry(name))
     threads[0].target()
     assert "".join(attempts) == "abcdabcd"
-    assert marker_retries.budget.taken_bytes == 0
+    assert marker_retries.budget().taken_bytes == 0
 
 
 @pytest.mark.parametrize(("failed_after_s", "attempts"), [(3_599.5, 2), (3_600, 1)])
@@ -114,7 +116,10 @@ def test_a_marker_is_lost_if_no_thread_can_start(threads, monkeypatch, caplog):
         queue.add(("db", None), name, None, bool)
     cause = "its event loop or thread has ended"
     assert caplog.messages == [marker_retries.MARKER_LOST % (name, cause) for name in "ab"]
-    assert (evidence.dropped_branches()["marker"] - before, marker_retries.budget.taken_bytes) == (
+    assert (
+        evidence.dropped_branches()["marker"] - before,
+        marker_retries.budget().taken_bytes,
+    ) == (
         2,
         0,
     )

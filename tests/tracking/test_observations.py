@@ -16,6 +16,7 @@ from tracking_bench import STRICT, Server, begin_write, new_id, page_after, requ
 from rendezvous_raft.client import background
 from rendezvous_raft.context import use_session
 from rendezvous_raft.errors import Unavailable
+from rendezvous_raft.system.process import per_process
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.observations import Finding, note
 
@@ -35,6 +36,7 @@ def sent(world, monkeypatch, tmp_path):
 
     monkeypatch.setenv(observations.VARIABLE, "1")
     monkeypatch.setenv(observations.PIPE_VARIABLE, str(tmp_path / "pipe"))
+    monkeypatch.setattr(observations, "_unsent", per_process(Counter))
     forget(observations, Counter, dict)
     yield receive
     forget(observations, Counter, dict)

@@ -43,8 +43,6 @@ def test_markers_expire_after_ten_minutes_unless_their_transaction_is_open(world
         world.sleep(pause_s)
         assert len(session.swept().markers) == expected
     assert (list(session.markers), committed_markers([session])) == ([still_open], {})
-    session.continue_in_child()
-    assert not session.markers
 
 
 def test_a_marker_lasts_ten_minutes_from_the_sweep_that_first_finds_it(world):

@@ -142,7 +142,7 @@ def test_no_number_of_writes_waits_for_registrations(
     write: Write, rendezvous_server: TestServer, held: HeldRegistrations
 ) -> None:
     write(rendezvous_server, writes=3_000)
-    assert len(background._threads) <= batches.THREADS_MAX
+    assert len(background.unfinished().threads) <= batches.THREADS_MAX
     held.release()
     assert len(rendezvous_server.open_branches("posts")) == 3_000
 

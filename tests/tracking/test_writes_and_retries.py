@@ -30,7 +30,8 @@ CLIENT = object()
 @pytest.fixture
 def retried(monkeypatch):
     calls = []
-    monkeypatch.setattr(writes, "retries", SimpleNamespace(add=lambda *call: calls.append(call)))
+    queue = SimpleNamespace(add=lambda *call: calls.append(call))
+    monkeypatch.setattr(writes, "retries", lambda: queue)
     return calls
 
 
@@ -367,7 +368,8 @@ async def test_a_retry_backs_off_and_lets_other_markers_pass(
 
     monkeypatch.setattr(clock, "sleep_async", pause)
     monkeypatch.setattr(marker_retries, "RETRY_S", 10)
-    monkeypatch.setattr(marker_retries, "budget", budget := queue_budget.QueueBudget())
+    budget = queue_budget.QueueBudget()
+    monkeypatch.setattr(marker_retries, "budget", lambda: budget)
     queue, place, pauses, written = (
         marker_retries.MarkerRetries(),
         ("db", asyncio.get_running_loop()),

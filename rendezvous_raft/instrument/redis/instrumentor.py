@@ -734,5 +734,5 @@ async def _correct_size_or_random_key(call: _Call, answer: Any, prefixes: tuple[
     if is_size:
         return len(own) if is_complete else answer
     if own:
-        return call.store.get_encoder().decode(random.choice(own))  # noqa: S311 - no secret
+        return call.store.get_encoder().decode(random.SystemRandom().choice(own))
     return None if is_complete else answer

@@ -177,16 +177,15 @@ class PrimaryHistory:
         return stored_id
 
 
-@lru_cache(HISTORIES_MAX)
-def history_of(_identity: str) -> PrimaryHistory:
+def history_of(identity: str) -> PrimaryHistory:
     """Returns this process's state for a primary, given its replication id and database.
 
     Two threads may each create one, which is harmless because they share no counter.
     """
-    return PrimaryHistory()
+    return _histories()(identity)
 
 
-process.after_fork(history_of.cache_clear)  # Processes must not share a counter.
+_histories = process.per_process(lambda: lru_cache(HISTORIES_MAX)(lambda _: PrimaryHistory()))
 _origins_without_info: dict[tuple[str, object, MarkerPlace], str] = {}
 """The last origin at each address, database and place. Without INFO, a `PrimaryHistory` ends with
 its connection, and the next connection must still restore the same id after a flush."""

@@ -493,14 +493,14 @@ class SqlCheckpointWriter:
             apart, factory, factory.is_async, account=factory.user, state=timeout_s, factory=factory
         )
         try:
-            primary = await shared_pool.acquire(wanted, timeout_s)
+            primary = await shared_pool().acquire(wanted, timeout_s)
         except BudgetExhausted as error:
             raise _as_failure(target, error) from None
         if primary is None:
             self._tried.add(login)
             raise NoCheckpoint(f"{address.server}: all our connections to it are busy")
         try:
-            with shared_pool.closing_on_error(primary):
+            with shared_pool().closing_on_error(primary):
                 if primary.is_new:
                     await primary.open(target, timeout_s, _keep_late_login)
                     checkpoints.note_answer()
@@ -514,13 +514,13 @@ class SqlCheckpointWriter:
             # After a timeout, the statement may still wait on the server. `_is_stuck` checks that.
             if primary.has_expired:
                 self._known.abandoned.add(address.server)
-            if shared_pool.may_retry(primary, error):
+            if shared_pool().may_retry(primary, error):
                 return await self._on_connection(target, step)
             # `_untried` must know of a refused login, so that it is not repeated.
             if login_factories.is_refusal(error) or is_full(error):
                 self._tried.add(login)
             raise _as_failure(target, error) from None
-        shared_pool.give_back(primary)
+        shared_pool().give_back(primary)
         if is_stuck:
             raise NoCheckpoint(f"{address.server}: an earlier marker is still stuck")
         checkpoints.note_answer()
@@ -654,7 +654,7 @@ def _own_loop() -> asyncio.AbstractEventLoop:
 
 def _keep_late_login(primary: PrimaryConnection) -> None:
     """Keeps a connection whose login has succeeded after its timeout, for the next checkpoint."""
-    shared_pool.keep_late_login(primary)
+    shared_pool().keep_late_login(primary)
     checkpoints.note_answer()
 
 
@@ -672,7 +672,7 @@ async def _admit(primary: PrimaryConnection) -> None:
                 raise
             # The server hides its usage, so assume that none of its connections is in use.
             primary.budget.is_hidden, primary.budget.share = True, 0.0
-    shared_pool.admit(primary)
+    shared_pool().admit(primary)
     checkpoints.note_answer()
 
 

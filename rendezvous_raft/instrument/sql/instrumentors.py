@@ -92,7 +92,7 @@ class SqlInstrumentor(OwningInstrumentor):
         """Restores the libraries' functions, and closes the idle connections to primaries."""
         while self._additions:
             forget(self._additions.pop())
-        shared_pool.close_idle()
+        shared_pool().close_idle()
         super().uninstrument()
         self._connections.clear()
 

@@ -178,7 +178,7 @@ def timeless(monkeypatch):
     monkeypatch.setattr(fallback_attempt, "TRANSACTION_S_MAX", 240.0)
     monkeypatch.setattr(pool_policy, "GAP_S", 240.0)
     keep_idle_connections(monkeypatch)
-    monkeypatch.setattr(primary_pool.shared_pool, "_begin_upkeep", lambda _: None)
+    monkeypatch.setattr(primary_pool.shared_pool(), "_begin_upkeep", lambda _: None)
     replace_constant(monkeypatch, session_settings, "idle_in_transaction_session_timeout", {})
 
 
@@ -243,7 +243,7 @@ def test_a_request_that_needs_a_new_connection_to_mysql_adds_five_statements(
     monkeypatch.setattr(replication_proof, "SHARED_S", 0.0)
     reader("SET time_zone = '+09:00', max_join_size = 1000000, sql_big_selects = 1")
     for _ in range(2):  # The first request finds out which settings differ.
-        primary_pool.shared_pool.close_idle()
+        primary_pool.shared_pool().close_idle()
         with request() as counts:
             writer(BUMP), sent.clear()
             assert reader(READ, is_bare=True)[0] != ROWS
@@ -262,7 +262,7 @@ def test_a_request_that_needs_a_new_connection_to_postgres_adds_three_statements
     writer, reader = app.add(proxy.url), app.add(rig.servers.urls["us"])
     monkeypatch.setattr(replication_proof, "SHARED_S", 0.0)
     for _ in range(2):  # The first request also looks for the primary.
-        primary_pool.shared_pool.close_idle()
+        primary_pool.shared_pool().close_idle()
         with request() as counts:
             writer(BUMP), sent.clear()
             assert reader(READ)[0] != ROWS
@@ -628,9 +628,9 @@ def test_a_read_tries_no_other_server_while_it_knows_the_primary(rig, applicatio
     monkeypatch.setattr(fallback_attempt, "QUEUE_S", 0.0)
     with request() as counts:
         writer(BUMP), reader(READ)
-        take, port = primary_pool.shared_pool.take, urlsplit(other.url).port
+        take, port = primary_pool.shared_pool().take, urlsplit(other.url).port
         monkeypatch.setattr(  # a stand-in for other requests that use all primary connections
-            primary_pool.shared_pool,
+            primary_pool.shared_pool(),
             "take",
             lambda wanted, waited_s: (
                 take(wanted, waited_s) if wanted.address.port == port else None
@@ -659,7 +659,7 @@ def test_the_timeout_of_one_request_keeps_no_other_from_the_primary(rig, applica
         Context().run(write_and_read, quick)
         raise TimeoutError
 
-    primary_pool.shared_pool.close_idle()
+    primary_pool.shared_pool().close_idle()
     monkeypatch.setattr(primary_connection.PrimaryConnection, "open", time_out)
     assert write_and_read(slow) == {"moved": 1, "guessed": 1}
     assert write_and_read(quick) == {"moved": 1}
@@ -672,9 +672,9 @@ from rendezvous_raft.instrument.sql.adapters.psycopg2 import Psycopg2Link
 
 pool_policy.TURN_S = 60.0
 link = Psycopg2Link(psycopg2.connect(sys.argv[1]))
-primary = primary_pool.shared_pool.take(primary_pool.Wanted(link.address()))
+primary = primary_pool.shared_pool().take(primary_pool.Wanted(link.address()))
 primary.link, primary.budget.is_hidden = link, True
-primary_pool.shared_pool.give_back(primary)
+primary_pool.shared_pool().give_back(primary)
 link.connection.cursor().execute("SET client_connection_check_interval = 100")
 try:
     with primary.within(0.1):

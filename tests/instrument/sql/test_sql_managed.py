@@ -345,7 +345,7 @@ class Tokens:
         clause = "IDENTIFIED BY" if self._rig.servers.is_mysql else "PASSWORD"
         self._rig.sql(*(f"ALTER USER {one} {clause} '{self.current}'" for one in ("one", "two")))
         self._rig.servers.replicate()
-        shared_pool.close_idle()
+        shared_pool().close_idle()
 
     @staticmethod
     def _needs_password(login):
@@ -480,7 +480,7 @@ def test_a_creator_that_shares_one_connection_keeps_it(rig, start, was_used):
     shared.execute(BUMP)
     with request() as counts, fresh():
         assert reader(READ)[0] == ROWS
-    shared_pool.close_idle()
+    shared_pool().close_idle()
     assert (counts, rig.sql(READ), shared.execute(READ).fetchall()) == (FELL_BACK, ROWS, [(1, 1)])
 
 

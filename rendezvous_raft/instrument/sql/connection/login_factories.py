@@ -36,6 +36,7 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import (
     Status,
 )
 from rendezvous_raft.shims.sql_drivers import packages_of
+from rendezvous_raft.system import process
 from rendezvous_raft.tracking.blocks import suppress
 
 DRIVERS = ("psycopg", "psycopg2", "asyncpg", "pymysql", "MySQLdb")
@@ -124,7 +125,7 @@ class MapperFactory(Factory):
         self.is_mysql, self.is_async = is_mysql, is_async
         self.reached: Address | None = None
         """The address of the last connection. The application's code may override the options."""
-        self._calls: list[None] = []
+        self._calls = process.per_process(list[None])
         """One entry for each unfinished call. Threads can append and pop without a lock."""
 
     @abstractmethod
@@ -185,14 +186,14 @@ class MapperFactory(Factory):
 
     async def _connect_anew(self, address: Address | None) -> Link:
         """Connects with the instrumentation turned off, and refuses a shared connection."""
-        if len(self._calls) >= CALLS_MAX:
+        if len(calls := self._calls()) >= CALLS_MAX:
             raise TimeoutError
-        self._calls.append(None)
+        calls.append(None)
         try:
             with suppress():
                 link = await self.connect(address) if self.is_usable else None
         finally:
-            self._calls.pop()
+            calls.pop()
         if link is None or link.connection in made_by:
             self.is_usable = False
             raise UnsuitableFactory("the application's factory shares its connections")

@@ -37,6 +37,7 @@ from rendezvous_raft.instrument.sql.connection.internal_statements import Intern
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
 from rendezvous_raft.instrument.sql.connection.transaction_state import WriteOutcome
 from rendezvous_raft.instrument.sql.language.dialects import is_plain, literals
+from rendezvous_raft.system import process
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.marker_retries import retries
 from rendezvous_raft.tracking.writes import Write
@@ -117,7 +118,7 @@ class PreparedTransaction:
         self._identity, self._number = identity, number
         self._reopen, self._is_async = reopener(link), link.is_async
         self._ids = [branch_id for write in writes for _, branch_id in write.markers]
-        self._is_over, self._lock = False, threading.Lock()
+        self._is_over, self._lock = False, process.per_process(threading.Lock)
         pending.update(dict.fromkeys(self._ids, self))
         if link.is_async:
             loop = asyncio.get_running_loop()
@@ -135,7 +136,7 @@ class PreparedTransaction:
         They include a rolled-back write for which a reader may be waiting (`is_awaited`). Later
         calls return an empty list.
         """
-        with self._lock:
+        with self._lock():
             if self._is_over:
                 return []
             for write in self.writes:
@@ -169,7 +170,7 @@ class PreparedTransaction:
         """Starts to poll the server in the background, through the retries for failed markers."""
         if not self._is_over:  # A separate queue keeps the polling from delaying those markers.
             place = f"{self.writes[0].server} (prepared)", loop
-            retries.add(place, self._ids[0], None, self._require_end)
+            retries().add(place, self._ids[0], None, self._require_end)
 
     async def _require_end(self) -> None:
         """Raises while the transaction is prepared, so that the retry queue calls again."""

@@ -89,7 +89,7 @@ class Attempt:
         began_s = clock.monotonic()
         try:
             # `suppress` keeps the hooks from treating these statements as the application's.
-            with shared_pool.closing_on_error(primary), suppress():
+            with shared_pool().closing_on_error(primary), suppress():
                 if primary.is_new:
                     await self._log_in(primary, route)
                 with primary.within(self.step_s()):
@@ -97,7 +97,7 @@ class Attempt:
                 is_proven = await self._prove(primary, route)
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
             self.note_failure(primary, route, error)
-            if shared_pool.may_retry(primary, error):
+            if shared_pool().may_retry(primary, error):
                 return await self.connect(address, route)
             # A request with little time left says nothing about a server that answers others.
             was_impatient = isinstance(error, TimeoutError) and route.answered_s > began_s
@@ -121,12 +121,12 @@ class Attempt:
     async def release(self, primary: PrimaryConnection, *, rolls_back: bool) -> None:
         """Gives a connection back. Unless it rolls back, the next read may join its transaction."""
         is_old = clock.monotonic() >= primary.began_s + TRANSACTION_S_MAX
-        closing = shared_pool.closing_on_error(primary)
+        closing = shared_pool().closing_on_error(primary)
         with ignore(Exception), closing:  # tidy: allow swallowing: the read has its result already
             if primary.transaction is not None and (rolls_back or is_old or primary.must_close()):
                 with primary.within(self.step_s_min):
                     await primary.roll_back()
-            shared_pool.give_back(primary)
+            shared_pool().give_back(primary)
 
     def step_s(self) -> float:
         """Returns the timeout for the next step."""
@@ -165,7 +165,7 @@ class Attempt:
         )
         left_s = self.deadline_s - clock.monotonic()
         try:
-            if primary := await shared_pool.acquire(wanted, min(QUEUE_S, left_s)):
+            if primary := await shared_pool().acquire(wanted, min(QUEUE_S, left_s)):
                 primary.user, primary.request = ref(peer), ref(self.request)
                 return primary
             route.cause = f"{address.server}: all our connections to it are busy"
@@ -185,7 +185,7 @@ class Attempt:
         refused: set[str] = set()
 
         def keep(late: PrimaryConnection) -> None:
-            shared_pool.keep_late_login(late)
+            shared_pool().keep_late_login(late)
             route.backoff.note_success()
 
         for factory in self._factories_for(primary.address, primary.factory or route.factory):
@@ -210,7 +210,7 @@ class Attempt:
                 primary.close()
             else:
                 route.answered_s, route.factory = clock.monotonic(), factory
-                shared_pool.admit(primary)
+                shared_pool().admit(primary)
                 return
         if any(map(is_full, errors)):
             raise BudgetExhausted

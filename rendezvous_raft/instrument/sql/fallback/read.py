@@ -127,7 +127,7 @@ class FallbackRead:
         for is_first_try in (True, False):
             began_s = clock.monotonic()
             try:
-                with shared_pool.closing_on_error(primary):
+                with shared_pool().closing_on_error(primary):
                     result = await self._read(attempt, primary, rules, send, streams=streams)
             except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
                 attempt.note_failure(primary, route, _without_data(error))
@@ -145,7 +145,7 @@ class FallbackRead:
                     raise result.error
                 return result
             # Retry on a new connection, because the other idle ones may be outdated too.
-            shared_pool.close_idle(primary.address)
+            shared_pool().close_idle(primary.address)
             if (replacement := await attempt.connect(primary.address, route)) is None:
                 break
             primary = replacement

@@ -261,7 +261,7 @@ class PrimaryConnection(policy.Slot):
     def within(self, timeout_s: float) -> AbstractContextManager[TimeLimit]:
         """Breaks the connection if the server is silent for `timeout_s` during the block."""
         now_s = clock.monotonic()
-        return _watchdog.watching(self, TimeLimit(now_s + timeout_s, timeout_s, now_s))
+        return _watchdog().watching(self, TimeLimit(now_s + timeout_s, timeout_s, now_s))
 
     def close(self) -> None:
         """Closes the connection. No driver waits for its server to do that."""
@@ -277,10 +277,6 @@ class _Watchdog:
     """
 
     def __init__(self) -> None:
-        self.reset()
-
-    def reset(self) -> None:
-        """Forgets all time limits and the thread, as a forked child must."""
         self._watched: dict[_socket.socket, tuple[PrimaryConnection, TimeLimit]] = {}
         self._lock = process.real_lock()
         self._is_running = False
@@ -346,5 +342,4 @@ def _keep_alive(socket: _socket.socket) -> None:
             socket.setsockopt(_socket.IPPROTO_TCP, getattr(_socket, name), value)
 
 
-_watchdog = _Watchdog()
-process.after_fork(_watchdog.reset)
+_watchdog = process.per_process(_Watchdog)

@@ -72,7 +72,6 @@ class PrimaryPool:
 
     def __init__(self) -> None:
         self._all: list[PrimaryConnection] = []
-        self._of_parent: list[PrimaryConnection] = []
         self._lock = threading.Lock()
         self._is_sweeping = False
         self._tasks: set[asyncio.Task[None]] = set()
@@ -272,15 +271,6 @@ class PrimaryPool:
                 used = {one.budget for one in self._all}
                 self._budgets = {key: one for key, one in self._budgets.items() if one in used}
 
-    def leave_to_parent(self) -> None:
-        """Empties the pool in a forked child.
-
-        The child keeps references to the inherited connections, because a driver's destructor would
-        close them for the parent too.
-        """
-        self._of_parent += self._all
-        self._all, self._lock, self._is_sweeping = [], threading.Lock(), False
-
     def _at(self, places: Collection[str]) -> list[PrimaryConnection]:
         return [one for one in self._all.copy() if one.address.place in places]
 
@@ -438,5 +428,4 @@ def _close_on_its_loop(primary: PrimaryConnection) -> None:
     primary.close()
 
 
-shared_pool = PrimaryPool()
-process.after_fork(shared_pool.leave_to_parent)
+shared_pool = process.per_process(PrimaryPool)

@@ -65,7 +65,7 @@ async def log_in(
     try:
         # A pooler in session mode would queue the login and not refuse it, so free a connection
         # first.
-        shared_pool.give_way(lambda: {one.place for one in _addresses(servers)})
+        shared_pool().give_way(lambda: {one.place for one in _addresses(servers)})
         refusals_s: list[float] = []
         while True:
             try:
@@ -115,12 +115,12 @@ def _vacate(
     pause_s = retry_pause_s(
         retries,
         refusals_s[-1] - refusals_s[0],
-        has_released=shared_pool.vacate(places, interrupts=retries > 0),
+        has_released=shared_pool().vacate(places, interrupts=retries > 0),
         others_may_hold=may_wait_for_others,
         blocks_loop=blocks_loop,
     )
     if pause_s is not None:
-        shared_pool.pause(places)
+        shared_pool().pause(places)
         _log.warn_once(_SERVER_FULL, ", ".join(sorted(places)) or "A SQL server")
     elif overload.is_active or (retries and not blocks_loop):
         # Other clients keep the server full, so begin or extend the time without retries.
