@@ -7,6 +7,7 @@ Hypothesis tries. It is the same in every run, unless `--seed N` or `--seed rand
 from __future__ import annotations
 
 import asyncio
+import difflib
 import gc
 import inspect
 import os
@@ -55,6 +56,7 @@ SETTLE_S = 10.0
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--seed", type=number_or_random, help=f"N or `random` [{DEFAULT_SEED}]")
+    parser.addoption("--rewrite", action="store_true", help="renew checked-in results of tests")
 
 
 def number_or_random(text: str) -> int:
@@ -144,6 +146,22 @@ def seed(request: pytest.FixtureRequest) -> int:
 def checks_coverage(request: pytest.FixtureRequest) -> bool:
     """Whether to assert that random input has reached every case. Other seeds may miss one."""
     return request.config.option.seed == DEFAULT_SEED
+
+
+@pytest.fixture
+def golden(request: pytest.FixtureRequest):
+    """Compares a text with a checked-in file. With `--rewrite`, it first writes the file."""
+
+    def compare(path: Path, text: str) -> None:
+        if request.config.option.rewrite:
+            path.parent.mkdir(exist_ok=True)
+            path.write_text(text)
+        stored = path.read_text() if path.exists() else ""
+        if changes := list(difflib.unified_diff(stored.splitlines(), text.splitlines(), n=1)):
+            advice = f"{path.name} differs. If that is intended, repeat the test with --rewrite."
+            pytest.fail("\n".join([advice, *changes[2:]]), pytrace=False)
+
+    return compare
 
 
 @pytest.fixture
