@@ -4,6 +4,10 @@ gRPC sends a call's deadline itself. For HTTP, the instrumented clients put thei
 header. `tracking/call_deadlines.py` ends the waits of the called service in time.
 
 The header has a duration, and no point in time, so no two clocks are compared.
+
+An application may set the header itself, for example because it abandons a call on purpose. A
+gateway that copies all headers of its request has not chosen the value, which is outdated or comes
+from a stranger. So a request remembers the values that it has received, and replaces only those.
 """
 # ruff: noqa: SLF001 - the public members of `Session` are frozen
 
@@ -26,16 +30,23 @@ _NAMES = frozenset({*TIMEOUT_HEADERS, *map(str.encode, TIMEOUT_HEADERS)})
 
 def note_timeout(session: Session, timeout_s: float) -> None:
     """Notes that the caller waits at most this long from now on."""
-    progress = session._progress
-    progress.deadline_s = min(progress.deadline_s, clock.monotonic() + timeout_s)
+    if timeout_s * 1_000 < 10**DIGITS_MAX:  # Without a deadline, gRPC reports billions of years.
+        progress = session._progress
+        progress.deadline_s = min(progress.deadline_s, clock.monotonic() + timeout_s)
 
 
-def read_timeout(session: Session, headers: Headers) -> None:
-    """Notes the timeout among a call's headers. Ignores a value that is no positive number."""
+def read_timeout(session: Session, headers: Headers, *, is_trusted: bool = True) -> None:
+    """Notes the timeout among a call's headers. Ignores a value that is no positive number.
+
+    The timeout of a caller that is not trusted sets no deadline, and is not passed on either.
+    """
     for name, value in header_pairs(headers):
         if name.lower() in _NAMES and isinstance(value, str | bytes):
-            digits = value.strip()
-            if len(digits) <= DIGITS_MAX and digits.isascii() and digits.isdigit() and int(digits):
+            digits = _text(value).strip()
+            if _text(name).lower() == TIMEOUT_HEADER:
+                session._progress.received_timeouts += _values_in(digits)
+            is_number = len(digits) <= DIGITS_MAX and digits.isascii() and digits.isdigit()
+            if is_trusted and is_number and int(digits):
                 note_timeout(session, int(digits) / 1_000)
 
 
@@ -58,15 +69,31 @@ def seconds_to_deadline(session: Session) -> float:
     return left_s if left_s > 0 and not progress.has_ended else math.inf
 
 
-def timeout_headers(session: Session, timeout_s: object = None) -> dict[str, str]:
-    """Returns the header for a call whose client has this timeout, or no header without a limit.
+def timeout_headers(
+    session: Session, timeout_s: object = None, own: str | bytes | None = None
+) -> dict[str, str]:
+    """Returns the header to set on a call whose client has this timeout, if it needs one.
 
     The request's own deadline also limits the call, so that a chain of services answers in time.
     A timeout that is no positive number counts as none.
+
+    `own` is the header that the application has given the call. It stays unless it is a copy of a
+    received one. The value 0, which means no limit, replaces such a copy if nothing else does.
     """
+    if own is not None and set(_values_in(own)).isdisjoint(session._progress.received_timeouts):
+        return {}
     left_s = seconds_to_deadline(session)
     if isinstance(timeout_s, int | float) and timeout_s > 0:
         left_s = min(left_s, timeout_s)
-    return (
-        {TIMEOUT_HEADER: str(math.ceil(left_s * 1_000))} if left_s * 1_000 < 10**DIGITS_MAX else {}
-    )
+    if left_s * 1_000 < 10**DIGITS_MAX:
+        return {TIMEOUT_HEADER: str(math.ceil(left_s * 1_000))}
+    return {} if own is None else {TIMEOUT_HEADER: "0"}
+
+
+def _values_in(header: str | bytes) -> tuple[str, ...]:
+    """Splits a header, because servers and clients join repeated ones with commas."""
+    return tuple(one.strip() for one in _text(header).split(","))
+
+
+def _text(value: str | bytes) -> str:
+    return value.decode("latin-1") if isinstance(value, bytes) else value

@@ -56,8 +56,8 @@ class Progress:
         "deadline_s", "deferred", "earlier", "exports", "has_ended", "has_writes", "is_damaged",
         "is_down", "is_new", "is_private", "lost_s", "markers", "min_revision", "open",
         "others_open", "others_revision", "own", "owner", "paths", "proceeds", "process_id",
-        "reads", "registrations", "replaced", "summarise", "summarised", "summary", "task",
-        "unnamed", "unneeded", "unsent", "weak_sessions",
+        "reads", "received_timeouts", "registrations", "replaced", "summarise", "summarised",
+        "summary", "task", "unnamed", "unneeded", "unsent", "weak_sessions",
     )  # fmt: skip
 
     def __init__(self, *, is_new: bool) -> None:
@@ -67,9 +67,9 @@ class Progress:
         # The request in this process
         self.is_new = is_new
         """Whether the request begins here, so that the context names all of its writes."""
-        self.is_private = False
-        """Whether nobody else can know the id of the request."""
+        self.is_private = False  # whether nobody else can know the id of the request
         self.began_s, self.deadline_s = clock.monotonic(), math.inf  # Its caller sets the deadline.
+        self.received_timeouts: tuple[str, ...] = ()  # what its header `rendezvous-timeout` says
         self.has_writes = self.has_ended = False  # It ends when this process has answered it.
         self.paths: tuple[str, ...] = ()  # its URL path or gRPC method, for the rules
         self.task = ""  # the name of its background task, for the rules

@@ -291,7 +291,6 @@ class IncomingCall:
         """The request to which the call belongs. None: it belongs to none."""
         if self._received is not None:
             self.session = Session.called(self._received)
-            read_timeout(self.session, headers or ())
         elif admission is not None:
             self.session = admission.of_call(is_damaged=is_unreadable or is_refused)
         elif start_request is not None:
@@ -299,6 +298,8 @@ class IncomingCall:
                 self.session = current_session()
             if is_unreadable and self.session is not None:
                 self.session.note_loss()
+        if headers and self.session is not None:
+            read_timeout(self.session, headers, is_trusted=self._received is not None)
         if admission is None or self.session is None:
             return
         self.session.paths = self._paths

@@ -26,7 +26,7 @@ import grpc
 import grpc.aio
 
 from rendezvous_raft.context import DropHook, RendezvousContext, Session, current_session, serving
-from rendezvous_raft.context.deadline import note_timeout, timeout_headers
+from rendezvous_raft.context.deadline import TIMEOUT_HEADER, note_timeout, timeout_headers
 from rendezvous_raft.propagation.baggage import in_metadata
 from rendezvous_raft.propagation.calls import (
     Admission,
@@ -250,7 +250,7 @@ class ClientInterceptor(
         if session is None or context is None:
             return continuation(client_call_details, request)
         with in_metadata(client_call_details.metadata or (), context, adds=self._baggage) as own:
-            call = continuation(_Details((*own, *_added(session, context))), request)
+            call = continuation(_Details(_extended(own, session, context)), request)
         pending = _PendingCall(call, session, self._on_dropped)
         return call if pending.update() else pending
 
@@ -260,9 +260,11 @@ class ClientInterceptor(
     intercept_stream_stream: Any = _intercept
 
 
-def _added(session: Session, context: RendezvousContext) -> Iterable[tuple[str, str]]:
-    """Returns the metadata that a call gets. gRPC sends the call's own deadline by itself."""
-    return (context.to_headers() | timeout_headers(session)).items()
+def _extended(own: Metadata, session: Session, context: RendezvousContext) -> Metadata:
+    """Adds the context and the request's deadline. gRPC sends the call's own deadline by itself."""
+    timeout = timeout_headers(session, own=dict(own).get(TIMEOUT_HEADER))
+    kept = (pair for pair in own if pair[0] not in timeout)
+    return (*kept, *context.to_headers().items(), *timeout.items())
 
 
 class _Details(grpc.ClientCallDetails):
@@ -334,7 +336,7 @@ class _AioClientInterceptor:
             details = grpc.aio.ClientCallDetails(
                 client_call_details.method,
                 client_call_details.timeout,
-                grpc.aio.Metadata(*own, *_added(session, context)),
+                grpc.aio.Metadata(*_extended(own, session, context)),
                 client_call_details.credentials,
                 client_call_details.wait_for_ready,
             )

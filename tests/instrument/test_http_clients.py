@@ -12,18 +12,21 @@ from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
 
 import aiohttp
+import httpcore
 import httpx
 import pytest
 import requests
 import urllib3
 from botocore.awsrequest import AWSRequest
 from botocore.httpsession import URLLib3Session
+from requests.adapters import HTTPAdapter
 
 from rendezvous_raft import RendezvousContext, current_context, use_context
 from rendezvous_raft.context import CONTEXT_HEADER, Session, deadline, use_session
 from rendezvous_raft.instrument.propagate import HTTP_CLIENTS, ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.request.holds import Hold
 from rendezvous_raft.instrument.transports import http_clients
+from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 
 pytestmark = pytest.mark.slow
 
@@ -118,6 +121,27 @@ WITH_TIMEOUT = {
 }
 
 
+@pytest.fixture
+def time(monkeypatch):
+    """The clock of the deadlines. Only `passes` moves it."""
+    time = SimpleNamespace(now_s=0.0, monotonic=lambda: time.now_s)
+
+    def passes(seconds, owner, name):
+        """Makes each call of a function take this long."""
+        original = getattr(owner, name)
+
+        def slow(*arguments, **options):
+            time.now_s += seconds
+            return original(*arguments, **options)
+
+        monkeypatch.setattr(owner, name, slow)
+
+    time.passes = passes
+    for module in (deadline, http_clients):
+        monkeypatch.setattr(module, "clock", time, raising=False)
+    return time
+
+
 @pytest.fixture(params=sorted(HTTP_CLIENTS))
 def client(request):
     return request.param
@@ -153,10 +177,9 @@ async def test_a_header_of_the_same_request_is_updated(client, own, sent, revisi
     ("timeout_s", "deadline_s", "sent"), [(40, None, "40000"), (40, 20, "20000"), (20, 40, "20000")]
 )
 async def test_a_call_says_when_its_client_or_its_own_caller_gives_up(
-    client, server, monkeypatch, timeout_s, deadline_s, sent
+    client, server, time, timeout_s, deadline_s, sent
 ):
     instrument()
-    monkeypatch.setattr(deadline, "clock", SimpleNamespace(monotonic=lambda: 0.0))
     url = f"{server.own}/302?{server.foreign}/200"
     with use_session(Session(CONTEXT)) as session:
         if deadline_s:
@@ -177,6 +200,7 @@ async def test_a_call_says_when_its_client_or_its_own_caller_gives_up(
         (requests.get, None),
         (lambda url: requests.get(url, timeout=(10, 40)), 40),
         (lambda url: requests.get(url, timeout=urllib3.Timeout(total=40)), 40),
+        (lambda url: HTTPAdapter().send(requests.Request("GET", url).prepare(), False, 40), 40),
         (lambda url: urllib3.PoolManager(timeout=40).request("GET", url), 40),
         (lambda url: urllib3.PoolManager().request("GET", url), None),
         (lambda url: build_opener().open(url).close(), None),
@@ -208,6 +232,79 @@ def test_the_default_timeout_of_sockets_is_sent(server, call):
     assert server.got("rendezvous-timeout") == [["40000"]]
 
 
+@pytest.mark.parametrize(
+    ("owner", "step"),
+    [
+        (aiohttp.TCPConnector, "_create_connection"),
+        (http_clients, "context_to_send_async"),  # It may wait for registrations.
+    ],
+)
+async def test_the_total_of_aiohttp_includes_all_steps_of_all_hops(server, time, owner, step):
+    instrument()
+    time.passes(10, owner, step)
+    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(100, sock_read=85)) as http:
+        with use_context(CONTEXT):
+            for _ in range(2):
+                (await http.get(f"{server.own}/302?{server.own}/200")).close()
+    assert server.got("rendezvous-timeout") == [["85000"], ["80000"]] * 2
+
+
+def test_the_total_of_urllib3_includes_its_handshake(server, time):
+    instrument()
+    time.passes(10, urllib3.HTTPConnectionPool, "_validate_conn")
+    with use_context(CONTEXT), urllib3.PoolManager() as http:
+        http.request("GET", f"{server.own}/200", timeout=urllib3.Timeout(total=100))
+    assert server.got("rendezvous-timeout") == [["90000"]]
+
+
+@pytest.mark.parametrize("kind", ["requests", "urllib3", "httpx", "httpx with asyncio"])
+async def test_the_wait_for_a_connection_uses_up_the_callers_deadline(server, time, kind):
+    instrument()
+    time.passes(10, urllib3.HTTPConnectionPool, "_get_conn")
+    time.passes(10, httpcore.ConnectionPool, "create_connection")
+    time.passes(10, httpcore.AsyncConnectionPool, "create_connection")
+    with use_session(Session(CONTEXT)) as session:
+        deadline.note_timeout(session, 100)
+        if kind in WITH_TIMEOUT:
+            WITH_TIMEOUT[kind](f"{server.own}/200", 200)
+        else:
+            async with httpx.AsyncClient(timeout=200, verify=False) as http:  # noqa: S501
+                extensions = {"trace": (trace := AsyncMock())}
+                response = await http.get(f"{server.own}/200", extensions=extensions)
+            assert trace.await_count
+            assert response.request.extensions["trace"] is trace
+    assert server.got("rendezvous-timeout") == [["90000"]]
+
+
+@pytest.mark.parametrize(
+    ("has_context", "own", "sent"),
+    [
+        (True, "900000", "900000"),
+        (True, "0", "0"),
+        (True, "4000", "3000"),  # forwarded, after a second of work
+        (False, "4000", None),  # forwarded from a stranger
+    ],
+)
+async def test_the_applications_timeout_header_wins_unless_it_is_only_forwarded(
+    client, server, time, has_context, own, sent
+):
+    instrument()
+    received = {"rendezvous-timeout": "4000"} | (CONTEXT.to_headers() if has_context else {})
+    call = IncomingCall(
+        CallDetails(received), on_dropped=None, start_request=lambda: use_context(CONTEXT)
+    )
+    time.now_s += 1
+    url, headers = f"{server.own}/200", {"Rendezvous-Timeout": own}
+    with use_session(call.session):
+        if client == "aiohttp":
+            async with aiohttp.ClientSession() as http:
+                (await http.get(url, headers=headers)).close()
+        else:
+            get_blocking(client, url, headers, {})
+    of_client = {"aiohttp": "300000", "httpx": "5000"}.get(client, "0")
+    assert server.got("rendezvous-timeout") == [[sent or of_client]]
+
+
 async def test_a_signed_header_stays_as_it_is(client, server):
     instrument(baggage=True)
     headers = {"baggage": "a=b", "Authorization": "AWS4-HMAC-SHA256 SignedHeaders=baggage;host"}
@@ -234,13 +331,14 @@ async def test_a_call_is_held_once_also_after_a_redirect(client, server, holds):
     assert holds == [0, 2]
 
 
-async def test_the_hold_of_a_redirect_leaves_time_for_the_call(server, monkeypatch):
+async def test_the_hold_of_a_redirect_leaves_time_for_the_call(server, monkeypatch, time):
+    time.passes(20, Recorder, "do_GET")
     monkeypatch.setattr(http_clients, "Hold", new_hold := Mock(return_value=AsyncMock()))
     instrument(hold=True, hold_timeout=200)
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=100)) as http:
         with use_context(CONTEXT):
             (await http.get(f"{server.own}/302?{server.foreign}/200")).close()
-    new_hold.assert_called_once_with(ANY, 50)
+    new_hold.assert_called_once_with(ANY, 40)
 
 
 def test_the_calls_of_botocore_get_no_header_and_no_hold(server, holds):

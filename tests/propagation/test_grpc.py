@@ -347,5 +347,8 @@ async def test_a_handler_learns_the_deadline_of_its_call_and_of_earlier_calls(ki
             own_s = float(await call(b"", timeout=timeout_s))
             note_timeout(current_session(), 500)
             inherited_s = float(await call(b"", timeout=timeout_s))
-    assert own_s == pytest.approx(timeout_s, abs=200) if timeout_s else own_s > 10**6
+            metadata = [("rendezvous-timeout", "800000")]
+            chosen_s = float(await call(b"", timeout=timeout_s, metadata=metadata))
+    assert 600 < chosen_s <= 800
+    assert own_s == pytest.approx(timeout_s, abs=200) if timeout_s else own_s == float("inf")
     assert 300 < inherited_s <= 500

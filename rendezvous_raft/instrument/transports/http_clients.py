@@ -8,7 +8,9 @@ send one call to one host, which run again for each redirect. The host is that o
 that of a proxy. After a call, the application's headers are as they were.
 
 A call that gets the context also gets its client's timeout, so that the called service stops
-waiting for a replica before this client gives up.
+waiting for a replica before this client gives up. Time passes between a hook and the moment when
+the headers leave: the library waits for a connection, shakes hands, or pauses before a retry. So
+the value of that header is a `_Countdown`.
 
 With `hold = true`, a *hold* delays a call, such as a webhook, until the request's writes are
 visible in all regions. The hold happens before the library takes a connection or starts a timeout.
@@ -18,36 +20,39 @@ Otherwise the server could close the idle connection, or the hold could use up t
 from __future__ import annotations
 
 import re
-from collections.abc import Generator, Iterable, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from copy import copy
 from dataclasses import dataclass
 from enum import Enum
 from math import inf
 from socket import getdefaulttimeout
-from typing import Any
+from typing import Any, Self
 from urllib.parse import urlsplit
 from weakref import WeakSet
 
 from rendezvous_raft.context import CONTEXT_HEADER, RendezvousContext, current_session
-from rendezvous_raft.context.deadline import TIMEOUT_HEADER, timeout_headers
+from rendezvous_raft.context.deadline import TIMEOUT_HEADER, seconds_to_deadline, timeout_headers
 from rendezvous_raft.instrument.patching.patcher import Hook, Hooks, Library
 from rendezvous_raft.instrument.request.holds import HeldPaths, Hold
 from rendezvous_raft.propagation import baggage, update_context
 from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async
 from rendezvous_raft.propagation.dropped_contexts import report_drop
+from rendezvous_raft.system import clock
 
 _SIGNATURES = ("authorization", "signature", "signature-input")
 """The headers in which AWS and HTTP message signatures list the headers that they cover."""
-_RELEVANT = frozenset({CONTEXT_HEADER, "baggage", *_SIGNATURES})
+_RELEVANT = frozenset({CONTEXT_HEADER, TIMEOUT_HEADER, "baggage", *_SIGNATURES})
 
 _is_handled = ContextVar("rendezvous_call_is_handled", default=False)
 """Whether the hook of a library above urllib3 handles this call, so urllib3's hooks must not."""
 _is_held = ContextVar("rendezvous_call_is_held", default=False)
 """Whether the current call was held already. Its retries and redirects are not held again."""
-_aiohttp_timeout_s = ContextVar("rendezvous_aiohttp_timeout", default=inf)
-"""The timeout of the call that the current task of aiohttp is about to send."""
+_aiohttp_began_s = ContextVar("rendezvous_aiohttp_began", default=inf)
+"""When the current call of aiohttp began. Its `total` counts from then, through all redirects."""
+_aiohttp_limits = ContextVar("rendezvous_aiohttp_limits", default=(inf, inf))
+"""The read timeout of the call that aiohttp is about to send, and when its `total` ends."""
 _awaited_responses: WeakSet[Any] = WeakSet()
 """The responses of aiohttp whose calls have carried the context."""
 
@@ -106,12 +111,13 @@ class _Call:
 
     @contextmanager
     def changes(
-        self, context: RendezvousContext | None, timeout_s: object
+        self, context: RendezvousContext | None, timeout_s: object, end_s: float = inf
     ) -> Generator[dict[str, str]]:
         """Yields the headers to set, by their lower-case names. Send the call within the block.
 
         A header that the application has signed stays unchanged, so that the signature stays valid.
-        `timeout_s` is how long the client waits for the response, if that is a number.
+        `timeout_s` is how long the client waits for the response, if that is a number. `end_s` is
+        when a limit on the whole call ends, by the monotonic clock.
         """
         own, new = self._own, dict(self._own)
         if context is not None:
@@ -119,17 +125,55 @@ class _Call:
                 both = [(CONTEXT_HEADER, text) for text in (context.encode(), own[CONTEXT_HEADER])]
                 context = RendezvousContext.from_headers(both) or context
             new[CONTEXT_HEADER] = context.encode()
-            if (session := current_session()) is not None:
-                new |= timeout_headers(session, timeout_s)
+            new |= self._timeout_headers(timeout_s, end_s)
         pairs = [("baggage", own.get("baggage", ""))]
         with baggage.in_metadata(pairs, context, adds=self._adds_baggage) as metadata:
             new["baggage"] = _text(dict(metadata).get("baggage", ""))
-            changed = {name: text for name, text in new.items() if text != own.get(name, "")}
+            changed = {
+                name: text
+                for name, text in new.items()
+                if text != own.get(name, "") or isinstance(text, _Countdown)
+            }
             signed = " ".join(own.get(name, "") for name in _SIGNATURES).lower()
             for name in [one for one in changed if one in signed]:
                 del changed[name]
                 report_drop("http", f"the application has signed the header {name}")
             yield changed
+
+    def _timeout_headers(self, timeout_s: object, end_s: float) -> dict[str, str]:
+        if (session := current_session()) is None:
+            return {}
+        read_s = timeout_s if isinstance(timeout_s, int | float) and timeout_s > 0 else inf
+
+        def header() -> dict[str, str]:
+            left_s = min(read_s, max(end_s - clock.monotonic(), 0.001))
+            return timeout_headers(session, left_s, self._own.get(TIMEOUT_HEADER))
+
+        headers = header()
+        if not headers or min(end_s, seconds_to_deadline(session)) == inf:
+            return headers
+        return {TIMEOUT_HEADER: _Countdown(lambda: header().get(TIMEOUT_HEADER, "0"))}
+
+
+class _Countdown(str):
+    """The value of the timeout's header, which is computed again whenever a library encodes it.
+
+    `http.client` does that when it writes the headers, for requests, urllib and urllib3.
+    """
+
+    __slots__ = ("_compute",)
+    _compute: Callable[[], str]
+
+    def __new__(cls, compute: Callable[[], str]) -> Self:
+        self = super().__new__(cls, compute())
+        self._compute = compute
+        return self
+
+    def encode(self, encoding: str = "utf-8", errors: str = "strict") -> bytes:
+        return self._compute().encode(encoding, errors)
+
+    def __reduce__(self) -> tuple[type[str], tuple[str]]:
+        return str, (str(self),)  # Tools that record calls copy their headers.
 
 
 # requests and httpx
@@ -144,8 +188,12 @@ def _send(
     with _setting(_is_handled):
         if (call := hosts.call_to(host, request.headers)) is None:
             return original(http, request, *arguments, **options)
-        context, timeout_s = context_to_send(), _read_timeout(request, options)
-        with call.changes(context, timeout_s) as changes, _changing(request.headers, changes):
+        given = dict(zip(("stream", "timeout"), arguments, strict=False)) | options
+        with (
+            call.changes(context_to_send(), _read_timeout(request, given)) as changes,
+            _changing(request.headers, changes),
+            _counting_down(request, changes, is_async=False),
+        ):
             response = original(http, request, *arguments, **options)
     update_context(response.headers)
     return response
@@ -157,11 +205,42 @@ async def _send_async(hosts: _Hosts, original: Hook, http: Any, request: Any) ->
         await hold.wait_async()
     if (call := hosts.call_to(host, request.headers)) is None:
         return await original(http, request)
-    context, timeout_s = await context_to_send_async(), _read_timeout(request, {})
-    with call.changes(context, timeout_s) as changes, _changing(request.headers, changes):
+    with (
+        call.changes(await context_to_send_async(), _read_timeout(request, {})) as changes,
+        _changing(request.headers, changes),
+        _counting_down(request, changes, is_async=True),
+    ):
         response = await original(http, request)
     update_context(response.headers)
     return response
+
+
+@contextmanager
+def _counting_down(request: Any, changes: Mapping[str, str], *, is_async: bool) -> Generator[None]:
+    """Makes httpx encode a `_Countdown` again once it has a connection, in its `trace` callback."""
+    value, extensions = changes.get(TIMEOUT_HEADER), getattr(request, "extensions", None)
+    if extensions is None or not isinstance(value, _Countdown):
+        yield
+        return
+    own, name = extensions.get("trace"), TIMEOUT_HEADER.encode()
+
+    def trace(event: str, details: Mapping[str, Any]) -> Any:
+        if event.endswith(".send_request_headers.started") and (sent := details.get("request")):
+            text = value.encode()
+            sent.headers = [
+                (key, text if key.lower() == name else old) for key, old in sent.headers
+            ]
+        return None if own is None else own(event, details)
+
+    async def trace_async(event: str, details: Mapping[str, Any]) -> None:
+        if (result := trace(event, details)) is not None:
+            await result
+
+    request.extensions = {**extensions, "trace": trace_async if is_async else trace}
+    try:
+        yield
+    finally:
+        request.extensions = extensions
 
 
 def _read_timeout(request: Any, options: Mapping[str, Any]) -> object:
@@ -179,6 +258,12 @@ def _of_urllib3(timeout: Any) -> object:
     except AttributeError:
         return timeout
     return own.read_timeout
+
+
+def _end_of(timeout: object, began_s: float) -> float:
+    """Returns when the `total` of a timeout of aiohttp or urllib3 ends."""
+    total_s = getattr(timeout, "total", None)
+    return began_s + total_s if isinstance(total_s, int | float) and total_s > 0 else inf
 
 
 # urllib and urllib3
@@ -219,9 +304,9 @@ def _send_urllib3(
         return original(pool, connection, method, url, *arguments, **options)
     timeout = options.get("timeout")
     is_default = isinstance(timeout, Enum) or type(timeout) is object  # as urllib3 2 and 1 say it
-    with call.changes(
-        context_to_send(), _of_urllib3(pool.timeout if is_default else timeout)
-    ) as changes:
+    context, timeout = context_to_send(), pool.timeout if is_default else timeout
+    end_s = _end_of(timeout, clock.monotonic())
+    with call.changes(context, _of_urllib3(timeout), end_s) as changes:
         options["headers"] = _changed(headers, changes)
         response = original(pool, connection, method, url, **options)
     # Stand-ins for a connection, which tests install, may return a response without headers.
@@ -265,8 +350,11 @@ async def _send_aiohttp(hosts: _Hosts, original: Hook, request: Any, connection:
     is_for_proxy = request.method == "CONNECT"
     if is_for_proxy or (call := hosts.call_to(_host_of(request.url), request.headers)) is None:
         return await original(request, connection)
-    context, timeout_s = await context_to_send_async(), _aiohttp_timeout_s.get()
-    with call.changes(context, timeout_s) as changes, _changing(request.headers, changes):
+    with (
+        call.changes(await context_to_send_async(), *_aiohttp_limits.get()) as changes,
+        # aiohttp has its connection by now, and may refuse a subclass of `str`.
+        _changing(request.headers, {name: str(value) for name, value in changes.items()}),
+    ):
         response = await original(request, connection)
     _awaited_responses.add(response)
     return response
@@ -279,13 +367,17 @@ async def _receive_aiohttp(_: _Hosts, original: Hook, response: Any, connection:
     return result
 
 
-async def _hold_aiohttp(
+async def _begin_aiohttp(
     hosts: _Hosts, original: Hook, http: Any, method: str, url: Any, /, **options: Any
 ) -> Any:
-    if (hold := hosts.hold_of(_host_of(url) or _host_of(getattr(http, "_base_url", "")))) is None:
-        return await original(http, method, url, **options)
-    await hold.wait_async()
-    with _setting(_is_held):
+    """Holds a call, and notes when its timeout starts."""
+    hold = None
+    if hosts.held:
+        hold = hosts.hold_of(_host_of(url) or _host_of(getattr(http, "_base_url", "")))
+    if hold is not None:
+        await hold.wait_async()
+    is_held = hold is not None or _is_held.get()
+    with _setting(_is_held, to=is_held), _setting(_aiohttp_began_s, to=clock.monotonic()):
         return await original(http, method, url, **options)
 
 
@@ -294,12 +386,13 @@ async def _connect_aiohttp(
 ) -> Any:
     """Notes the timeout of a call, which `_send_aiohttp` cannot see, and holds a redirected call.
 
-    That hold takes at most half of the timeout, which is already running.
+    That hold takes at most half of what is left of the timeout, which is already running.
     """
-    total_s = limits.total or inf
-    if hosts.held and (hold := hosts.hold_of(_host_of(request.url), total_s / 2)):
+    now_s = clock.monotonic()
+    end_s = _end_of(limits, min(_aiohttp_began_s.get(), now_s))
+    if hosts.held and (hold := hosts.hold_of(_host_of(request.url), max(end_s - now_s, 0.0) / 2)):
         await hold.wait_async()
-    _aiohttp_timeout_s.set(min(total_s, limits.sock_read or inf))
+    _aiohttp_limits.set((limits.sock_read or inf, end_s))
     return await original(connector, request, traces, limits)
 
 
@@ -337,12 +430,13 @@ def _changing(headers: Any, changes: Mapping[str, str]) -> Generator[None]:
 
 
 @contextmanager
-def _setting(flag: ContextVar[bool]) -> Generator[None]:
-    token = flag.set(True)
+def _setting(variable: ContextVar[Any], *, to: object = True) -> Generator[None]:
+    token = variable.set(to)
     try:
         yield
     finally:
-        flag.reset(token)
+        with suppress(ValueError):  # The garbage collector ends an abandoned task.
+            variable.reset(token)
 
 
 def _text(value: object) -> str:
@@ -356,6 +450,7 @@ SENDERS: dict[str, Hooks] = {
         "httpx:AsyncHTTPTransport.handle_async_request": _send_async,
     },
     "aiohttp": {
+        "aiohttp:ClientSession._request": _begin_aiohttp,
         "aiohttp:BaseConnector.connect": _connect_aiohttp,
         "aiohttp:ClientRequest.send": _send_aiohttp,
         "aiohttp:ClientResponse.start": _receive_aiohttp,
@@ -365,6 +460,5 @@ SENDERS: dict[str, Hooks] = {
 }
 """The methods with which each client sends one call, and their hooks. See `library_of`."""
 _HOLDS: dict[str, Hooks] = {
-    "aiohttp": {"aiohttp:ClientSession._request": _hold_aiohttp},
     "urllib3": {"urllib3.connectionpool:HTTPConnectionPool.urlopen": _hold_urllib3},
 }
