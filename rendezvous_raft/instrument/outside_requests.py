@@ -40,8 +40,10 @@ from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library, LibraryPatcher
 from rendezvous_raft.instrument.request import incoming
 from rendezvous_raft.instrument.request.fresh_block import fresh
+from rendezvous_raft.instrument.transports.threads import submit_within_blocks
 from rendezvous_raft.instrument.warnings import unsupported_libraries
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.blocks import current_blocks, run_within
 from rendezvous_raft.tracking.script_session import ScriptSession, committed_markers
 
 VARIABLE = "RENDEZVOUS_PARENT_MARKERS"
@@ -67,6 +69,8 @@ class OutsideInstrumentor(LibraryPatcher):
             "socketserver:TCPServer.server_activate": _listen,
             "asyncio.base_events:Server._start_serving": _listen,
             "threading:Thread.start": _start_thread,
+            # A worker that a request starts shares that request, so it needs its blocks too.
+            "concurrent.futures.thread:ThreadPoolExecutor.submit": submit_within_blocks,
             "subprocess:Popen._execute_child": _execute_child,
             "multiprocessing.process:BaseProcess.start": _start_process,
             "multiprocessing.process:BaseProcess._bootstrap": Always(_enter_process),
@@ -268,7 +272,7 @@ class _SubmittedFunction:
 
 def _submit(original: Hook, pool: object, function: Hook, /, *rest: Any, **options: Any) -> Any:
     if isinstance(pool, getattr(sys.modules.get("multiprocessing.pool"), "ThreadPool", ())):
-        function = partial(_run_in, current_session(), function)
+        function = partial(run_within, current_blocks(), _run_in, current_session(), function)
     else:
         function = _SubmittedFunction(function, current_session())
     return original(pool, function, *rest, **options)

@@ -7,9 +7,10 @@ that the instrumentation does not track that write a second time.
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from typing import Any
 
 from rendezvous_raft.context import DecoratingBlock
 
@@ -18,6 +19,10 @@ suppressed: ContextVar[bool] = ContextVar("rendezvous_suppressed", default=False
 _tracked: ContextVar[tuple[set[str], ...]] = ContextVar("rendezvous_tracked", default=())
 """One set for each enclosing `track` block. It holds the block's service until the block ends."""
 _confirmed: ContextVar[bool] = ContextVar("rendezvous_confirmed", default=False)
+
+Blocks = tuple[bool, tuple[set[str], ...], bool]
+"""The values of the three variables above, which say what blocks enclose some code."""
+NO_BLOCKS: Blocks = (False, (), False)
 
 
 class _Switch(DecoratingBlock):
@@ -86,3 +91,27 @@ def is_tracked(service: str) -> bool:
     """Returns whether a shim tracks a service here, so that the instrumentation must not."""
     blocks = _tracked.get()
     return bool(blocks) and any(service in own for own in blocks)
+
+
+def current_blocks() -> Blocks:
+    """Returns the blocks that enclose the caller, for work that it hands to another thread."""
+    return suppressed.get(), _tracked.get(), _confirmed.get()
+
+
+def set_blocks(blocks: Blocks) -> None:
+    """Makes the result of `current_blocks` apply to the caller."""
+    suppressed.set(blocks[0])
+    _tracked.set(blocks[1])
+    _confirmed.set(blocks[2])
+
+
+def run_within(
+    blocks: Blocks, function: Callable[..., Any], /, *arguments: Any, **options: Any
+) -> Any:
+    """Calls a function as if these blocks, and no others, enclosed it."""
+    own = current_blocks()
+    set_blocks(blocks)
+    try:
+        return function(*arguments, **options)
+    finally:
+        set_blocks(own)

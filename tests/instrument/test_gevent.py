@@ -86,6 +86,18 @@ with use_context(RendezvousContext("r1")):
 print(len(seen), set(seen))
 executor.submit(note).result()
 print(seen[-1])
+
+from rendezvous_raft.tracking.blocks import is_suppressed, suppress
+seen.clear()
+def note(*_):
+    seen.append(is_suppressed())
+executor = concurrent.futures.ThreadPoolExecutor(1)
+with use_context(RendezvousContext("r1")):
+    with suppress():
+        exec({spawns!r})
+        executor.submit(note).result()
+    assert set(seen) == {{True}}, seen
+    assert not executor.submit(is_suppressed).result()
 """
 
 
