@@ -10,7 +10,11 @@ of an item even after the wait. A global index has no consistent reads, which a 
 
 `batch_write_item`, which is also behind `Table.batch_writer`, writes each item by itself, because a
 batch has no conditions. `transact_write_items` marks each item, because other regions get the items
-one by one. Deletes are refused: they would remove the list of branches. So are writes with PartiQL.
+one by one.
+
+Deletes cannot be tracked, because they remove the list of branches. Nor can writes with PartiQL. A
+rule that fails closed refuses them. Under a rule that fails open, they run unprotected and are
+counted. The same goes for a write that fails only because of its marker.
 
 In this file, `store` is boto3's client, and `options` are the arguments of one API call. A
 *locator* is the encoded table and key of an item, by which a monitor finds the item.
@@ -42,10 +46,16 @@ from rendezvous_raft.protocol.markers import (
     encode_dynamodb_item,
 )
 from rendezvous_raft.shims.boto import is_rejected
-from rendezvous_raft.shims.branch_list import INSTRUMENTED_ATTEMPTS_MAX, Pruner, new_entry
+from rendezvous_raft.shims.branch_list import (
+    INSTRUMENTED_ATTEMPTS_MAX,
+    Pruner,
+    WriteConflict,
+    new_entry,
+)
 from rendezvous_raft.shims.dynamodb import mark, mark_update, write_together
 from rendezvous_raft.shims.dynamodb_expressions import EMPTY_LIST, modernize
 from rendezvous_raft.system import Logger
+from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.unprotected import count_in_trace
 
 WRITES = {"PutItem": "Item", "UpdateItem": "Key"}
@@ -82,6 +92,8 @@ THROTTLED = {
     "ThrottlingException",
     "RequestLimitExceeded",
 }
+_NO_MARKER = "DynamoDB has accepted it only without its marker"
+_INSTEAD_OF_NO_MARKER = "Keep items well below 400 KB, and let fewer writers change one at a time."
 NO_LOCATOR = (
     "Monitors find some writes to %s only if the table has the index of `rendezvous monitor"
     " schema`: a key is too long, or this process lacks the permission dynamodb:DescribeTable"
@@ -133,9 +145,12 @@ class DynamoDbInstrumentor(Instrumentor):
         if operation == "BatchWriteItem":
             return self._write_batch(call, partial(original, store, "PutItem"), store, options)
         refused = map(_name, _tables_refused(operation, options))
-        self.refuse(refused, operation, INSTEAD.get(operation, ""))
-        if operation == "TransactWriteItems":
+        is_counted = self.refuse(refused, operation, INSTEAD.get(operation, ""))
+        # Beside a delete, the other items of a transaction still get their markers.
+        if operation == "TransactWriteItems" and "ClientRequestToken" not in options:
             return self._write_transaction(call, store, options)
+        if is_counted:
+            return call(options)
         rules = self.matching(map(_name, _tables_read(operation, options)))
         self.wait(rules)
         # With `--observe`, Rendezvous only reports, so the read stays as it is.
@@ -211,6 +226,24 @@ class DynamoDbInstrumentor(Instrumentor):
             items: Maps each item's position in the call to its rule, the name of the argument
                 that contains its key, and its options.
         """
+        rules = [rule for rule, _, _ in items.values()]
+        try:
+            return self._write_marked(send, store, items)
+        except (ClientError, WriteConflict) as error:
+            if not (_may_be_due_to_marker(error) and _fail_open(rules)):
+                raise
+        with suppress():  # If the marker was not the cause, the application gets its own error.
+            answer = send({place: own for place, (_, _, own) in items.items()})
+        self._count_untracked(rules[0], _NO_MARKER, _INSTEAD_OF_NO_MARKER)
+        return answer
+
+    def _write_marked(
+        self,
+        send: Callable[[Mapping[int, Options]], Any],
+        store: Any,
+        items: Mapping[int, tuple[Rule, str, Options]],
+    ) -> Any:
+        """Does the work of `_write_items` with a marker on each item."""
         answer: Any = {}
 
         def write(lists: list[tuple[list[str], Options]]) -> None:
@@ -246,21 +279,27 @@ class DynamoDbInstrumentor(Instrumentor):
         return answer
 
     def _write_batch(self, call: Call, put: Call, store: Any, options: Options) -> Any:
-        """Writes the items of other tables as a batch, and those of configured ones one by one."""
+        """Writes the items of configured tables one by one, and all the rest as a batch."""
         tracked: list[tuple[Rule, str, Options]] = []
+        deleted: list[tuple[str, Options]] = []
         others = {}
         for table, requests in options.get("RequestItems", {}).items():
             rules = self.matching([_name(table)])
             if not rules:
                 others[table] = requests
                 continue
-            if any("PutRequest" not in request for request in requests):
-                self.refuse([_name(table)], "a delete in BatchWriteItem", INSTEAD_OF_DELETE)
-            tracked += [(rules[0], table, one["PutRequest"].get("Item", {})) for one in requests]
+            for one in requests:
+                if "PutRequest" in one:
+                    tracked.append((rules[0], table, one["PutRequest"].get("Item", {})))
+                else:
+                    others.setdefault(table, []).append(one)
+                    deleted.append((table, one.get("DeleteRequest", {}).get("Key", {})))
+        names = [_name(table) for table, _ in deleted]
+        self.refuse(names, "a delete in BatchWriteItem", INSTEAD_OF_DELETE)
         if not tracked:
             return call(options)
         size = sum(map(len, options["RequestItems"].values()))
-        if size > BATCH_MAX or not self._are_valid(store, [one[1:] for one in tracked]):
+        if size > BATCH_MAX or not self._are_valid(store, [one[1:] for one in tracked] + deleted):
             # DynamoDB rejects the whole batch, so the application gets DynamoDB's own error.
             call(options)
             # DynamoDB has accepted it, so a table's schema has changed since its description. The
@@ -315,16 +354,20 @@ class DynamoDbInstrumentor(Instrumentor):
         return locator if names and len(locator) <= LOCATOR_BYTES_MAX else b""
 
     def _describe(self, store: Any, table: str) -> Options:
-        """Returns the description of a table. Empty if it is missing or forbidden."""
+        """Returns the description of a table. Empty if it is missing or forbidden.
+
+        Under a rule that fails open, any other refusal, such as throttling, gives the same result.
+        """
         place = (store.meta.endpoint_url, table)
         if place not in self._tables:
             try:
                 self._tables[place] = store.describe_table(TableName=table)["Table"]
             except ClientError as error:
                 code = error.response["Error"]["Code"]
+                rules = self.matching([_name(table)])
                 if code == "AccessDeniedException":
                     self._tables[place] = {}
-                elif code != "ResourceNotFoundException":
+                elif not (code == "ResourceNotFoundException" or _fail_open(rules)):
                     raise
         return self._tables.get(place, {})
 
@@ -358,6 +401,22 @@ class DynamoDbInstrumentor(Instrumentor):
                 statements = [strengthen(one, *_selected(one)) for one in options["Statements"]]
                 return {**options, "Statements": statements}
         return options  # transactions are always consistent
+
+
+def _fail_open(rules: Iterable[Rule]) -> bool:
+    return all(rule.on_timeout == "proceed" for rule in rules)
+
+
+def _may_be_due_to_marker(error: Exception) -> bool:
+    """Returns whether nothing was written, and the same write may succeed without its marker.
+
+    A marker enlarges the item and the expressions, and adds a condition that other writers break.
+    """
+    if not isinstance(error, ClientError):
+        return isinstance(error, WriteConflict)
+    reasons = [error.response["Error"], *error.response.get("CancellationReasons", ())]
+    codes = {one.get("Code") for one in reasons}
+    return bool(codes & {"ValidationException", "ValidationError"}) and is_rejected(error)
 
 
 def _tables_refused(operation: str, options: Options) -> list[Any]:

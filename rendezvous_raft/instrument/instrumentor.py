@@ -23,6 +23,7 @@ from contextlib import (
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from rendezvous_raft.client import evidence
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.patching.patcher import (
     Always,
@@ -35,6 +36,7 @@ from rendezvous_raft.instrument.request.cluster_client import is_standalone, use
 from rendezvous_raft.instrument.request.incoming import use_shards_of
 from rendezvous_raft.instrument.rule import Rule, check_mode
 from rendezvous_raft.instrument.warnings.unmatched_patterns import UnmatchedPatterns
+from rendezvous_raft.system import once
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.blocks import is_tracked, suppress
@@ -60,7 +62,8 @@ __all__ = [
 class NotSupported(Exception):
     """A write of configured data that cannot be tracked. Nothing was written.
 
-    The message names a call that can be tracked. Within a `suppress` block, all calls are possible.
+    The message names a call that can be tracked. Under a rule that fails open, and within a
+    `suppress` block, all calls are possible.
     """
 
 
@@ -149,8 +152,11 @@ class Instrumentor(Patcher):
         """All rules, except for those of services whose writes the application tracks itself."""
         return [rule for rule in self.rules if not is_tracked(rule.service)]
 
-    def refuse(self, names: Iterable[str], call: str, instead: str) -> None:
-        """Refuses a write that cannot be tracked, if a rule matches one of the names.
+    def refuse(self, names: Iterable[str], call: str, instead: str) -> bool:
+        """Refuses a write that cannot be tracked, if a rule that fails closed matches a name.
+
+        If only rules that fail open match, it increments `rendezvous_reads_without_evidence_total`
+        and returns True. The caller then makes the call without tracking it.
 
         Args:
             names: The names of the data.
@@ -160,16 +166,38 @@ class Instrumentor(Patcher):
         Raises:
             NotSupported: There is such a rule. Nothing was written.
         """
-        if (session := current_session()) is not None and session.is_lasting:
-            # Code outside of a request (`is_lasting`), such as a migration, is never refused.
-            return
-        for name in names:
-            for rule in self.matching([name]):
-                raise NotSupported(
-                    f"nothing was written: {call} of {name} cannot be tracked, so readers of the"
-                    f" service {rule.service!r} would not wait for it. {instead} To make the call"
-                    " without tracking it, use `with rendezvous_raft.instrument.suppress():`"
-                )
+        covered = [(rule, name) for name in names for rule in self.matching([name])]
+        for rule, name in covered:
+            self._refuse_under(rule, f"{call} of {name}", instead)
+        if covered:
+            self._count_untracked(covered[0][0], f"{call} cannot be tracked", instead)
+        return bool(covered)
+
+    def _refuse_under(self, rule: Rule, call: str, instead: str) -> None:
+        """Raises `NotSupported` for a write that cannot be tracked, unless its rule fails open."""
+        # Code outside of a request (`is_lasting`), such as a migration, is never refused.
+        is_outside = (session := current_session()) is not None and session.is_lasting
+        if not (rule.on_timeout == "proceed" or is_outside):
+            raise NotSupported(
+                f"nothing was written: {call} cannot be tracked, so readers of the service"
+                f" {rule.service!r} would not wait for it. {instead} To make the call without"
+                " tracking it, use `with rendezvous_raft.instrument.suppress():`, or set"
+                ' on_timeout = "proceed" in the rule'
+            )
+
+    def _count_untracked(self, rule: Rule, cause: str, instead: str) -> None:
+        """Reports a write that gets no marker, because later reads cannot know that they miss it.
+
+        It increments `rendezvous_reads_without_evidence_total`, or adds to observe mode's report.
+        Each cause logs one warning in an hour, so `cause` must not contain the name of an item.
+        """
+        if self.reader.observes:
+            finding = observations.Finding.UNTRACKED
+            observations.note(finding, rule.service, place_in_application(), cause)
+        else:
+            is_news = once.is_first(cause, rule.service, hourly=True)
+            warning = f"a write to {rule.service!r} is unprotected: {cause}. {instead}"
+            evidence.count(evidence.Reason.CANNOT_KNOW, warning if is_news else "")
 
     def wait(self, rules: Iterable[Rule]) -> None:
         """Waits until the data of these rules can be read.

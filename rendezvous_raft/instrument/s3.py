@@ -6,12 +6,13 @@ monitor has closed the request's branches. That needs a cluster.
 
 A rule's patterns match `<bucket>/<key>`. `put_object`, `upload_file` and `upload_fileobj` become
 writes of `shims/s3.py`. Reads, downloads and lists wait, and so do copies from data that a rule
-covers. Copies to such data, deletes and other multipart uploads are refused, because they would
-remove the list of branches.
+covers. Copies to such data, deletes and other multipart uploads cannot be tracked, because they
+remove the list of branches. A rule that fails closed refuses them. Under a rule that fails open,
+they run unprotected and are counted.
 
-boto3 transfers files in threads, which do not belong to the request. So the hooks are where the
+boto3 transfers files in threads, which may not belong to the request. So the hooks are where the
 application hands over a file. The transfer manager of `boto3[crt]` makes its requests without
-boto3, so its uploads are refused.
+boto3, so its uploads cannot be tracked either.
 
 In this file, a *hook* runs in place of a function of boto3, which it receives as `original`.
 `store` is boto3's client.
@@ -22,6 +23,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from concurrent.futures import Future
+from contextlib import nullcontext
 from functools import cached_property, partial
 from inspect import signature
 from typing import Any
@@ -45,6 +47,7 @@ from rendezvous_raft.shims.s3 import (
     put_object,
     upload,
 )
+from rendezvous_raft.tracking.blocks import suppress
 
 READS = {
     *("GetObject", "HeadObject", "GetObjectAttributes", "GetObjectTagging", "GetObjectAcl"),
@@ -108,7 +111,7 @@ class S3Instrumentor(Instrumentor):
         if operation in REFUSED:
             self.refuse(names, operation, REFUSED[operation])
         elif operation == WRITE and {"Bucket", "Key"} <= options.keys():
-            if rules := self.matching(names):
+            if (rules := self.matching(names)) and self._can_track(names, options):
                 rest = dict(options)
                 bucket, key, body = rest.pop("Bucket"), rest.pop("Key"), rest.pop("Body", b"")
                 if isinstance(body, str | bytearray):  # boto3 accepts them, too
@@ -134,6 +137,11 @@ class S3Instrumentor(Instrumentor):
         elif isinstance(source, str):
             self.wait(self.matching([source.removeprefix("/").partition("?versionId=")[0]]))
 
+    def _can_track(self, names: list[str], options: dict[str, Any]) -> bool:
+        """Returns whether the options of a write allow a marker. If not, refuses or counts it."""
+        has_own_key = "SSECustomerKey" in options
+        return not (has_own_key and self.refuse(names, "a write with SSE-C", INSTEAD_OF_SSE_C))
+
     def _write(
         self,
         rule: Rule,
@@ -148,8 +156,6 @@ class S3Instrumentor(Instrumentor):
 
         An object belongs to one service, so callers pass the first rule that matches.
         """
-        if "SSECustomerKey" in options:
-            self.refuse([f"{bucket}/{key}"], "a write with SSE-C", INSTEAD_OF_SSE_C)
         put = MarkedPut(store, bucket, key, body, options, send=send, is_instrumented=True)
         prune = partial(self._pruner.make_room, bytes_max=put.list_bytes_max)
         with self.track([rule], put.is_rejected, locator=locate(key)) as (branch_id,):
@@ -167,9 +173,12 @@ class S3Instrumentor(Instrumentor):
         subscribers: Sequence[object] | None = None,
     ) -> Any:
         """Uploads a file. If a rule covers it, blocks until the end and returns a done future."""
-        rules = self.matching([f"{bucket}/{key}"])
+        rules = self.matching(names := [f"{bucket}/{key}"])
         if not rules:
             return original(transfers, fileobj, bucket, key, extra_args, subscribers)
+        if not self._can_track(names, extra_args or {}):
+            with suppress():  # The write is counted, so its single requests must not be.
+                return original(transfers, fileobj, bucket, key, extra_args, subscribers)
         send = partial(upload, config=transfers.config, subscribers=subscribers or ())
         result: Future[None] = Future()
         try:
@@ -183,15 +192,17 @@ class S3Instrumentor(Instrumentor):
     def _transfer(
         self, original: Hook, transfers: TransferManager, *arguments: Any, **options: Any
     ) -> Any:
-        """Waits before a download. Refuses a copy, delete or CRT upload that a rule covers."""
+        """Waits before a download. Refuses or counts a covered copy, delete or CRT upload."""
         call = signature(original).bind(transfers, *arguments, **options).arguments
         names = [f"{call['bucket']}/{call['key']}"]
+        is_counted = False
         if original.__name__ in REFUSED:
-            self.refuse(names, original.__name__, REFUSED[original.__name__])
+            is_counted = self.refuse(names, original.__name__, REFUSED[original.__name__])
         else:
             self.wait(self.matching(names))
         self._wait_for_source(call.get("copy_source"))
-        return original(transfers, *arguments, **options)
+        with suppress() if is_counted else nullcontext():  # as in `_upload`
+            return original(transfers, *arguments, **options)
 
 
 def _hide_markers(operation: str, page: dict[str, Any]) -> None:

@@ -13,11 +13,14 @@ from botocore.exceptions import ClientError
 from moto import mock_aws
 
 from rendezvous_raft import DeadlineExceeded, Unavailable
+from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.instrument import NotSupported, Rule, confirm_writes, suppress
+from rendezvous_raft.instrument import dynamodb as instrumentation
 from rendezvous_raft.instrument.dynamodb import DynamoDbInstrumentor
 from rendezvous_raft.instrument.s3 import S3Instrumentor
 from rendezvous_raft.monitor.ports import PendingBranch
 from rendezvous_raft.monitor.settings import DynamoDbProbeConfig
+from rendezvous_raft.shims.branch_list import WriteConflict
 from rendezvous_raft.shims.dynamodb import DynamoDbShim
 from rendezvous_raft.shims.tracking import WRITTEN
 from rendezvous_raft.testing import TestServer
@@ -29,6 +32,7 @@ pytestmark = pytest.mark.slow
 
 POSTS = Rule(service="posts", patterns=["posts"], regions=["eu", "us"], timeout=30)
 IMAGES = Rule(service="images", patterns=["images/*"], regions=["eu"])
+NOTES = Rule(service="notes", patterns=["notes"], regions=["eu"], on_timeout="proceed")
 REGION = "us-east-1"
 
 
@@ -42,10 +46,13 @@ def table(rendezvous_server: TestServer, monkeypatch: pytest.MonkeyPatch) -> Ite
         "async_client": rendezvous_server.async_client("us"),
     }
     original = BaseClient._make_api_call
-    instrumentors = [DynamoDbInstrumentor([POSTS], **clients), S3Instrumentor([IMAGES], **clients)]
+    instrumentors = [
+        DynamoDbInstrumentor([POSTS, NOTES], **clients),
+        S3Instrumentor([IMAGES], **clients),
+    ]
     with mock_aws():
         tables = boto3.resource("dynamodb", region_name=REGION)
-        for name in ("posts", "others"):
+        for name in ("posts", "notes", "others"):
             tables.create_table(
                 TableName=name,
                 KeySchema=[{"AttributeName": "id", "KeyType": "HASH"}],
@@ -242,6 +249,69 @@ async def test_a_transaction_marks_each_item(table: Any, rendezvous_server: Test
     probe = DynamoDbProbeConfig(endpoints=(f"dynamodb://posts?region={REGION}",)).build()
     assert set(branches) <= (await probe.find_many(pending)).visible
     await probe.close()
+
+
+def notes_of(store: Any) -> dict[str, bool]:
+    """Returns the id of each item under the rule that fails open, and whether it has a marker."""
+    with suppress():
+        return {one["id"]["S"]: "rv_bid" in one for one in store.scan(TableName="notes")["Items"]}
+
+
+def test_a_rule_that_fails_open_counts_what_it_cannot_track(
+    table: Any, rendezvous_server: TestServer
+) -> None:
+    store = boto3.client("dynamodb", region_name=REGION)
+    a, b, c = ({"id": {"S": name}} for name in "abc")
+    note, transact = {"TableName": "notes"}, store.transact_write_items
+    put_a, put_c = ({"Put": note | {"Item": item}} for item in (a, c))
+    batch = {"notes": [{"DeleteRequest": {"Key": a}}, {"PutRequest": {"Item": b}}]}
+    calls = [
+        (lambda: transact(TransactItems=[put_a], ClientRequestToken="once"), {"a": False}),
+        (lambda: store.batch_write_item(RequestItems=batch), {"b": True}),
+        (lambda: transact(TransactItems=[{"Delete": note | {"Key": b}}, put_c]), {"c": True}),
+        (lambda: store.delete_item(**note, Key=c), {}),
+        (lambda: store.execute_statement(Statement="DELETE FROM notes WHERE id='a'"), {}),
+    ]
+    before = reads_without_evidence().get("cannot_know", 0)
+    with rendezvous_server.client().request():
+        for count, (call, expected) in enumerate(calls, before + 1):
+            call()
+            assert (notes_of(store), reads_without_evidence()["cannot_know"]) == (expected, count)
+        with pytest.raises(NotSupported, match="of posts"):
+            transact(
+                TransactItems=[put_a, {"Put": {"TableName": table.name, "Item": a}}],
+                ClientRequestToken="twice",
+            )
+    assert len(rendezvous_server.open_branches()) == 2
+
+
+@pytest.mark.usefixtures("table")
+@pytest.mark.parametrize("obstacle", ["size", "conflicts", "description"])
+def test_a_rule_that_fails_open_fails_no_write_for_its_marker(
+    rendezvous_server: TestServer, monkeypatch: pytest.MonkeyPatch, obstacle: str
+) -> None:
+    store, item = boto3.client("dynamodb", region_name=REGION), {"id": {"S": "a"}}
+    before = reads_without_evidence().get("cannot_know", 0)
+
+    def throttle(**_: object) -> None:
+        raise ClientError({"Error": {"Code": "ThrottlingException"}}, "DescribeTable")
+
+    if obstacle == "size":
+        item["text"] = {"S": "x" * 404_950}  # moto allows 405,000 bytes
+    elif obstacle == "conflicts":
+        monkeypatch.setattr(instrumentation, "INSTRUMENTED_ATTEMPTS_MAX", 0)
+    else:
+        store.meta.events.register("before-call.dynamodb.DescribeTable", throttle)
+    with rendezvous_server.client().request():
+        with pytest.raises((ClientError, WriteConflict)):
+            store.put_item(TableName="posts", Item=item)
+        store.put_item(TableName="notes", Item=item)
+        with pytest.raises(ClientError, match="ValidationException"):  # as without Rendezvous
+            store.put_item(TableName="notes", Item={"name": {"S": "no key"}})
+    is_tracked = obstacle == "description"
+    assert notes_of(store) == {"a": is_tracked}
+    assert reads_without_evidence().get("cannot_know", 0) == before + (not is_tracked)
+    assert len(rendezvous_server.open_branches()) == is_tracked
 
 
 def test_what_would_remove_the_marker_is_refused(table: Any, rendezvous_server: TestServer) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import redis
 import redis.asyncio
-from support.generated_rules import Costs, generated
+from support.generated_rules import Costs
 from support.redis_markers import marked
 from support.waiting import until
 
@@ -592,11 +592,11 @@ def test_without_a_context_the_current_request_is_left(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_script", [False, True], ids=["generated rule", "script"])
+@pytest.mark.parametrize("is_script", [False, True], ids=["fails open", "script"])
 def test_a_write_to_a_cluster_is_counted_unless_it_is_refused(
     cluster_port, request, monkeypatch, caplog, is_script
 ):
-    rule = RedisRule(service="posts", **({} if is_script else generated()))
+    rule = RedisRule(service="posts", on_timeout="raise" if is_script else "proceed")
     session = ScriptSession(lambda: "r", {}, bool) if is_script else new_request()
     patches = RedisInstrumentor([rule], standalone=True)
     request.addfinalizer(patches.instrument().uninstrument)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from io import BytesIO
 from pathlib import Path
 from threading import Lock
@@ -16,7 +16,9 @@ from botocore.exceptions import ClientError
 from contract import find, in_thread, probe_in
 
 from rendezvous_raft import DeadlineExceeded
+from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.instrument import NotSupported, Rule, suppress
+from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.s3 import S3Instrumentor
 from rendezvous_raft.lab.stores.s3 import S3Store
 from rendezvous_raft.protocol.markers import S3_BRANCHES, s3_marker_key
@@ -38,8 +40,10 @@ class InstrumentationContract:
         await servers.clear()
         patterns = [f"{servers.space}/*.png"]
         images = Rule(service="images", patterns=patterns, regions=["eu", "us"], timeout=30)
+        patterns = [f"{servers.space}/*.gif"]
+        lenient = Rule(service="gifs", patterns=patterns, regions=["eu"], on_timeout="proceed")
         instrumentor = S3Instrumentor(
-            [images],
+            [images, lenient],
             client=rendezvous_server.client("eu"),
             async_client=rendezvous_server.async_client("eu"),
         ).instrument()
@@ -181,6 +185,59 @@ class InstrumentationContract:
             store.copy_object(Bucket=bucket, Key="cat.txt", CopySource=source)
             store.delete_object(Bucket=bucket, Key="cat.txt")
         assert len(rendezvous_server.open_branches()) == 1
+
+    @pytest.fixture
+    def threads(self) -> Iterator[None]:
+        """Takes the request into boto3's threads, as the generated rules do."""
+        sender = ContextInstrumentor([Propagation(clients=["threads"])]).instrument()
+        yield
+        sender.uninstrument()
+
+    @pytest.mark.usefixtures("threads")
+    @in_thread
+    def test_an_upload_is_one_write_although_its_threads_have_the_request(
+        self, cat: Any, store: Any, rendezvous_server: TestServer
+    ) -> None:
+        with rendezvous_server.client().request():
+            for count, body in enumerate((b"cat", LARGE), 1):
+                store.upload_fileobj(BytesIO(body), *cat.values(), Config=IN_PARTS)
+                assert len(rendezvous_server.open_branches()) == count
+            with suppress():  # It neither waits for the open branches, nor is it refused.
+                store.download_fileobj(*cat.values(), found := BytesIO())
+                store.copy(cat, cat["Bucket"], "copy.png")
+        assert found.getvalue() == LARGE
+
+    @pytest.mark.usefixtures("threads")
+    @in_thread
+    def test_a_rule_that_fails_open_counts_what_it_cannot_track(
+        self, cat: Any, store: Any, rendezvous_server: TestServer
+    ) -> None:
+        gif, source = cat | {"Key": "cat.gif"}, cat | {"Key": "other"}
+        store.put_object(**source, Body=b"cat")
+        own_key = {"SSECustomerKey": "k" * 32, "SSECustomerAlgorithm": "AES256"}
+        both = {"Objects": [{"Key": "cat.gif"}, {"Key": "cat.png"}]}
+        only_gif = {"Objects": both["Objects"][:1]}
+        before = reads_without_evidence().get("cannot_know", 0)
+        calls = [
+            (lambda: store.copy_object(**gif, CopySource=source), True),
+            (lambda: store.delete_object(**gif), False),
+            (lambda: store.copy(source, *gif.values()), True),
+            (lambda: store.delete_objects(Bucket=gif["Bucket"], Delete=only_gif), False),
+            (lambda: store.create_multipart_upload(**gif), False),
+            (lambda: store.put_object(**gif, Body=b"cat", **own_key), True),
+            (lambda: store.upload_fileobj(BytesIO(b"cat"), *gif.values(), own_key), True),
+        ]
+        with rendezvous_server.client().request():
+            for count, (call, exists) in enumerate(calls, before + 1):
+                call()
+                assert reads_without_evidence()["cannot_know"] == count
+                with suppress():
+                    listed = store.list_objects_v2(Bucket=gif["Bucket"], Prefix="cat.gif")
+                assert ("Contents" in listed) == exists
+            with pytest.raises(NotSupported, match=r"cat\.png"):
+                store.delete_objects(Bucket=gif["Bucket"], Delete=both)
+        assert reads_without_evidence()["cannot_know"] == before + len(calls)
+        assert not rendezvous_server.open_branches()
 
     @in_thread
     def test_the_native_transfer_client_is_refused(

@@ -45,7 +45,6 @@ import redis.client
 import redis.cluster
 from redis.exceptions import ExecAbortError, NoPermissionError, NoScriptError, ReadOnlyError
 
-from rendezvous_raft.client import evidence
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source
 from rendezvous_raft.instrument.patching import private_names
@@ -80,12 +79,11 @@ from rendezvous_raft.protocol.markers import (
     COUNTED,
     NO_CLUSTER,
 )
-from rendezvous_raft.system import clock, once
-from rendezvous_raft.system.callers import place_in_application
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
-from rendezvous_raft.tracking.read_source import AbsenceReason, SeenMarkers, policy_of
+from rendezvous_raft.tracking.read_source import AbsenceReason, SeenMarkers
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.writes import UNREPLACED_MAX, ServerClock, find_earlier_markers
 
@@ -266,7 +264,7 @@ class RedisInstrumentor(OrderedInstrumentor):
             origin = await _prepare_write(call, session, peer)
             if origin and history_of(peer.seen.identity).is_sharded:
                 # Unlike `_command_in_cluster`, this only reports the write, whatever the rule says.
-                self._count_write_to_cluster(call.written[0])
+                self._count_untracked(call.written[0], NO_CLUSTER, _INSTEAD_OF_CLUSTER)
                 role = None
                 if call.checkpoint is not None:
                     call.checkpoint += call.written
@@ -497,32 +495,21 @@ class RedisInstrumentor(OrderedInstrumentor):
     ) -> Any:
         """Refuses a cluster client's write to covered keys.
 
-        If all rules for those keys fall back and fail open, this only reports the write.
+        If all rules for those keys fail open, this only reports the write.
         """
         nodes = getattr(store, "cluster_client", getattr(store, "_client", store)).nodes_manager
         written = list(keys_of([command], written=True))
         servers = nodes.startup_nodes if written else ()
         if rules := [rule for name in servers for rule in self.select(f"{name}/0", written)]:
-            if not all(policy_of(one).never_fails for one in rules):
-                # `refuse` does not raise for code outside of a request, such as a migration.
-                self.refuse(written, text(command[0]), _LEAVE_CLUSTER)
-            self._count_write_to_cluster(rules[0])
+            for rule in rules:
+                call = f"{text(command[0])} of {next(filter(rule.matches, written))}"
+                self._refuse_under(rule, call, _LEAVE_CLUSTER)
+            self._count_untracked(rules[0], NO_CLUSTER, _INSTEAD_OF_CLUSTER)
         return original(store, *command, **options)
 
-    def _count_write_to_cluster(self, rule: Rule) -> None:
-        """Reports a write that gets no marker, because later reads cannot know that they miss it.
 
-        It increments `rendezvous_reads_without_evidence_total`, or adds to observe mode's report.
-        """
-        if self.reader.observes:
-            finding = observations.Finding.UNTRACKED
-            observations.note(finding, rule.service, place_in_application(), NO_CLUSTER)
-        else:
-            is_news = once.is_first(NO_CLUSTER, rule.service, hourly=True)
-            evidence.count(evidence.Reason.CANNOT_KNOW, _LEAVE_CLUSTER if is_news else "")
-
-
-_LEAVE_CLUSTER = f"{NO_CLUSTER}. Use a server without cluster mode."
+_INSTEAD_OF_CLUSTER = "Use a server without cluster mode."
+_LEAVE_CLUSTER = f"{NO_CLUSTER}. {_INSTEAD_OF_CLUSTER}"
 
 
 _Step = tuple[Command, int | None, bool]
