@@ -12,6 +12,7 @@ its code runs. That process needs the classes of the rules anyway, so they load 
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -26,7 +27,8 @@ from rendezvous_raft.instrument.rules_file import (
 from rendezvous_raft.settings import inputs
 
 # pathlib loads slowly.
-# ruff: noqa: PTH100, PTH109, PTH111, PTH113, PTH117, PTH118, PTH120, PTH121, PTH123
+# ruff: noqa: PTH100, PTH109, PTH110, PTH111, PTH112, PTH113, PTH114, PTH115, PTH117, PTH118, PTH120
+# ruff: noqa: PTH121, PTH123
 STARTUP = "rendezvous_raft.instrument.startup.sitecustomize"
 """The module that instruments each Python process of the application."""
 OPTIONS = {
@@ -55,8 +57,7 @@ def try_launch(arguments: Sequence[str]) -> None:
             return
         settings[OPTIONS[flag]] = value
     rules = os.path.expanduser(settings[RULES_VARIABLE] or RULES_FILE)
-    # `run.py` could not read a pipe again.
-    if not (words and os.path.isfile(rules)):
+    if not (words and os.path.isfile(rules)) or is_stream(rules):
         return
     if _starts_this_python(words):
         settings[UNCHECKED_VARIABLE] = rules
@@ -78,6 +79,25 @@ def environment_for(rules: str, settings: Mapping[str, str | None]) -> dict[str,
         RULES_VARIABLE: rules if os.path.isabs(rules) else os.path.join(os.getcwd(), rules),
         "PYTHONPATH": os.pathsep.join(filter(None, paths)),
     }
+
+
+def is_stream(path: str) -> bool:
+    """Returns whether a path exists, but other processes cannot read the same content from it.
+
+    The first reader empties a pipe or a terminal. And a name such as `/dev/stdin` or `/dev/fd/3`
+    means something else in each process, even if it now leads to a regular file.
+    """
+    if not os.path.exists(path):  # This also rules out a loop of links below.
+        return False
+    if not (os.path.isfile(path) or os.path.isdir(path) or path == os.devnull):
+        return True
+    while True:
+        directory = os.path.realpath(os.path.dirname(path))
+        if re.fullmatch(r"/dev/fd|/proc/.+/fd", directory):
+            return True
+        if not os.path.islink(path):
+            return False
+        path = os.path.join(directory, os.readlink(path))
 
 
 def _starts_this_python(command: Sequence[str]) -> bool:

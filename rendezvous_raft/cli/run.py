@@ -10,7 +10,7 @@ from typing import NoReturn
 
 from rendezvous_raft.admin.failures import Cause, OperationFailed
 from rendezvous_raft.cli.declaration import Command, parameter
-from rendezvous_raft.cli.launch import environment_for
+from rendezvous_raft.cli.launch import environment_for, is_stream
 from rendezvous_raft.cli.observe import fork_observed
 from rendezvous_raft.cli.session import Session, examples
 from rendezvous_raft.errors import InvalidArgument
@@ -53,6 +53,13 @@ class Run(Command):
 
     def execute(self, session: Session) -> NoReturn:
         """Replaces this process by the application. To observe, it replaces a child instead."""
+        if is_stream(str(self.rules)):
+            raise OperationFailed(
+                f"{self.rules}: is a pipe, a device or a file descriptor. Each process of the"
+                " application reads the rules again, and would find none there",
+                next_step="save the rules in a regular file, and give its path to --rules",
+                cause=Cause.USAGE,
+            )
         try:
             load_rules(self.rules)
         except InvalidArgument as error:

@@ -110,6 +110,31 @@ def test_a_warning_about_the_rules_changes_no_variable_of_the_application(path, 
     assert empty.stdout == correct.stdout
 
 
+@pytest.mark.parametrize("kind", ["pipe", "named pipe", "descriptor", "link to a descriptor"])
+def test_rules_that_the_application_cannot_read_again_are_refused(kind, monkeypatch):
+    monkeypatch.setattr(os, "execvpe", lambda *_: pytest.fail("the application has started"))
+    reading, writing = os.pipe()
+    os.close(writing)
+    os.mkfifo("fifo")
+    with os.fdopen(reading) as pipe, FILE.open() as file:
+        descriptor = f"/dev/fd/{file.fileno()}"
+        Path("link").symlink_to(descriptor)
+        paths = {"pipe": f"/dev/fd/{pipe.fileno()}", "named pipe": "fifo", "descriptor": descriptor}
+        arguments = ["--rules", paths.get(kind, "link"), sys.executable, "app.py"]
+        try_launch(arguments)
+        result = CliRunner().invoke(app, ["run", *arguments])
+    assert result.exit_code == 2
+    assert "save the rules in a regular file" in result.output
+
+
+def test_a_link_to_a_rules_file_is_accepted(monkeypatch):
+    started = []
+    monkeypatch.setattr(os, "execvpe", lambda *arguments: started.append(arguments))
+    Path("link").symlink_to(FILE)  # as in a ConfigMap of Kubernetes
+    try_launch(["--rules", "link", sys.executable, "app.py"])
+    assert started
+
+
 def test_a_helper_process_only_reads_the_rules():
     loaded = modules_after("", environment_for(str(FILE), {}))
     assert "instrument.automatic" in loaded
