@@ -541,6 +541,27 @@ def test_a_silent_primary_costs_a_request_one_attempt(rig, application, monkeypa
     assert sum(READ.encode() in one for one in sent) <= 1
 
 
+@pytest.mark.parametrize("is_stopped", [True, False], ids=["stopped", "locked user"])
+@using([DJANGO, "postgresql+asyncpg", "mysql+pymysql", "mysql+mysqldb"])
+def test_a_stopped_primary_is_no_refused_login(rig, application, caplog, is_stopped):
+    proxy, app = rig.enter_context(Proxy(rig.servers.urls["eu"])), application()
+    writer, reader = map(app.add, (proxy.url, rig.servers.urls["us"]))
+    lock, unlock = "NOLOGIN", "LOGIN"
+    if rig.servers.is_mysql:
+        lock, unlock = "ACCOUNT LOCK", "ACCOUNT UNLOCK"
+    with request():
+        writer(BUMP)
+        if is_stopped:
+            proxy.close()
+        else:
+            rig.sql(f"ALTER USER app {lock}")
+            rig.callback(rig.sql, f"ALTER USER app {unlock}")
+        assert reader(READ)[0] == ROWS
+    writer(READ)  # This discards a broken connection, which could not be closed cleanly.
+    warnings = [one for one in caplog.messages if "cannot fall back" in one]
+    assert {"must be able to log in" in one for one in warnings} == {not is_stopped}, warnings
+
+
 @using([DJANGO, "postgresql+asyncpg"])
 def test_a_lock_of_the_application_on_the_primary_is_no_deadlock(rig, application, monkeypatch):
     app = application()

@@ -49,6 +49,11 @@ _ENCRYPTION = (
 )
 """The options of libpq that belong to a server. A client's certificate belongs to its user."""
 _custom_variables = re.compile(r"[a-z_]\w*\.\w+").findall
+_is_about_user = re.compile(
+    r"authentication failed|password|pg_hba\.conf|role \".*\" (does not exist|is not permitted)"
+    r"|permission denied for database|no such user|Access denied|is not allowed to connect"
+).search
+"""Matches the errors with which PostgreSQL, PgBouncer and MySQL reject a user."""
 
 made_by: WeakKeyDictionary[Any, MapperFactory] = WeakKeyDictionary()
 """The factory that has made each of the drivers' connections."""
@@ -237,6 +242,13 @@ def check_suitable(primary: Link, reader: Link, added: Collection[str]) -> None:
 def is_refusal(error: BaseException) -> bool:
     """Returns whether a login has failed at the server or on the way, and not in a factory."""
     return isinstance(error, ConnectionError) or not packages_of(error).isdisjoint(DRIVERS)
+
+
+def is_denied(error: BaseException) -> bool:
+    """Returns whether a server has rejected the user of a login, and is not just unavailable."""
+    # 28 is PostgreSQL's class of errors for an invalid authorization, but libpq gives no code.
+    code = str(getattr(error, "sqlstate", ""))
+    return code.startswith("28") or bool(_is_about_user(str(error)))
 
 
 def time_limits(driver: str) -> dict[str, int]:

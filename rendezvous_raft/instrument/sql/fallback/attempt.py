@@ -216,11 +216,14 @@ class Attempt:
             raise BudgetExhausted
         cause = next(
             filter(login_factories.is_refusal, errors),
-            errors[0] if errors else "no factory leads there",
+            errors[0] if errors else login_factories.UnsuitableFactory("no factory leads there"),
         )
-        raise ResultMayDiffer(
-            str(cause).partition("\n")[0] + ". The replica's user must be able to log in there"
-        )
+        text = str(cause).partition("\n")[0]
+        # If the server is stopped, starting or unreachable, the user's privileges are no remedy.
+        is_of_server = isinstance(cause, OSError) or login_factories.is_refusal(cause)
+        if not is_of_server or login_factories.is_denied(cause):
+            text += ". The replica's user must be able to log in there"
+        raise ResultMayDiffer(text)
 
     def _factories_for(self, address: Address, last: Factory | None) -> list[Factory]:
         """Returns the factories that may connect to a server, the best one first.
