@@ -13,7 +13,7 @@ from pymongo.errors import NotPrimaryError
 
 from rendezvous_raft.lab.stores import mongodb, redis, sql
 from rendezvous_raft.monitor.settings import WatchConfig
-from support import oracle_mysql
+from support import mariadb_template, oracle_mysql
 from support.redis_users import as_user, user_options
 from support.waiting import until
 
@@ -76,7 +76,7 @@ class PostgresStore(_Sql, sql.PostgresStore):
     """The rights on the table of markers. A test that drops the table must grant them again."""
 
 
-class MysqlStore(_Sql, sql.MysqlStore):
+class MysqlStore(_Sql, mariadb_template.MysqlStore):
     create_users = ("CREATE USER app, monitor, writer", f"GRANT {CHANGE}, TRIGGER ON app.* TO app")
     grants = (
         f"GRANT {CHANGE} ON app.rendezvous_branches TO writer",
@@ -85,7 +85,7 @@ class MysqlStore(_Sql, sql.MysqlStore):
 
 
 class OracleMysqlStore(MysqlStore, oracle_mysql.OracleMysqlStore):
-    pass
+    _create_files = oracle_mysql.OracleMysqlStore._create_files  # not the template of MariaDB
 
 
 class MongoDbStore(_Monitored, mongodb.MongoDbStore):

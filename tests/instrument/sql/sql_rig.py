@@ -30,6 +30,7 @@ import pymysql
 import pytest
 import sqlalchemy
 from sqlalchemy.ext.asyncio import create_async_engine
+from support.mariadb_template import MysqlStore
 from support.oracle_mysql import OracleMysqlStore
 from support.process_state import forget
 from support.waiting import until_sync
@@ -41,7 +42,7 @@ from rendezvous_raft.instrument.sql.adapters import sqlalchemy_engines
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sqlalchemy import SqlAlchemyInstrumentor
 from rendezvous_raft.lab.stores.geo import GeoStoreError
-from rendezvous_raft.lab.stores.sql import MysqlStore, PostgresStore
+from rendezvous_raft.lab.stores.sql import PostgresStore
 from rendezvous_raft.system import clock
 from rendezvous_raft.testing import TestServer
 
