@@ -9,6 +9,7 @@ import grpc
 import pytest
 from either_client import OpenClient, StartNode, call, collect
 from fake_node import ChannelFault, FakeNode, Hang
+from stopped_clock import GRACE_S, attempts_of_waits
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
@@ -80,14 +81,15 @@ async def test_the_rpc_of_a_wait_lasts_longer_than_the_wait(
     node: FakeNode, open_client: OpenClient, timeout: Any, asked_s: float
 ) -> None:
     client = open_client(node)
-    await call(client, "wait_request", "r", timeout=timeout)
+    with attempts_of_waits() as attempts:
+        await call(client, "wait_request", "r", timeout=timeout)
     (wait,) = node.received
-    told_s = wait.timeout.seconds + wait.timeout.nanos / 1e9
-    assert asked_s - 1 < told_s <= asked_s
+    assert wait.timeout.ToNanoseconds() == asked_s * 1e9
+    margin_s = min(5.0, max(1.0, asked_s / 10))
+    assert attempts == [(node.address, pytest.approx(asked_s + margin_s / 2))]
     (left_s,) = node.timeouts
     assert left_s is not None
-    margin_s = min(5.0, max(1.0, asked_s / 10))
-    assert told_s < left_s < asked_s + margin_s + 2  # gRPC rounds long time-outs up
+    assert asked_s < left_s < asked_s + margin_s + GRACE_S + 2  # gRPC rounds long time-outs up
 
 
 async def test_a_wait_whose_node_is_silent_asks_another_and_keeps_its_time(
@@ -99,13 +101,16 @@ async def test_a_wait_whose_node_is_silent_asks_another_and_keeps_its_time(
     first, second = await start_node(), await start_node()
     client = open_client(first, second)
     first.script["WaitRequest"].append(Hang)
-    result = await call(client, "wait_request", "r", timeout=0.1)
+    with attempts_of_waits(first_expires=True) as attempts:
+        result = await call(client, "wait_request", "r", timeout=0.1)
     assert result.outcome is WaitOutcome.IMMEDIATE
-    (left_s,) = first.timeouts_of(pb.WaitRequestRequest)
-    assert left_s is not None
-    assert left_s < 1.5  # of 2.1: the wait and half of the margin
+    (silent, first_s), (healthy, second_s) = attempts
+    assert (silent, healthy) == (first.address, second.address)
+    assert first_s == pytest.approx(1.1)  # of 2.1: the wait and half of the margin
+    # On a slow host, the first attempt may end before it arrives.
+    assert all(left_s < 1.5 for left_s in first.timeouts_of(pb.WaitRequestRequest))
     (after,) = second.received_of(pb.WaitRequestRequest)
-    assert 0 < after.timeout.ToNanoseconds() < 1_000_000_000  # the RPC lasts longer
+    assert 0 < after.timeout.ToNanoseconds() / 1e9 < min(second_s, 1.0)  # the RPC lasts longer
 
 
 async def test_patience_for_a_registration_is_not_counted_anew(
