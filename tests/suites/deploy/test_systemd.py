@@ -152,4 +152,11 @@ def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     checked = subprocess.run(
         ["systemd-analyze", "verify", *copies], capture_output=True, text=True, check=False
     )
-    assert (checked.returncode, checked.stderr) == (0, "")
+    # systemd also warns of the other units of this machine. A line that names no unit counts.
+    any_unit = re.compile(r"\w\.(service|socket|target|mount|timer|path|slice)\b")
+    ours = [
+        line
+        for line in checked.stderr.splitlines()
+        if any(copy.name in line for copy in copies) or not any_unit.search(line)
+    ]
+    assert (checked.returncode, ours) == (0, [])
