@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from gen_protos import PYTHON_MAX, ROOT, install_tools
+from gen_protos import ROOT, install_tools
 from google.protobuf import descriptor_pb2 as pb
 from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescriptor
 
@@ -52,10 +52,10 @@ SCALARS: dict[int | str, Schema] = {
 
 def read_comments() -> dict[str, str]:
     """Returns the comment of each definition by its full name. Generated code has none."""
-    tools = install_tools()
+    python, tools = install_tools()
     with tempfile.TemporaryDirectory() as scratch:
         target = Path(scratch) / "descriptors"
-        command = [sys.executable, "-m", "grpc_tools.protoc", f"-I{ROOT / 'proto'}"]
+        command = [python, "-m", "grpc_tools.protoc", f"-I{ROOT / 'proto'}"]
         command += [f"-I{tools / 'grpc_tools' / '_proto'}", f"--descriptor_set_out={target}"]
         command += ["--include_imports", "--include_source_info", DESCRIPTOR.file.name]
         subprocess.run(command, check=True, env={**os.environ, "PYTHONPATH": str(tools)})
@@ -156,9 +156,6 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true", help="compare, and write nothing")
     checks = parser.parse_args().check
-    if sys.version_info[:2] > PYTHON_MAX:
-        print("nothing compared or written: see scripts/gen_protos.py", file=sys.stderr)
-        return 0 if checks else 1
     if not checks:
         OPENAPI_FILE.write_text(document())
     elif OPENAPI_FILE.read_text() != document():
