@@ -228,10 +228,10 @@ def test_the_old_are_not_starved_whatever_the_batch(limit: int) -> None:
     schedule = Schedule(Middle())
     for branch_id in ids(2_000, "new"):
         schedule.add(branch_id, 599.0)
-    for branch_id in ids(100, "old"):
+    for branch_id in ids(1_000, "old"):
         schedule.add(branch_id, 0.0)
     taken = [name[:3] for _ in range(4) for name in schedule.due(600.0, limit)]
-    assert taken.count("old") == limit if limit < 4 else 4 * (limit // 4)
+    assert taken.count("old") == (limit if limit < 4 else 4 * (limit // 4))
 
 
 def test_without_young_ones_the_old_fill_the_batch() -> None:

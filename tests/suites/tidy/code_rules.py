@@ -123,6 +123,21 @@ def _is_turn(call: ast.Call) -> bool:
     return isinstance(first, ast.Constant) and first.value == 0
 
 
+def true_assertions(tree: Tree) -> Iterator[Finding]:
+    """No branch of an assertion is a plain value: `a == b if c else d` compares nothing with d."""
+    for source in tree.python("tests"):
+        for node in source.nodes:
+            if isinstance(node, ast.Assert) and _lacks_parentheses(node.test):
+                yield Finding(source.path, node.lineno, "put the conditional value in parentheses")
+
+
+def _lacks_parentheses(test: ast.expr) -> bool:
+    if not (isinstance(test, ast.IfExp) and isinstance(test.body, ast.Compare)):
+        return False
+    checks = ast.Compare | ast.BoolOp | ast.UnaryOp | ast.Call | ast.IfExp
+    return not isinstance(test.orelse, checks) or _lacks_parentheses(test.orelse)
+
+
 def second_until(tree: Tree) -> Iterator[Finding]:
     """Tests wait for a condition with `until` or `until_sync` of tests/support/waiting.py."""
     for source in tree.python("tests"):
