@@ -4,13 +4,15 @@
 
 from __future__ import annotations
 
+import ast
 from collections.abc import Iterator
+from pathlib import Path
 
-from prometheus_client import REGISTRY, CollectorRegistry
+from prometheus_client import REGISTRY, CollectorRegistry, Counter
 
+import rendezvous_raft
 from rendezvous_raft.admin.scaling.ceilings import Ceilings
 from rendezvous_raft.admin.scaling.metrics import ScalerMetrics
-from rendezvous_raft.client.evidence import prometheus_counter
 from rendezvous_raft.monitor.metrics import MonitorMetrics
 from rendezvous_raft.observability.metrics import MetricsRegistry, ReplicaMetrics
 from rendezvous_raft.propagation.dropped_contexts import dropped_contexts
@@ -74,6 +76,22 @@ def table(registry: CollectorRegistry) -> str:
     return "\n".join(["| metric | type | labels | meaning |", "|---|---|---|---|", *rows(registry)])
 
 
+def of_applications() -> CollectorRegistry:
+    """Returns the SDK's counters. It creates most at their first event, so this reads its code."""
+    registry = CollectorRegistry()
+    for file in Path(rendezvous_raft.__file__).parent.rglob("*.py"):
+        text = file.read_text(encoding="utf-8")
+        for node in ast.walk(ast.parse(text)) if "optional_counter(" in text else ():
+            if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("optional_counter"):
+                name, description, label = map(ast.literal_eval, node.args)
+                Counter(name, description, [label], registry=registry)
+    dropped_contexts()
+    for name, collector in REGISTRY._names_to_collectors.items():
+        if name not in registry._names_to_collectors:
+            registry.register(collector)
+    return registry
+
+
 def page() -> str:
     """Returns the text of the page."""
     monitors = MetricsRegistry()
@@ -82,15 +100,13 @@ def page() -> str:
     ScalerMetrics(scalers, Ceilings(shard=1), target=1)
     replicas = MetricsRegistry()
     ReplicaMetrics(replicas)
-    dropped_contexts()
-    prometheus_counter()
     return PAGE.format(
         nodes=table(Metrics.create(names_max=1).registry._registry),
         monitors=table(monitors._registry),
         gateways=table(Gateway(GatewayConfig(endpoints=("127.0.0.1:7600",)))._registry._registry),
         scalers=table(scalers._registry),
         replicas=table(replicas._registry),
-        applications=table(REGISTRY),
+        applications=table(of_applications()),
     )
 
 
