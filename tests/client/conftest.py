@@ -44,9 +44,7 @@ def brisk() -> RetryPolicy:
         pytest.param((Client, "default"), id="sync"),
         pytest.param((Client, "stream"), id="sync-stream", marks=pytest.mark.slow),
         pytest.param((AsyncClient, "unary"), id="async-unary", marks=pytest.mark.slow),
-        pytest.param(
-            (Client, "unary"), id="sync-unary", marks=[pytest.mark.slow, pytest.mark.long]
-        ),
+        pytest.param((Client, "unary"), id="sync-unary", marks=pytest.mark.slow),
     ]
 )
 async def open_client(
