@@ -69,6 +69,20 @@ def seconds_to_deadline(session: Session) -> float:
     return left_s if left_s > 0 and not progress.has_ended else math.inf
 
 
+def seconds_on_primaries(session: Session) -> float:
+    """Returns how long the reads of a request have kept it waiting for primaries."""
+    return session._progress.primary_spent_s
+
+
+def charge_primary(session: Session, began_s: float) -> None:
+    """Adds a wait for a primary that has just ended. Waits that overlap count once."""
+    progress = session._progress
+    with progress.lock:
+        now_s = clock.monotonic()
+        progress.primary_spent_s += max(now_s - max(began_s, progress.primary_counted_s), 0.0)
+        progress.primary_counted_s = now_s
+
+
 def timeout_headers(
     session: Session, timeout_s: object = None, own: str | bytes | None = None
 ) -> dict[str, str]:

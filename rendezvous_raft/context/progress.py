@@ -55,9 +55,10 @@ class Progress:
         "__weakref__", "_locks", "began_s", "begun", "callers_open", "changes", "cluster_identity",
         "deadline_s", "deferred", "earlier", "exports", "has_ended", "has_writes", "is_damaged",
         "is_down", "is_new", "is_private", "lost_s", "markers", "min_revision", "open",
-        "others_open", "others_revision", "own", "owner", "paths", "proceeds", "process_id",
-        "reads", "received_timeouts", "registrations", "replaced", "summarise", "summarised",
-        "summary", "task", "unnamed", "unneeded", "unsent", "weak_sessions",
+        "others_open", "others_revision", "own", "owner", "paths", "primary_counted_s",
+        "primary_spent_s", "proceeds", "process_id", "reads", "received_timeouts", "registrations",
+        "replaced", "summarise", "summarised", "summary", "task", "unnamed", "unneeded", "unsent",
+        "weak_sessions",
     )  # fmt: skip
 
     def __init__(self, *, is_new: bool) -> None:
@@ -65,11 +66,12 @@ class Progress:
         self.process_id, self._locks = os.getpid(), dict[int, Any]()
 
         # The request in this process
-        self.is_new = is_new
-        """Whether the request begins here, so that the context names all of its writes."""
+        self.is_new = is_new  # whether it begins here, so that the context names all of its writes
         self.is_private = False  # whether nobody else can know the id of the request
         self.began_s, self.deadline_s = clock.monotonic(), math.inf  # Its caller sets the deadline.
         self.received_timeouts: tuple[str, ...] = ()  # what its header `rendezvous-timeout` says
+        # How much of its caller's time it has spent on primaries, and up to which moment.
+        self.primary_spent_s = self.primary_counted_s = 0.0
         self.has_writes = self.has_ended = False  # It ends when this process has answered it.
         self.paths: tuple[str, ...] = ()  # its URL path or gRPC method, for the rules
         self.task = ""  # the name of its background task, for the rules

@@ -7,22 +7,38 @@ stores that time.
 For example, a gRPC call has a deadline of 1 s, and the handler's first read finds a stuck replica.
 The read waits for 0.6 s, which leaves the handler 0.4 s. If the handler had worked for 0.5 s first,
 the read would wait for 0.3 s.
+
+Asking a primary has a share of its own, so that a read can still fall back after it has waited. The
+invariant is that all `asking_primary` blocks of a request together stay within that share: the
+search for the primary, logins, statements, checkpoints, and the question about a stuck replica. A
+server's answers extend other time limits (`primary_liveness.py`), but never this one. The handler's
+own work does not count, so even a slow handler can fall back, with a share of what is left then.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 
 from rendezvous_raft.context import Session, current_session
-from rendezvous_raft.context.deadline import seconds_to_deadline
+from rendezvous_raft.context.deadline import (
+    charge_primary,
+    seconds_on_primaries,
+    seconds_to_deadline,
+)
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.read_source import RuleSettings
 
 OPEN_SHARE = 0.6
 """The share for waits that fail open. The handler needs the rest, to finish its work."""
 CLOSED_SHARE = 0.9
 """The share for waits that fail closed. Their handler only has to report the error."""
 STEP_S_MIN = 0.05
-"""`within_deadline` stops halving here, because even a healthy server needs some time."""
+"""The least time for a node, or for all primaries together. Even a healthy server needs some."""
+
+_end_s = ContextVar("rendezvous_primary_end", default=math.inf)
 
 
 def allowance_s(session: Session, spent_s: float, *, proceeds: bool) -> float:
@@ -35,24 +51,45 @@ def allowance_s(session: Session, spent_s: float, *, proceeds: bool) -> float:
 
 
 def within_deadline(timeout_s: float) -> float:
-    """Shortens the timeout for a server that the current request can do without, if necessary.
-
-    It halves the timeout, so that few different values result. Connections to a primary are set up
-    for one timeout each.
-    """
-    if (session := current_session()) is not None:
-        allowed_s = max(allowance_s(session, 0.0, proceeds=True), STEP_S_MIN)
-        while timeout_s > allowed_s:
-            timeout_s /= 2
-    return timeout_s
-
-
-def search_end_s() -> float:
-    """Returns the monotonic time at which a request gives up a question to the primary.
-
-    A search for the primary has many round trips, and may try several servers. They can add up to
-    more than the caller has left, although `within_deadline` has shortened the timeout of each.
-    """
+    """Shortens the timeout of one call that the current request can do without, if necessary."""
     if (session := current_session()) is None:
-        return math.inf
-    return clock.monotonic() + max(allowance_s(session, 0.0, proceeds=True), STEP_S_MIN)
+        return timeout_s
+    return min(timeout_s, max(allowance_s(session, 0.0, proceeds=True), STEP_S_MIN))
+
+
+def fails_open(rule: RuleSettings) -> bool:
+    """Returns whether the current request's reads under a rule go ahead without evidence."""
+    session = current_session()
+    return rule.on_timeout == "proceed" or (session is not None and session.proceeds)
+
+
+@contextmanager
+def asking_primary(*, proceeds: bool) -> Generator[float]:
+    """Yields the monotonic time at which all steps of the block must give up on a primary.
+
+    The time is infinite if no caller is known to wait. It has passed if earlier blocks have used up
+    the request's share. A block within another one has the outer block's end.
+    """
+    session, outer_s = current_session(), _end_s.get()
+    if session is None or outer_s < math.inf or seconds_to_deadline(session) == math.inf:
+        yield outer_s
+        return
+    began_s, spent_s = clock.monotonic(), seconds_on_primaries(session)
+    allowed_s = max(allowance_s(session, spent_s, proceeds=proceeds), STEP_S_MIN)
+    token = _end_s.set(end_s := began_s + allowed_s - spent_s)
+    try:
+        yield end_s
+    finally:
+        charge_primary(session, began_s)
+        with suppress(ValueError):  # The garbage collector ends an abandoned task.
+            _end_s.reset(token)
+
+
+def primary_end_s() -> float:
+    """Returns the end of the current `asking_primary` block, or infinity outside of one."""
+    return _end_s.get()
+
+
+def leave_behind() -> None:
+    """Frees a new thread or task from the block that has started it, which it may outlast."""
+    _end_s.set(math.inf)

@@ -10,6 +10,7 @@ The invariant: a read only gets a checkpoint that began after the moment that th
 example, request A begins a checkpoint, and requests B and C arrive while it is in flight. That
 checkpoint may miss a commit that B and C need. So both wait for its end, and then share the next
 one. The primary therefore gets one checkpoint at a time from each queue, however many reads wait.
+Only a step that a read has left behind at its caller's deadline can overlap with the next one.
 
 All times are those of this process's monotonic clock.
 """
@@ -26,7 +27,7 @@ from dataclasses import dataclass, field
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.call_deadlines import within_deadline
+from rendezvous_raft.tracking.call_deadlines import asking_primary, primary_end_s
 from rendezvous_raft.tracking.primary_liveness import EXTENSION_S_MAX
 from rendezvous_raft.tracking.read_source import CheckpointWriter, NoCheckpoint, RuleSettings
 
@@ -70,6 +71,8 @@ class Checkpoint:
     ended_s: float
     branch_id: str = ""
     failure: NoCheckpoint | None = None
+    was_hurried: bool = False
+    """Whether a caller's deadline has caused the failure, which says nothing about the primary."""
 
     def serves(self, since_s: float) -> bool:
         """Returns whether the checkpoint covers all that was committed before a moment."""
@@ -118,7 +121,7 @@ class CheckpointQueue:
             proceeds: Whether the read goes ahead after a failure. Its timeout is then shorter.
             is_async: Whether the driver is one for asyncio.
         """
-        usual_s = ANSWER_S + rule.primary_after if proceeds else max(ANSWER_S, rule.timeout)
+        timeout_s = ANSWER_S + rule.primary_after if proceeds else max(ANSWER_S, rule.timeout)
         while True:
             now_s = clock.monotonic()
             if (reused := self._reuse(since_s, now_s, proceeds=proceeds)) is not None:
@@ -128,8 +131,8 @@ class CheckpointQueue:
             if (waiting := self._in_flight.setdefault(is_async, own)) is own:
                 token = _committing.set(self)
                 try:
-                    timeout_s = within_deadline(usual_s) if proceeds else usual_s
-                    return await self._commit(writer, rule, timeout_s, usual_s)
+                    with asking_primary(proceeds=proceeds):
+                        return await self._commit(writer, rule, timeout_s)
                 finally:
                     del self._in_flight[is_async]
                     for one in own:
@@ -137,14 +140,16 @@ class CheckpointQueue:
                     with ignore(ValueError):  # The garbage collector ends an abandoned task.
                         _committing.reset(token)
             # A login reports only its end, and a distant primary can extend the login's timeout.
-            longest_s = max(_STEPS_MAX * usual_s, usual_s + EXTENSION_S_MAX)
-            patience_s = within_deadline(longest_s) if proceeds else longest_s
+            patience_s = max(_STEPS_MAX * timeout_s, timeout_s + EXTENSION_S_MAX)
             try:
-                await self._wait_for_end(waiting, patience_s, is_async=is_async)
+                with asking_primary(proceeds=proceeds) as end_s:
+                    left_s = max(end_s - now_s, 0.0)
+                    await self._wait_for_end(waiting, min(patience_s, left_s), is_async=is_async)
             except TimeoutError:
-                if self.answered_s <= now_s:  # Keep waiting only if the primary has answered since.
+                # Keep waiting only if the primary has answered since, and the caller has time.
+                if (was_hurried := left_s <= patience_s) or self.answered_s <= now_s:
                     failure = NoCheckpoint("the primary has not answered in time", is_silent=True)
-                    return Checkpoint(now_s, clock.monotonic(), failure=failure)
+                    return Checkpoint(now_s, clock.monotonic(), "", failure, was_hurried)
 
     def is_lagging(self) -> bool:
         """Returns whether a read would probably fall back in spite of a new checkpoint."""
@@ -174,7 +179,7 @@ class CheckpointQueue:
         return None
 
     async def _commit(
-        self, writer: CheckpointWriter, rule: RuleSettings, timeout_s: float, usual_s: float
+        self, writer: CheckpointWriter, rule: RuleSettings, timeout_s: float
     ) -> Checkpoint:
         """Commits a checkpoint, and shares the outcome with other reads."""
         began_s = clock.monotonic()
@@ -183,10 +188,11 @@ class CheckpointQueue:
                 branch_id = await writer.commit(rule, timeout_s)
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
             # A copy has no traceback, which would keep the application's connection alive.
-            failure = NoCheckpoint(str(error), is_silent=getattr(error, "is_silent", False))
-            failed = Checkpoint(began_s, clock.monotonic(), failure=failure)
-            # A timeout that a caller's deadline has shortened says nothing about the primary.
-            if not failure.is_silent or timeout_s >= usual_s:
+            was_hurried = isinstance(error, TimeoutError) and primary_end_s() < math.inf
+            is_silent = was_hurried or getattr(error, "is_silent", False)
+            failure = NoCheckpoint(str(error), is_silent=is_silent)
+            failed = Checkpoint(began_s, clock.monotonic(), "", failure, was_hurried)
+            if not was_hurried:
                 self.backoff.note_failure(failed.ended_s - began_s)
                 self._latest = failed
             return failed

@@ -27,6 +27,7 @@ from contextlib import suppress as ignore
 from typing import Any, TypeVar
 
 from rendezvous_raft.system import clock, process
+from rendezvous_raft.tracking.call_deadlines import leave_behind
 from rendezvous_raft.tracking.sync_async import run_now
 
 EXTENSION_S_MAX = 5.0
@@ -85,28 +86,42 @@ async def run_until(end_s: float, work: _Work[ResultT], *, is_async: bool) -> Re
     """
     if end_s == math.inf:
         return await work()
+
+    async def work_to_its_end() -> ResultT:
+        leave_behind()
+        return await work()
+
     if clock.monotonic() < end_s:
-        result = start_work(work, is_async=is_async)
+        try:
+            result = start_work(work_to_its_end, is_async=is_async)
+        except RuntimeError:  # The process is exiting, or has too many threads.
+            return await work()
         if await _ends_within(result, end_s - clock.monotonic()):
             return result.result()
-    raise TimeoutError("the caller's deadline allows no longer search")
+    raise TimeoutError("the caller's deadline allows no longer wait for the primary")
 
 
 async def wait_for_login(
-    login: futures.Future[Any] | asyncio.Future[Any], host: str, port: int, timeout_s: float
+    login: futures.Future[Any] | asyncio.Future[Any],
+    host: str,
+    port: int,
+    timeout_s: float,
+    end_s: float = math.inf,
 ) -> bool:
-    """Waits for a login. Returns False once its server has sent nothing for `timeout_s`.
+    """Waits for a login. Returns False once its server is silent for `timeout_s`, or at `end_s`.
 
     It never cancels the login, so the caller can keep a slow connection for the next request. For
     the future of a thread, the coroutine blocks and never suspends.
     """
     began_s = clock.monotonic()
+    timeout_s = min(timeout_s, end_s - began_s)
     # A quick login needs no DNS lookup. For a slow login, the lookup gets the other half.
     if await _ends_within(login, timeout_s / 2):
         return True
     peers, deadline_s = _resolve_in_background(host, port), began_s + timeout_s
     while not await _ends_within(login, deadline_s - clock.monotonic()):
-        deadline_s = timeout_s + min(last_answer_of(peers), began_s + EXTENSION_S_MAX)
+        answered_s = min(last_answer_of(peers), began_s + EXTENSION_S_MAX)
+        deadline_s = min(answered_s + timeout_s, end_s)
         if clock.monotonic() >= deadline_s:
             return login.done()
     return True

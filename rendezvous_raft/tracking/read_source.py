@@ -127,7 +127,8 @@ class CheckpointWriter(Protocol):
         """Commits a marker after all earlier commits, and returns its id. Raises `NoCheckpoint`.
 
         The write joins no transaction of the application. The timeout applies to each answer of a
-        server. The writer reports its progress to `note_answer` in `checkpoints.py`.
+        server. The writer reports its progress to `note_answer` in `checkpoints.py`. It raises
+        `TimeoutError` at `call_deadlines.primary_end_s`, however well the server answers.
         """
 
     async def find_markers(
@@ -135,8 +136,7 @@ class CheckpointWriter(Protocol):
     ) -> Collection[str]:
         """Returns the branches whose markers the primary has. Raises `NoCheckpoint`.
 
-        It finds the primary as `commit` does, but writes nothing. The read can do without the
-        answer, so this method raises `TimeoutError` at `call_deadlines.search_end_s`.
+        It finds the primary and gives up as `commit` does, but writes nothing.
         """
 
 

@@ -301,9 +301,11 @@ class ReadWait:
                 checkpoint = state.known
             else:
                 proceeds = self._limits.proceeds or requirement.cause is CheckpointCause.COOKIE
-                checkpoint = self._shared.checkpoints[queue] = await queue.take(
+                checkpoint = await queue.take(
                     writer, rule, requirement.since_s, proceeds=proceeds, is_async=self._is_async
                 )
+                if not checkpoint.was_hurried:  # Work after the response has time to try again.
+                    self._shared.checkpoints[queue] = checkpoint
                 if checkpoint.failure is None:  # A slow commit must not use up the wait budget.
                     self._limits.began_s = max(self._limits.began_s, checkpoint.ended_s - FREE_S)
             added.use(checkpoint, queue)

@@ -32,7 +32,7 @@ from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX, Backoff
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.call_deadlines import within_deadline
+from rendezvous_raft.tracking.call_deadlines import asking_primary
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX, RuleSettings, Source
 
@@ -148,10 +148,11 @@ class PrimaryAnswers:
             self.failure = "the datastore offers no way to its primary"
             return set()
         asked = list(dict.fromkeys(branch_ids))[:MARKERS_PER_CHECK_MAX]
-        timeout_s = within_deadline(checkpoints.ANSWER_S + rule.primary_after)
+        timeout_s = checkpoints.ANSWER_S + rule.primary_after
         self._is_asking, began_s = True, clock.monotonic()
         try:
-            with suppress():  # The instrumentation must not treat the question as a read.
+            # The instrumentation must not treat the question as a read.
+            with suppress(), asking_primary(proceeds=True):
                 found = await source.upstream().find_markers(rule, asked, timeout_s)
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
             self.failure = str(error)

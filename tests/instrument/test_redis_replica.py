@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
+import threading
 import time
 from contextlib import ExitStack
 from dataclasses import replace
@@ -21,6 +22,7 @@ from support.process_state import forget
 from support.redis_markers import marked
 from support.redis_users import user_options
 from support.retained import assert_retries_keep_no_request
+from support.slow_primary import hurry
 from support.waiting import until_sync
 
 from rendezvous_raft import (
@@ -44,7 +46,12 @@ from rendezvous_raft.instrument import (
     suppress,
 )
 from rendezvous_raft.instrument.outside_requests import OutsideInstrumentor
-from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule, primary_history
+from rendezvous_raft.instrument.redis import (
+    RedisInstrumentor,
+    RedisRule,
+    checkpoint_writer,
+    primary_history,
+)
 from rendezvous_raft.instrument.redis import markers as redis_markers
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.stores.redis import RedisServer
@@ -893,6 +900,21 @@ def test_a_fresh_read_is_counted_while_the_primary_takes_no_write(
     finally:
         servers.admins[0].client_unpause()
     assert (costs.counted, costs.pauses) == ({"no_checkpoint": 1}, 0)
+
+
+def test_a_checkpoint_ends_before_the_caller_gives_up(servers, instrument, connect, monkeypatch):
+    async def commit_slowly(*_):
+        finished.append(is_over.wait(30))
+        raise redis.TimeoutError
+
+    instrument(**generated())
+    replica, is_over, finished = connect(1), threading.Event(), []
+    monkeypatch.setattr(checkpoint_writer._PrimaryConnection, "commit", commit_slowly)
+    with use_session(new_request()), fresh():
+        hurry(monkeypatch)
+        assert servers.finish(replica.get("key")) is None
+    assert not finished
+    is_over.set()
 
 
 def test_a_silent_primary_is_not_tried_with_each_login(servers, instrument, monkeypatch):

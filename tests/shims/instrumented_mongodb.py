@@ -6,6 +6,7 @@ import asyncio
 import gc
 import os
 import signal
+import threading
 import time
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
@@ -29,6 +30,7 @@ from pymongo.server_api import ServerApi
 from pymongo.server_type import SERVER_TYPE
 from pymongo.synchronous.pool import Connection
 from support.generated_rules import Costs, fix_backoffs
+from support.slow_primary import hurry
 from support.waiting import until_sync
 
 from rendezvous_raft import (
@@ -730,6 +732,27 @@ class InstrumentationContract:
                 members.run(members.secondary.find_one())
         finally:
             os.kill(pid, signal.SIGCONT)
+
+    @synchronous
+    @pytest.mark.parametrize("is_fresh", [False, True], ids=["fallback", "checkpoint"])
+    @in_thread
+    def test_a_slow_primary_fails_no_call(self, servers, members, monkeypatch, request, is_fresh):
+        def answer_slowly(*_):
+            finished.append(is_over.wait(30))
+            raise PyMongoError
+
+        is_over, finished = threading.Event(), []
+        request.addfinalizer(is_over.set)
+        rule = replace(POSTS, when_late="primary", on_timeout="proceed", fresh=is_fresh)
+        request.addfinalizer(MongoDbInstrumentor([rule], standalone=True).instrument().uninstrument)
+        both = MongoClient(servers.uri("eu"), readPreference="secondary")
+        with both, members.paused(), use_session(new_request()):
+            both.blog.items.insert_one({"_id": 5})
+            for step in ("insert", "ping"):
+                monkeypatch.setattr(MarkerCollection, step, answer_slowly)
+            hurry(monkeypatch)
+            assert both.blog.items.find_one(5) is None
+        assert not finished
 
     @in_thread
     def test_failed_writes(self, members, client, rendezvous_server):

@@ -8,9 +8,10 @@ from math import inf
 import pytest
 from tracking_bench import FALLBACK, STRICT, Server, context, request
 
+from rendezvous_raft.context import use_session
 from rendezvous_raft.context.deadline import end_deadline, timeout_headers
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
-from rendezvous_raft.tracking.read_source import NoCheckpoint
+from rendezvous_raft.tracking.call_deadlines import asking_primary, primary_end_s
 
 PATIENT = replace(FALLBACK, timeout=30)
 
@@ -18,6 +19,16 @@ PATIENT = replace(FALLBACK, timeout=30)
 def called(marker, headers):
     details = CallDetails([*context(marker).to_headers().items(), *headers.items()])
     return IncomingCall(details, on_dropped=None, start_request=None).session
+
+
+def never_finishing(world):
+    """Returns a method of a checkpoint writer whose primary answers, but too slowly."""
+
+    async def ask(*_):
+        world.sleep(min(max(primary_end_s() - world.now_s, 0), 100))
+        raise TimeoutError
+
+    return ask
 
 
 @pytest.mark.parametrize(
@@ -80,17 +91,39 @@ def test_a_read_that_is_waiting_when_the_response_begins_has_the_whole_time_limi
     assert server.read(session, PATIENT, look=check_while_the_handler_answers) == ("read", 5)
 
 
-def test_a_silent_primary_fails_no_short_call_and_that_call_harms_no_other(server, world):
-    async def stay_silent(_rule, timeout_s):
-        world.sleep(timeout_s)
-        raise NoCheckpoint("no answer", is_silent=True)
-
-    commit, server.commit = server.commit, stay_silent
+def test_a_slow_primary_fails_no_short_call_and_that_call_harms_no_other(server, world):
+    commit, server.commit = server.commit, never_finishing(world)
     session = called(server.write(), {"rendezvous-timeout": "500"}).fresh_from_now()
     outcome, waited_s = server.read(session, PATIENT)
     assert (outcome, waited_s <= 0.3) == ("no_checkpoint", True)
     server.commit = commit
     assert server.read(request().fresh_from_now(), PATIENT) == ("read", 0)
+
+
+@pytest.mark.parametrize(("rule", "share"), [(PATIENT, 0.6), (replace(STRICT, timeout=30), 0.9)])
+def test_all_fresh_reads_of_a_call_share_one_end(server, world, rule, share):
+    session = called(server.write(), {"rendezvous-timeout": "10000"})
+    commit, server.commit = server.commit, never_finishing(world)
+    blocks = [session.fresh_from_now() for _ in range(3)]
+    assert [server.read(block, rule)[1] for block in blocks] == [10 * share, 0, 0]
+    end_deadline(session)
+    server.commit = commit
+    assert server.read(blocks[0], rule) == ("read", 0), "work after the response tries again"
+
+
+def test_only_the_time_on_primaries_uses_up_their_share(server, world):
+    def ask_for(seconds):
+        with asking_primary(proceeds=True) as end_s:
+            allowed_s = end_s - world.now_s
+            world.sleep(seconds)
+            with asking_primary(proceeds=True) as inner_s:
+                assert inner_s == end_s
+        return round(allowed_s, 1)
+
+    with use_session(called(server.write(), {"rendezvous-timeout": "10000"})):
+        assert [ask_for(1), ask_for(0)] == [6, 5]
+        world.sleep(7)  # The handler works, and leaves 2 s.
+        assert ask_for(0) == 0.8
 
 
 def test_a_silent_node_fails_no_short_call(world, node):

@@ -33,7 +33,7 @@ from rendezvous_raft.instrument.mongodb.markers import DatabaseNotes, MarkerColl
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.call_deadlines import search_end_s
+from rendezvous_raft.tracking.call_deadlines import primary_end_s
 from rendezvous_raft.tracking.checkpoints import note_answer
 from rendezvous_raft.tracking.primary_liveness import (
     EXTENSION_S_MAX,
@@ -78,17 +78,21 @@ class MongoDbCheckpointWriter:
 
     async def commit(self, rule: Rule, timeout_s: float) -> str:
         """Commits a checkpoint and returns its branch id, or raises `NoCheckpoint`."""
-        return await self._on_primary(rule, partial(self._write, rule), timeout_s)
+        return await self._in_time(rule, partial(self._write, rule), timeout_s)
 
     async def find_markers(
         self, rule: Rule, branch_ids: Sequence[str], timeout_s: float
     ) -> set[str]:
         """Returns the branches whose markers the primary has, or raises `NoCheckpoint`."""
-        search = partial(
-            self._on_primary, rule, lambda one: one.find_markers(rule, branch_ids), timeout_s
-        )
+        return await self._in_time(rule, lambda one: one.find_markers(rule, branch_ids), timeout_s)
+
+    async def _in_time(
+        self, rule: Rule, step: Callable[[MarkerCollection], Awaitable[ResultT]], timeout_s: float
+    ) -> ResultT:
+        """Does what `_on_primary` does, but raises `TimeoutError` at `primary_end_s`."""
+        search = partial(self._on_primary, rule, step, timeout_s)
         is_async = isinstance(self.read.client, AsyncMongoClient)
-        return await run_until(search_end_s(), search, is_async=is_async)
+        return await run_until(primary_end_s(), search, is_async=is_async)
 
     async def _on_primary(
         self, rule: Rule, step: Callable[[MarkerCollection], Awaitable[ResultT]], timeout_s: float

@@ -70,7 +70,8 @@ from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.backoff import Backoff
-from rendezvous_raft.tracking.call_deadlines import within_deadline
+from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
+from rendezvous_raft.tracking.primary_liveness import run_until
 from rendezvous_raft.tracking.read_source import SeenMarkers
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
@@ -330,14 +331,15 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             rules = [_distrusting(rule) for rule in rules]
         is_majority = session.options.snapshot if snapshot else level == "majority"
 
-        async def fall_back(_rule: Rule, left_s: float) -> bool:
+        async def fall_back(rule: Rule, left_s: float) -> bool:
             # A fallback needs no further proof: the replica set names its own primary, and the
             # client logs in to every member as the same user.
             topology = client._topology.description  # noqa: SLF001 - the public one opens it
             has_primary = topology.topology_type == TOPOLOGY_TYPE.ReplicaSetWithPrimary
             if member.description.is_writable or call.effects.written or not has_primary:
                 return False
-            return await self._has_live_primary(client, member, left_s)
+            with asking_primary(proceeds=fails_open(rule)) as end_s:
+                return await self._has_live_primary(client, member, left_s, end_s)
 
         source = self._source(
             markers,
@@ -348,21 +350,34 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         )
         return await self.reader.wait(rules, source, is_async=isinstance(client, AsyncMongoClient))
 
-    async def _has_live_primary(self, client: Any, reader: Any, left_s: float) -> bool:
-        """Pings the primary before a fallback. pymongo takes long to notice a frozen member."""
-        session = current_session()
-        if session is None or (backoff := self._backoffs.setdefault(session, Backoff())).is_active:
+    async def _has_live_primary(
+        self, client: Any, reader: Any, left_s: float, end_s: float
+    ) -> bool:
+        """Pings the primary before a fallback. pymongo takes long to notice a frozen member.
+
+        A marker check and the application's own query follow, and neither can return to the
+        secondary. So the ping gets only a third of the time until `end_s`.
+        """
+        session, began_s = current_session(), clock.monotonic()
+        if session is None or began_s >= end_s:
+            return False
+        if (backoff := self._backoffs.setdefault(session, Backoff())).is_active:
             return False
         answered_s = self._answered_s.setdefault(session, {})
         last_answer_s = answered_s.get(id(client))
         if last_answer_s is not None and clock.monotonic() < last_answer_s + ATTEMPT_S_MIN:
             return True
-        began_s, limit_s = clock.monotonic(), max(left_s, within_deadline(ATTEMPT_S_MIN))
+        ping = partial(
+            on_primary,
+            client,
+            reader,
+            lambda one: MarkerCollection(client, one, "admin").ping(),
+            max(left_s, ATTEMPT_S_MIN),
+        )
         try:
-            await on_primary(
-                client, reader, lambda one: MarkerCollection(client, one, "admin").ping(), limit_s
-            )
-        except PyMongoError:
+            is_async = isinstance(client, AsyncMongoClient)
+            await run_until(began_s + (end_s - began_s) / 3, ping, is_async=is_async)
+        except (PyMongoError, TimeoutError):
             backoff.note_failure(clock.monotonic() - began_s)
             return False
         backoff.note_success()

@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import math
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -40,7 +39,7 @@ from rendezvous_raft.instrument.rule_types.redis import MarkerPlace
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import NO_CLUSTER
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking.call_deadlines import search_end_s
+from rendezvous_raft.tracking.call_deadlines import primary_end_s
 from rendezvous_raft.tracking.checkpoints import note_answer
 from rendezvous_raft.tracking.primary_liveness import run_until
 from rendezvous_raft.tracking.read_source import NoCheckpoint
@@ -150,16 +149,14 @@ class RedisCheckpointWriter:
     ) -> list[str]:
         """Returns the branches whose markers the primary has, or raises `NoCheckpoint`."""
         return await self._on_primary(
-            rule, lambda one: one.find_markers(rule, branch_ids), timeout_s, search_end_s()
+            rule, lambda one: one.find_markers(rule, branch_ids), timeout_s
         )
 
-    async def _on_primary(
-        self, rule: Rule, step: _Step[ResultT], timeout_s: float, until_s: float = math.inf
-    ) -> ResultT:
+    async def _on_primary(self, rule: Rule, step: _Step[ResultT], timeout_s: float) -> ResultT:
         """Runs a step on the primary of the read's server, or raises `NoCheckpoint`.
 
         An address that has not answered within `timeout_s` is not tried with another login. At
-        `until_s`, the search ends with `TimeoutError`.
+        `primary_end_s`, the search ends with `TimeoutError`.
         """
         key = os.getpid(), self.key, rule.service, self.is_async, timeout_s
         failures: list[NoCheckpoint] = []
@@ -197,7 +194,7 @@ class RedisCheckpointWriter:
 
         async def run(primary: _PrimaryConnection, reader: Role | None) -> ResultT | None:
             work = partial(off_loop, primary, reader)
-            return await run_until(until_s, work, is_async=self.is_async)
+            return await run_until(primary_end_s(), work, is_async=self.is_async)
 
         # Try the last connection first. If that choice has expired, `attempt` confirms it.
         if (last := self.known.idle.pop(key, None)) is not None:

@@ -58,7 +58,7 @@ from rendezvous_raft.protocol.markers import MARKER_TABLE
 from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
 from rendezvous_raft.system import Logger, clock, process
 from rendezvous_raft.tracking import checkpoints
-from rendezvous_raft.tracking.call_deadlines import search_end_s
+from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open, primary_end_s
 from rendezvous_raft.tracking.primary_liveness import run_until
 from rendezvous_raft.tracking.read_source import AbsenceReason, NoCheckpoint, SeenMarkers
 from rendezvous_raft.tracking.sync_async import run_now
@@ -163,7 +163,7 @@ class SqlCheckpointWriter:
         self._known, self._tracked = owner.primaries, owner.tracked(link)
         self.key = self._tracked.address
         """The address of the reader's connection. Reads with the same key share checkpoints."""
-        self._timeout_s, self._end_s = 0.0, math.inf
+        self._timeout_s = 0.0
         self._tried: set[tuple[str, str]] = set()
         """Each server and user whose login was accepted or refused, or whose connections were all
         busy. `_untried` uses this to avoid a second login."""
@@ -197,15 +197,19 @@ class SqlCheckpointWriter:
         was_asked_before = named.until_s > -math.inf
         if was_asked_before:  # Other reads use the last answer while this read asks again.
             named.until_s = clock.monotonic() + CHOICE_S
-        attempt = self._ask_named(rule, named, list(self._candidates(rule)))
+        ask = partial(self._ask_named, rule, named, list(self._candidates(rule)))
         if not named.is_silent:
-            await attempt
+            try:
+                with asking_primary(proceeds=fails_open(rule)) as end_s:
+                    await run_until(end_s, ask, is_async=self._link.is_async)
+            except TimeoutError:  # Without an answer, the read must not pass for a fresh one.
+                return named.takes_writes or not was_asked_before
             return named.takes_writes
         with ignore(RuntimeError):  # The process is exiting, or has too many threads.
             if self._link.is_async:
-                asyncio.run_coroutine_threadsafe(attempt, asyncio.get_running_loop())
+                asyncio.run_coroutine_threadsafe(ask(), asyncio.get_running_loop())
             else:
-                process.start_thread("connect", run_now, attempt, keeps_context=True)
+                process.start_thread("connect", run_now, ask(), keeps_context=True)
         return False
 
     async def _ask_named(self, rule: Rule, named: NamedPrimary, targets: list[Target]) -> None:
@@ -284,13 +288,9 @@ class SqlCheckpointWriter:
         self, rule: Rule, branch_ids: Sequence[str], timeout_s: float
     ) -> list[str]:
         """Returns the branches whose markers the primary has, or raises `NoCheckpoint`."""
-        self._end_s = search_end_s()
-        try:
-            rows = await self._on_primary(
-                rule, lambda one: one.internal.find_markers(rule, branch_ids), timeout_s
-            )
-        finally:
-            self._end_s = math.inf
+        rows = await self._on_primary(
+            rule, lambda one: one.internal.find_markers(rule, branch_ids), timeout_s
+        )
         return [row[0] for row in rows]
 
     async def _on_primary(self, rule: Rule, step: _Step[ResultT], timeout_s: float) -> ResultT:
@@ -465,10 +465,10 @@ class SqlCheckpointWriter:
     async def _on(self, target: Target, step: _Step[ResultT]) -> ResultT:
         """Runs a step on a connection to a target, within the time limit, or raises `NoCheckpoint`.
 
-        Within `find_markers`, it raises `TimeoutError` when the time for the whole search is over.
+        It raises `TimeoutError` at `primary_end_s`. The step then continues in the background.
         """
         work = partial(self._on_suitable_thread, target, step)
-        return await run_until(self._end_s, work, is_async=self._link.is_async)
+        return await run_until(primary_end_s(), work, is_async=self._link.is_async)
 
     async def _on_suitable_thread(self, target: Target, step: _Step[ResultT]) -> ResultT:
         """Runs a step, in another thread if only one of the reader and the factory uses asyncio."""

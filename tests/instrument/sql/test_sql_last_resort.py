@@ -14,6 +14,7 @@ import freezegun
 import pytest
 from sql_rig import BOTH, BUMP, INSERT, READ, ROWS, Proxy, address_of, is_held, using
 from support.generated_rules import Costs, generated
+from support.slow_primary import hurry
 from support.waiting import until_sync
 
 from rendezvous_raft import RendezvousContext, current_context
@@ -221,7 +222,24 @@ def test_the_search_for_a_slow_primary_ends_before_the_caller_gives_up(rig, cost
         note_timeout(call.session, 2_000)
         assert reader.execute(READ) == []
     assert costs.counted == {"timeout": 1}
-    assert "the caller's deadline allows no longer search" in costs.warnings[0]
+    assert "the caller's deadline allows no longer wait for the primary" in costs.warnings[0]
+
+
+@pytest.mark.parametrize("silent_from", [b"", b"rendezvous_branches"], ids=["login", "markers"])
+@pytest.mark.parametrize("is_fresh", [False, True], ids=["fallback", "checkpoint"])
+@using(BOTH)
+def test_a_primary_that_never_finishes_fails_no_call(
+    rig, costs, monkeypatch, is_fresh, silent_from
+):
+    primary = rig.enter_context(Proxy(rig.servers.urls["eu"]))
+    servers = [f"{address_of(url)}/*" for url in (primary.url, rig.servers.urls["us"])]
+    rig.instrument(standalone=True, **BRIEF | {"servers": servers, "fresh": is_fresh})
+    _, message = post(rig.connect(url=primary.url))
+    reader, primary.silent_from = rig.connect("us"), silent_from
+    with called(() if is_fresh else message):
+        hurry(monkeypatch)
+        assert reader.execute(READ) == []
+    assert costs.counted == {"no_checkpoint" if is_fresh else "timeout": 1}
 
 
 @using(["psycopg"])

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from contextvars import Context
+from dataclasses import replace
 from itertools import pairwise
+from math import inf
 from types import SimpleNamespace
 
 import pytest
@@ -49,6 +51,29 @@ def test_checks_become_rare_but_notice_a_dead_primary_when_the_manual_says(
             check()
 
     assert [later - earlier for earlier, later in pairwise(checks_s[2:])] == [pause_s] * 3
+
+
+@pytest.mark.parametrize(("is_blocked", "end_s"), [("0", inf), ("1", 0.6)])
+def test_only_a_query_that_is_known_to_run_outlasts_the_end_of_its_fallback(
+    monkeypatch, is_blocked, end_s
+):
+    async def ask(_checks):
+        return [(is_blocked,)]
+
+    monkeypatch.setattr(slow_query_checks, "clock", SimpleNamespace(monotonic=lambda: 0.0))
+    monkeypatch.setattr(slow_query_checks, "process", SimpleNamespace(start_thread=call_directly))
+    monkeypatch.setattr(slow_query_checks.ProgressChecks, "_ask", ask)
+    limit = TimeLimit(0.0, 0.0, 0.0)
+    monkeypatch.setattr(
+        PrimaryConnection, "within", lambda _, __, end_s: nullcontext(replace(limit, end_s=end_s))
+    )
+    primary = PrimaryConnection(Address("db", 5432, "shop", ""), None)
+    checks = slow_query_checks.ProgressChecks(primary, deadline_s=0.6, step_s=1, end_s=0.6)
+    with checks.running():
+        due_s, check = checks._limit.alarm
+        assert (due_s, checks._limit.end_s) == (0.3, 0.6)
+        check()
+    assert checks._limit.end_s == end_s
 
 
 def call_directly(_name, function, *arguments, real):

@@ -46,7 +46,7 @@ from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.call_deadlines import within_deadline
+from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
 from rendezvous_raft.tracking.read_source import SeenMarkers
 
 QUEUE_S = 1.0
@@ -79,6 +79,8 @@ class Attempt:
     targets: Sequence[Target]
     """The application's servers, each with a factory that connects to it."""
     deadline_s: float
+    end_s: float
+    """When every step gives up, even on a server that answers, because the caller waits."""
     step_s_min: float
     """The least time for a step, even after the deadline, so a busy server does not seem dead."""
 
@@ -92,15 +94,16 @@ class Attempt:
             with shared_pool().closing_on_error(primary), suppress():
                 if primary.is_new:
                     await self._log_in(primary, route)
-                with primary.within(self.step_s()):
+                with primary.within(self.step_s(), self.end_s):
                     await self._copy_settings(primary)
                 is_proven = await self._prove(primary, route)
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
             self.note_failure(primary, route, error)
             if shared_pool().may_retry(primary, error):
                 return await self.connect(address, route)
-            # A request with little time left says nothing about a server that answers others.
-            was_impatient = isinstance(error, TimeoutError) and route.answered_s > began_s
+            # A request with little time left says nothing about a server that answers.
+            answered_s = max(route.answered_s, primary.answered_s)
+            was_impatient = isinstance(error, TimeoutError) and answered_s > began_s
             if is_full(error):
                 self._note_full_server(address, route)
             elif not was_impatient:
@@ -124,13 +127,16 @@ class Attempt:
         closing = shared_pool().closing_on_error(primary)
         with ignore(Exception), closing:  # tidy: allow swallowing: the read has its result already
             if primary.transaction is not None and (rolls_back or is_old or primary.must_close()):
-                with primary.within(self.step_s_min):
+                with (
+                    asking_primary(proceeds=fails_open(self.rule)) as end_s,
+                    primary.within(self.step_s_min, end_s),
+                ):
                     await primary.roll_back()
             shared_pool().give_back(primary)
 
     def step_s(self) -> float:
         """Returns the timeout for the next step."""
-        return max(self.deadline_s - clock.monotonic(), within_deadline(self.step_s_min))
+        return max(self.deadline_s - clock.monotonic(), self.step_s_min)
 
     def note_failure(self, primary: PrimaryConnection, route: Route, error: Exception) -> None:
         """Keeps the cause for the warning. After a timeout, the request avoids the server."""
@@ -191,8 +197,9 @@ class Attempt:
         for factory in self._factories_for(primary.address, primary.factory or route.factory):
             if factory.user in refused:
                 continue
+            target = Target(primary.address, factory)
             try:
-                await primary.open(Target(primary.address, factory), self.step_s(), keep)
+                await primary.open(target, self.step_s(), keep, self.end_s)
             except TimeoutError:
                 raise
             except Exception as error:  # noqa: BLE001 - the application's code can raise anything
@@ -203,7 +210,7 @@ class Attempt:
                         break
                 continue
             try:
-                with primary.within(self.step_s()):
+                with primary.within(self.step_s(), self.end_s):
                     await self._admit(primary, factory)
             except login_factories.UnsuitableFactory as error:
                 errors.append(error)
@@ -321,7 +328,7 @@ class Attempt:
         if (replica := await self._ask_replica()) is None:
             return False
         owner, own = self.reader.owner, self.reader.tracked.address
-        with primary.within(self.step_s()):
+        with primary.within(self.step_s(), self.end_s):
             result = await replica.follows(
                 SqlMarkerCheck.on(owner, primary.link).internal.ask_if_allowed,
                 route.proof,

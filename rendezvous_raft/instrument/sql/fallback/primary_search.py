@@ -40,7 +40,7 @@ from rendezvous_raft.instrument.sql.pool import session_settings
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
 from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer, SessionSettings
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking.call_deadlines import within_deadline
+from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
 
 ROUTES_MAX = 1_000
 """The pairs of servers that a process remembers. This bounds the memory."""
@@ -101,14 +101,15 @@ class PrimarySearch:
             if self._statement.keeps_state or any(map(_is_bound_name, self._statement.words)):
                 self._obstacle = IS_BOUND
             else:
-                await self._try_servers(rule, left_s)
+                with asking_primary(proceeds=fails_open(rule)) as end_s:
+                    await self._try_servers(rule, left_s, end_s)
         if self._obstacle and left_s <= 0:
             facts = await self._reader.internal.facts()
             if facts.is_read_only or facts.is_subscriber:
                 warn_of_wait(self._reader, self._obstacle)
         return self.chosen is not None
 
-    async def _try_servers(self, rule: Rule, left_s: float) -> None:
+    async def _try_servers(self, rule: Rule, left_s: float, end_s: float) -> None:
         """Tries each server that has no back-off. Sets `chosen`, `_obstacle`, or neither."""
         targets = self._targets()
         if not (routes := self._routes(rule, targets)):
@@ -117,12 +118,12 @@ class PrimarySearch:
         request, began_s = current_session(), clock.monotonic()
         assert request is not None  # noqa: S101 - only a request has writes to wait for
         open_routes = {one: route for one, route in routes.items() if route.is_open(request)}
-        if open_routes:
+        if open_routes and began_s < end_s:
             known, replica = await self._examine_replica(rule, request)
             if known.identity is None or not (settings := await self._settings(known, request)):
                 self._obstacle = NO_REPLICA if known.identity is None else ""
                 return
-            least_s = within_deadline(self._step_s_min)
+            deadline_s = max(began_s + left_s, clock.monotonic() + self._step_s_min)
             attempt = Attempt(
                 reader=self._reader,
                 request=request,
@@ -132,7 +133,8 @@ class PrimarySearch:
                 replica_identity=known.identity,
                 replica=replica,
                 targets=targets,
-                deadline_s=max(began_s + left_s, clock.monotonic() + least_s),
+                deadline_s=min(deadline_s, end_s),
+                end_s=end_s,
                 step_s_min=self._step_s_min,
             )
             for address, route in open_routes.items():

@@ -25,6 +25,7 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 
 from rendezvous_raft.context import current_session
+from rendezvous_raft.context.deadline import charge_primary
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection import (
@@ -49,7 +50,7 @@ from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import is_suppressed, suppress
-from rendezvous_raft.tracking.call_deadlines import within_deadline
+from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
 
@@ -131,8 +132,11 @@ class FallbackRead:
                     result = await self._read(attempt, primary, rules, send, streams=streams)
             except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
                 attempt.note_failure(primary, route, _without_data(error))
-                # All requests avoid a silent server, unless it has answered another read meanwhile.
-                if _is_silent(primary) and route.answered_s < began_s:
+                charge_primary(attempt.request, began_s)
+                # All requests avoid a silent server, unless it has answered another read meanwhile,
+                # or the caller's deadline has left it too little time.
+                was_hurried = clock.monotonic() >= attempt.end_s
+                if _is_silent(primary) and route.answered_s < began_s and not was_hurried:
                     route.backoff.note_timeout()
                 if not (is_first_try and _is_outdated(primary, error, began_s)):
                     break
@@ -146,7 +150,9 @@ class FallbackRead:
                 return result
             # Retry on a new connection, because the other idle ones may be outdated too.
             shared_pool().close_idle(primary.address)
-            if (replacement := await attempt.connect(primary.address, route)) is None:
+            with asking_primary(proceeds=fails_open(attempt.rule)):
+                replacement = await attempt.connect(primary.address, route)
+            if replacement is None:
                 break
             primary = replacement
         # The failed fallback uses up a part of the time for which the request may wait.
@@ -200,9 +206,14 @@ class FallbackRead:
         """
         marker_check, is_sent = SqlMarkerCheck.on(self._owner, primary.link, is_private=True), False
         try:
-            with primary.within(attempt.step_s() + within_deadline(ATTEMPT_S_MIN)):
+            with (
+                asking_primary(proceeds=fails_open(attempt.rule)),
+                primary.within(attempt.step_s() + ATTEMPT_S_MIN, attempt.end_s),
+            ):
                 await marker_check.wait(rules, None, is_lazy=False)
-            progress = ProgressChecks(primary, deadline_s=attempt.deadline_s, step_s=ATTEMPT_S_MIN)
+            progress = ProgressChecks(
+                primary, deadline_s=attempt.deadline_s, step_s=ATTEMPT_S_MIN, end_s=attempt.end_s
+            )
             # `suppress` keeps the driver's hooks from waiting for this query again.
             with progress.running(), suppress():
                 is_sent = True

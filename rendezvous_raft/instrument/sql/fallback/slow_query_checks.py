@@ -13,6 +13,10 @@ For example, a report takes 20 s, and the rule's `timeout` is 5 s. Checks after 
 find the query running, so the report completes. Had the primary frozen at the start, the first
 check would have got no answer, and the read would have returned to its replica after 5 s.
 
+A caller's deadline gives all steps of a fallback one end. It applies to the query too, unless a
+check has found the query running by then. The replica would need as long for such a query, so
+starting again there would only lose time.
+
 A query that ends before the first check costs nothing. If the server refuses a check because it has
 too many connections, the query is given up, which frees a connection for the application.
 """
@@ -61,14 +65,22 @@ class ProgressChecks:
         primary: The connection.
         deadline_s: When the request's time for waiting ends. A query may wait for a lock till then.
         step_s: The time that a healthy server needs at most for a trivial statement.
+        end_s: When the query is given up for the caller's sake, unless it is known to be running.
     """
 
-    def __init__(self, primary: PrimaryConnection, *, deadline_s: float, step_s: float) -> None:
+    def __init__(
+        self,
+        primary: PrimaryConnection,
+        *,
+        deadline_s: float,
+        step_s: float,
+        end_s: float = math.inf,
+    ) -> None:
         self._primary, self._deadline_s, self._step_s = primary, deadline_s, step_s
         steps = POOLED_ANSWER_STEPS if primary.is_pooled else ANSWER_STEPS
         self._answer_s = steps * step_s + primary.budget.login_s
         """How long one check may take, including its login."""
-        self._began_s = clock.monotonic()
+        self._began_s, self._end_s = clock.monotonic(), end_s
         self._in_flight: Future[None] | None = None
 
     @contextmanager
@@ -76,12 +88,13 @@ class ProgressChecks:
         """Checks on the query of the block.
 
         The first check starts in time to answer by the request's deadline, but never before the
-        query has run for `step_s`.
+        query has run for `step_s`, or for half of the time until `end_s` if that is shorter.
         """
-        with self._primary.within(self._answer_s) as self._limit:
+        with self._primary.within(self._answer_s, self._end_s) as self._limit:
             # Only a successful check extends the limit. Packets on the query's connection do not.
             self._limit.silence_s = 0.0
-            self._schedule(max(self._deadline_s - self._began_s - self._answer_s, self._step_s))
+            pause_s = max(self._deadline_s - self._began_s - self._answer_s, self._step_s)
+            self._schedule(min(pause_s, (self._end_s - self._began_s) / 2))
             try:
                 yield
             finally:
@@ -121,6 +134,7 @@ class ProgressChecks:
         # A query may work for any time, but may wait for a lock only until the request's deadline.
         left_s = self._deadline_s - now_s if self._primary.is_blocked else math.inf
         if rows and left_s > 0:
+            self._limit.end_s = self._end_s if self._primary.is_blocked else math.inf
             self._schedule(min(GROWTH * (now_s - self._began_s), INTERVAL_S_MAX, left_s))
         else:
             self._limit.deadline_s = now_s

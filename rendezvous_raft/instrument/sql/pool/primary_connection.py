@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import _socket
 import asyncio
+import math
 from collections.abc import Callable, Generator, Hashable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager
@@ -75,6 +76,8 @@ class TimeLimit:
     began_s: float
     alarm: tuple[float, Callable[[], None]] | None = None
     """A moment, and a function that the watchdog calls once at that moment. It must not block."""
+    end_s: float = math.inf
+    """When a caller's deadline ends the block. Nothing postpones this moment."""
 
 
 @dataclass(eq=False, slots=True)
@@ -129,6 +132,8 @@ class PrimaryConnection(policy.Slot):
     """Whether no caller has given the connection back to the pool yet."""
     has_expired: bool = False
     """Whether the watchdog has shut the connection's socket down."""
+    answered_s: float = -math.inf
+    """If it has done so at `TimeLimit.end_s`: when the server had last answered."""
     was_lost: bool = False
     """Whether the connection had worked before, and then failed because the server closed it."""
     _stack: AsyncExitStack = field(default_factory=AsyncExitStack)
@@ -147,7 +152,11 @@ class PrimaryConnection(policy.Slot):
         return policy.must_close(self, clock.monotonic(), can_check=self.can_send)
 
     async def open(
-        self, target: Target, timeout_s: float, keep: Callable[[PrimaryConnection], None]
+        self,
+        target: Target,
+        timeout_s: float,
+        keep: Callable[[PrimaryConnection], None],
+        end_s: float = math.inf,
     ) -> None:
         """Logs in, unless the target's factory has opened this connection already.
 
@@ -158,6 +167,7 @@ class PrimaryConnection(policy.Slot):
             target: The server's address, and the factory that connects to it.
             timeout_s: How long the server may be silent.
             keep: Receives the separate object if the login succeeds after the timeout.
+            end_s: When to give up even on a server that answers.
 
         Raises:
             TimeoutError: The server was silent.
@@ -175,7 +185,9 @@ class PrimaryConnection(policy.Slot):
                 callers_context.run(take, new)
 
         try:
-            is_in_time = await wait_for_login(login, *target.address.host_and_port, timeout_s)
+            is_in_time = await wait_for_login(
+                login, *target.address.host_and_port, timeout_s, end_s
+            )
         except BaseException:  # After a cancellation, for example, nobody wants the connection.
             login.cancel()
             login.add_done_callback(partial(hand_over, PrimaryConnection.close))
@@ -258,10 +270,13 @@ class PrimaryConnection(policy.Slot):
                 self.state = None
             await self.link.run("ROLLBACK")
 
-    def within(self, timeout_s: float) -> AbstractContextManager[TimeLimit]:
-        """Breaks the connection if the server is silent for `timeout_s` during the block."""
+    def within(
+        self, timeout_s: float, end_s: float = math.inf
+    ) -> AbstractContextManager[TimeLimit]:
+        """Breaks the connection if the server is silent for `timeout_s`, and at `end_s`."""
         now_s = clock.monotonic()
-        return _watchdog().watching(self, TimeLimit(now_s + timeout_s, timeout_s, now_s))
+        limit = TimeLimit(now_s + timeout_s, timeout_s, now_s, end_s=end_s)
+        return _watchdog().watching(self, limit)
 
     def close(self) -> None:
         """Closes the connection. No driver waits for its server to do that."""
@@ -322,7 +337,9 @@ class _Watchdog:
                         # If the alarm gets no thread or event loop, the deadline still applies.
                         with ignore(RuntimeError):
                             alarm[1]()
-                    elif now_s >= limit.deadline_s or connection.has_yielded:
+                    elif now_s >= min(limit.deadline_s, limit.end_s) or connection.has_yielded:
+                        if now_s >= limit.end_s:
+                            connection.answered_s = primary_liveness.last_answer_s(socket)
                         connection.has_expired = True
                         with ignore(OSError):
                             socket.shutdown(_socket.SHUT_RDWR)
