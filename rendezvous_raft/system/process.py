@@ -39,6 +39,9 @@ from rendezvous_raft.system import Logger, clock
 
 EXIT_S_MAX = 30.0
 """How long Rendezvous may delay the exit, including the waits for late writes."""
+MASTER_PAUSE_S_MIN = 1.0
+"""The shortest pause of our threads in uWSGI's master. It exceeds the time for forking the workers.
+By default, the master forks without the GIL, and a worker hangs if another thread has held it."""
 
 ResultT = TypeVar("ResultT")
 _Due: TypeAlias = tuple[float, int, Callable[..., object], tuple[object, ...]]
@@ -269,8 +272,17 @@ def stop_if_inherited(process_id: int | None = None) -> None:
 
 def pause(seconds: float) -> None:
     """Sleeps in one of our threads. After a fork, only the parent's thread continues."""
-    threading.Event().wait(seconds)  # An application's tests may have replaced `time.sleep`.
+    # An application's tests may have replaced `time.sleep`.
+    threading.Event().wait(safe_pause_s(seconds))
     stop_if_inherited()
+
+
+def safe_pause_s(seconds: float) -> float:
+    """Returns how long a thread sleeps that would like to wake after so many seconds."""
+    server: Any = sys.modules.get("uwsgi")
+    # Without `--master`, the process that loads the application forks, and then becomes a worker.
+    may_fork = hasattr(server, "masterpid") and server.masterpid() in {0, os.getpid()}
+    return max(seconds, MASTER_PAUSE_S_MIN) if may_fork and not server.worker_id() else seconds
 
 
 def _prepare_fork() -> None:

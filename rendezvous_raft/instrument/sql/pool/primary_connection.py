@@ -317,9 +317,9 @@ class _Watchdog:
 
     def _run(self, never_free: Any) -> None:
         while True:
-            due_s = clock.monotonic() + WATCH_S
+            due_s = clock.monotonic() + (pause_s := process.safe_pause_s(WATCH_S))
             # Sleep on a lock that nobody releases, because gevent may have replaced `time.sleep`.
-            never_free.acquire(timeout=WATCH_S)
+            never_free.acquire(timeout=pause_s)
             with self._lock:
                 now_s = clock.monotonic()
                 for socket, (connection, limit) in self._watched.items():
