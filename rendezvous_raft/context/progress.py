@@ -63,7 +63,7 @@ class Progress:
 
     def __init__(self, *, is_new: bool) -> None:
         # A forked child has a copy of this object. `open` belongs to the process `process_id`.
-        self.process_id, self._locks = os.getpid(), dict[int, Any]()
+        self.process_id, self._locks = os.getpid(), dict[int, "threading.RLock"]()
 
         # The request in this process
         self.is_new = is_new  # whether it begins here, so that the context names all of its writes
