@@ -29,6 +29,7 @@ from sql_rig import (
 )
 from support.generated_rules import fix_backoffs
 from support.process_state import replace_constant
+from support.slow_primary import hurry
 from support.waiting import until_sync
 
 from rendezvous_raft.context import use_session
@@ -539,6 +540,29 @@ def test_a_silent_primary_costs_a_request_one_attempt(rig, application, monkeypa
     assert counts["guessed"] >= 3
     assert proxy.connections <= 2 + len(checks)
     assert sum(READ.encode() in one for one in sent) <= 1
+
+
+@pytest.mark.parametrize("step", ["login", "statement"])
+@using([DJANGO, "postgresql+asyncpg", "mysql+pymysql"])
+def test_a_fallback_that_never_finishes_fails_no_call(rig, application, monkeypatch, caplog, step):
+    proxy, app = rig.enter_context(Proxy(rig.servers.urls["eu"])), application()
+    plain = {"ssl_disabled": True} if "pymysql" in rig.driver else {}
+    writer, reader = (app.add(url, options=plain) for url in (proxy.url, rig.servers.urls["us"]))
+    if step != "login":
+        with request():
+            writer(BUMP), reader(READ)
+    with request() as counts, monkeypatch.context() as patch:
+        writer(BUMP)
+        proxy.silent_from = b""
+        hurry(patch)
+        assert reader(READ)[0] == ROWS
+    proxy.silent_from = None
+    assert counts["guessed"] == 1
+    assert "it has not answered within the time that the request had left" in caplog.text
+    if step != "login":
+        with request():
+            writer(BUMP)
+            assert reader(READ)[0] != ROWS, "the hurried call has paused no other's fallback"
 
 
 @pytest.mark.parametrize("is_stopped", [True, False], ids=["stopped", "locked user"])

@@ -226,20 +226,18 @@ def test_the_search_for_a_slow_primary_ends_before_the_caller_gives_up(rig, cost
 
 
 @pytest.mark.parametrize("silent_from", [b"", b"rendezvous_branches"], ids=["login", "markers"])
-@pytest.mark.parametrize("is_fresh", [False, True], ids=["fallback", "checkpoint"])
 @using(BOTH)
-def test_a_primary_that_never_finishes_fails_no_call(
-    rig, costs, monkeypatch, is_fresh, silent_from
-):
+def test_a_checkpoint_that_never_finishes_fails_no_call(rig, costs, monkeypatch, silent_from):
     primary = rig.enter_context(Proxy(rig.servers.urls["eu"]))
     servers = [f"{address_of(url)}/*" for url in (primary.url, rig.servers.urls["us"])]
-    rig.instrument(standalone=True, **BRIEF | {"servers": servers, "fresh": is_fresh})
-    _, message = post(rig.connect(url=primary.url))
+    rig.instrument(standalone=True, **BRIEF | {"servers": servers, "fresh": True})
+    post(rig.connect(url=primary.url))
     reader, primary.silent_from = rig.connect("us"), silent_from
-    with called(() if is_fresh else message):
+    with called():
         hurry(monkeypatch)
         assert reader.execute(READ) == []
-    assert costs.counted == {"no_checkpoint" if is_fresh else "timeout": 1}
+    assert costs.counted == {"no_checkpoint": 1}
+    assert "the caller's deadline allows no longer wait" in costs.warnings[0]
 
 
 @using(["psycopg"])
