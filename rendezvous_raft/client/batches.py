@@ -229,6 +229,8 @@ class Batches(ABC, Generic[BranchT]):
         self, end: Callable[[list[BranchT], BaseException | None], None], calls_max: int
     ) -> None:
         self._tell_end, self._calls_max = end, calls_max
+        # Each process has its own queues, so these two need no further check of the process id.
+        self._unfinished, self._budget = background.unfinished(), budget()
         self._lanes: dict[Retries, _Lane[BranchT]] = {}
         """One thread at a time may use the lanes. `background.unfinished` has those with work."""
 
@@ -237,14 +239,14 @@ class Batches(ABC, Generic[BranchT]):
         if sys.is_finalizing() and process.are_threads_green():  # Every green lock would raise.
             self._end([branch], Unavailable("not sent: the process is exiting"), reason="exit")
             return
-        if not (is_urgent or budget().take(self, branch.size_bytes)):
+        if not (is_urgent or self._budget.take(self, branch.size_bytes)):
             self._end([branch], Overloaded(FULL), reason="queue_full")
             return
         try:
-            background.unfinished().pending[self, branch] = branch.client
+            self._unfinished.pending[self, branch] = branch.client
             self._accept(branch, is_urgent=is_urgent)
         except BaseException:  # such as from a signal handler; the branch may not be queued
-            background.unfinished().pending.pop((self, branch), None)
+            self._unfinished.pending.pop((self, branch), None)
             raise
         background.finish_if_late(branch.client)
 
@@ -262,7 +264,7 @@ class Batches(ABC, Generic[BranchT]):
             evidence.count_dropped(reason, len(branches))
         self._tell_end(branches, error)
         for branch in branches:
-            background.unfinished().pending.pop((self, branch), None)
+            self._unfinished.pending.pop((self, branch), None)
 
     def _enqueue(self, branch: BranchT) -> _Lane[BranchT]:
         retries = branch.client._routes.retries_of_request(branch.request.request_id)
@@ -270,7 +272,7 @@ class Batches(ABC, Generic[BranchT]):
             lane = self._lanes[retries] = _Lane(retries, self._calls_max, self._resume)
         if not (lane.calls or lane.count):
             lane.silent_since = clock.monotonic()
-            background.unfinished().backlogs[lane] = branch.client
+            self._unfinished.backlogs[lane] = branch.client
         lane.append(branch)
         return lane
 
@@ -284,11 +286,11 @@ class Batches(ABC, Generic[BranchT]):
         """Calls `_Lane.end_call`, frees the bytes of ended branches, and notes an idle lane."""
         if is_over := lane.end_call(branches, error, sent_s):
             for branch in branches:
-                budget().give_back(self, branch.size_bytes)
+                self._budget.give_back(self, branch.size_bytes)
         if not (lane.calls or lane.count):
             if lane.window.size < self._calls_max:
                 self._lanes.pop(lane.retries, None)  # the shard's next lane starts fully open
-            background.unfinished().backlogs.pop(lane, None)
+            self._unfinished.backlogs.pop(lane, None)
         return is_over
 
 
@@ -327,7 +329,7 @@ class ThreadBatches(Batches[BranchT]):
 
     def _resume(self, lane: _Lane[BranchT]) -> None:
         with self._lock:
-            client = background.unfinished().backlogs.get(lane)
+            client = self._unfinished.backlogs.get(lane)
             if not (client and lane.count and lane.room()):
                 return
             if lane.workers >= lane.window.size:
@@ -409,14 +411,12 @@ class StreamBatches(Batches[BranchT]):
             if is_urgent or self._due_at == math.inf:
                 background.thread.start()
         except RuntimeError as error:  # The process has reached its limit of threads.
-            budget().give_back(self, 0 if is_urgent else branch.size_bytes)
+            self._budget.give_back(self, 0 if is_urgent else branch.size_bytes)
             self._end([branch], Overloaded(f"not sent: {error}"))
             return
         if is_urgent:
             background.thread.call_soon(self._start, [branch], None, copy_context())
-            while (
-                background.thread.lacks_thread and (self, branch) in background.unfinished().pending
-            ):
+            while background.thread.lacks_thread and (self, branch) in self._unfinished.pending:
                 if not background.thread.stand_in():  # its writer would wait in vain
                     time.sleep(background.POLL_S)
             return
@@ -432,14 +432,14 @@ class StreamBatches(Batches[BranchT]):
         if when_s < self._due_at:
             try:
                 self._due_at = when_s
-                background.unfinished().gathering.add(self)
+                self._unfinished.gathering.add(self)
                 background.thread.call_at(when_s, self._send)
             except BaseException:  # such as from a signal handler
                 self._due_at = math.inf
                 raise
 
     def _send(self) -> None:
-        background.unfinished().gathering.discard(self)
+        self._unfinished.gathering.discard(self)
         self.request_ids.clear()
         self._due_at = math.inf  # before the queue is read, so that a later branch sets a timer
         if self._new:

@@ -46,6 +46,7 @@ from rendezvous_raft.system import clock
 REPLACED_MAX = 16
 """The most replaced markers that a context lists."""
 _NO_BRANCHES: frozenset[str] = frozenset()
+_Locks = dict[int, "threading.RLock"]
 
 
 class Progress:
@@ -62,8 +63,8 @@ class Progress:
     )  # fmt: skip
 
     def __init__(self, *, is_new: bool) -> None:
-        # A forked child has a copy of this object. `open` belongs to the process `process_id`.
-        self.process_id, self._locks = os.getpid(), dict[int, "threading.RLock"]()
+        # Only a script session sets `process_id`, the process that its open transactions belong to.
+        self.process_id, self._locks = 0, _Locks()
 
         # The request in this process
         self.is_new = is_new  # whether it begins here, so that the context names all of its writes

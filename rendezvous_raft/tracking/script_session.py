@@ -71,6 +71,7 @@ class ScriptSession(Session):
         super().__init__(RendezvousContext(new_id()), is_new=True)
         # Nobody else knows this session's id (`is_private`), and its reads fail open (`proceeds`).
         self._progress.is_private = self.proceeds = True
+        self._progress.process_id = os.getpid()
         self._new_id, self._serves_others, self._has_served = new_id, serves_others, has_served
         self._budgets: dict[str, ScriptBudget] = {}
         self._lost_response = _LostResponse()
