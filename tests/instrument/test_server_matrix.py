@@ -1,10 +1,10 @@
-"""One application under real servers and monitoring agents, on a real Redis replica.
+"""One application under real servers and monitoring agents, on real replicas.
 
 `scripts/test --slow` installs the agents and uWSGI apart from the other packages. They stay out of
 this process, because ddtrace would load as a plugin of pytest.
 
 A *cell* of the matrix is one server with one agent, with or without a cluster. `matrix/` has the
-application.
+application. It writes, reads and falls back at its import, which some servers run before they fork.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -35,6 +36,7 @@ from rendezvous_raft.lab.stores.redis import RedisServer
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("matrix")]
 
 HOST = "127.0.0.1"
+HERE = Path(__file__).parent
 PATIENCE_S = 120
 AGENTS_DIRECTORY = Path(sys.prefix) / "agents"
 PATH = os.pathsep.join(map(str, [Path(sys.executable).parent, AGENTS_DIRECTORY / "bin"]))
@@ -52,6 +54,11 @@ standalone = {standalone}
 service = "store"
 regions = ["eu", "us"]
 servers = {servers}
+timeout = 60
+[[postgres]]
+service = "posts"
+regions = ["eu", "us"]
+when_late = "primary"
 timeout = 60
 [[receive]]
 start_requests = true
@@ -121,6 +128,19 @@ def stores(tmp_path_factory, redis_server):
         yield Stores(ports, *clients, nowhere.getsockname()[1])
 
 
+@pytest.fixture(scope="module")
+def databases(tmp_path_factory):
+    """The URLs of a primary of PostgreSQL, and of a replica that receives nothing more."""
+    with ExitStack() as stack:
+        stack.enter_context(pytest.MonkeyPatch.context()).syspath_prepend(HERE / "sql")
+        from sql_rig import Servers
+
+        servers = Servers(stack, tmp_path_factory.mktemp("sql"), "")
+        servers.sql("CREATE VIEW served_posts AS SELECT id, pg_backend_pid() backend FROM posts")
+        servers.replicate()
+        yield [servers.urls[one].replace(":", "+psycopg:", 1) for one in ("eu", "us")]
+
+
 class Stores:
     """Clients of the three Redis servers. `notes` carries the tasks and the test's signals."""
 
@@ -181,7 +201,7 @@ def command_of(cell):
 
 
 @pytest.fixture
-def application(cell, request, tmp_path, stores, quiet_environment):
+def application(cell, request, tmp_path, stores, databases, quiet_environment):
     """Starts the server of a cell, and prints its log at the end."""
     has_agent = cell.agent != "no agent"
     has_server = shutil.which(cell.server.command.split()[0], path=quiet_environment["PATH"])
@@ -192,7 +212,7 @@ def application(cell, request, tmp_path, stores, quiet_environment):
     (tmp_path / "rendezvous-rules.toml").write_text(rules)
     (tmp_path / "export.txt").write_bytes(EXPORT)
     (tmp_path / "store_settings.py").write_text(SETTINGS)
-    paths = [tmp_path, Path(__file__).with_name("matrix"), *[AGENTS_DIRECTORY] * has_agent]
+    paths = [tmp_path, HERE / "matrix", *[AGENTS_DIRECTORY] * has_agent]
     environment = quiet_environment | {
         "PYTHONPATH": os.pathsep.join(map(str, paths)),
         # Also for Flask: Sentry imports Django, and gevent's patch then asks for its settings.
@@ -200,6 +220,7 @@ def application(cell, request, tmp_path, stores, quiet_environment):
         "STORE_AGENT": cell.agent,
         "STORE_SERVER": cell.server.name,
         "STORE_PORTS": " ".join(map(str, stores.ports)),
+        "STORE_DATABASES": " ".join(databases),
         "STORE_QUEUE": (queue := uuid.uuid4().hex),
     }
     environment |= FOR_OPENTELEMETRY.get(cell.server.name, {})
@@ -242,6 +263,17 @@ def answer_after_wait(application, action, is_waiting, release):
         return answer.result()
 
 
+def check_fallbacks(application):
+    """Checks that concurrent reads get their own rows, and that processes share no connection."""
+    keys = [uuid.uuid4().hex for _ in range(8)]
+    with ThreadPoolExecutor(4) as pool:
+        answers = [one.split() for one in pool.map(partial(application.call, "post"), keys)]
+    assert [one[0] for one in answers] == keys, answers
+    answers.append(application.call("at_import").split())
+    users = {(backend, process) for _, backend, process in answers}
+    assert len(users) == len(dict(users)), users
+
+
 def check_responses(application, cell):
     """Checks that a streamed response is not buffered, and that a file arrives whole."""
     with application.open("stream", key := uuid.uuid4().hex) as response:
@@ -261,6 +293,7 @@ def check_responses(application, cell):
 )
 def test_the_application_works(cell, application, stores, request, tmp_path):
     assert application.call("traced") == str(cell.agent != "no agent")
+    check_fallbacks(application)
     for action in ("place", "spawn"):
         stores.pause()
         enough = stores.replica_commands() + 10

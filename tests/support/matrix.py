@@ -29,9 +29,8 @@ SERVERS = (
     Server(
         "uWSGI",
         "Flask",
-        "uwsgi --http-socket fd://{fd} --master --processes 2 --lazy-apps --offload-threads 1"
-        " --enable-threads --socket-timeout 120 --need-app --virtualenv {prefix}"
-        " --module store_flask:app",
+        "uwsgi --http-socket fd://{fd} --master --processes 2 --offload-threads 1"
+        " --socket-timeout 120 --need-app --virtualenv {prefix} --module store_flask:app",
         True,
     ),
     Server("uvicorn", "Starlette", "uvicorn --fd {fd} store_starlette:app"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import traceback
 import warnings
@@ -22,6 +23,19 @@ def replace_constant(patch, module, part, value):
         if name.isupper() and isinstance(old, type(value)) and part in old
     ]
     patch.setattr(module, name, value)
+
+
+def fork_with(hooks):
+    """Forks with "all" of Python's hooks, with the "child's", or with "none", as uWSGI can.
+
+    Without the child's hooks, no other thread may be waiting for the GIL, or the child hangs.
+    """
+    if hooks == "all":
+        return os.fork()
+    child = ctypes.PyDLL(None).fork()
+    if not child and hooks == "child's":
+        ctypes.pythonapi.PyOS_AfterFork_Child()
+    return child
 
 
 def run_in_fork(function):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import uuid
 
 AGENT = os.environ["STORE_AGENT"]
 if AGENT == "Datadog" and os.environ["STORE_SERVER"].startswith("uWSGI"):
@@ -23,12 +24,18 @@ if AGENT == "OpenTelemetry":
 from concurrent.futures import ThreadPoolExecutor  # noqa: E402
 
 import redis  # noqa: E402
+import sqlalchemy  # noqa: E402
 
 import rendezvous_raft  # noqa: E402 - without `rendezvous run`, this instruments the process
 
 primary, replica, notes = (
     redis.Redis("127.0.0.1", int(port), decode_responses=True, socket_timeout=60)
     for port in os.environ["STORE_PORTS"].split()
+)
+# Without a pool, the application leaves no connection of its own to a forked worker.
+sql_primary, sql_replica = (
+    sqlalchemy.create_engine(url, poolclass=sqlalchemy.NullPool)
+    for url in os.environ["STORE_DATABASES"].split()
 )
 
 
@@ -65,6 +72,20 @@ def spawn(key):
         return str(pool.submit(replica.get, key).result())
 
 
+def post(key):
+    """Falls back to the primary. Returns the row's id, the server's process, and this process."""
+    with sql_primary.begin() as writer:
+        writer.execute(sqlalchemy.text("INSERT INTO posts VALUES (:key, '')"), {"key": key})
+    with sql_replica.connect() as reader:
+        query = sqlalchemy.text("SELECT id, backend FROM served_posts WHERE id = :key")
+        found, backend = reader.execute(query, {"key": key}).one()
+    return f"{found} {backend} {os.getpid()}"
+
+
+def at_import(_):
+    return FIRST_POST
+
+
 def wait(key):
     """Waits in a call to the node."""
     with rendezvous_raft.Client.from_env() as client:
@@ -88,4 +109,9 @@ class Export(io.FileIO):
         return super().read(*arguments).upper()
 
 
-ACTIONS = {one.__name__: one for one in (ping, traced, place, spawn, wait)}
+ACTIONS = {one.__name__: one for one in (ping, traced, place, spawn, post, at_import, wait)}
+
+# A server may fork after this, when Rendezvous has connections, threads and a counter of Redis.
+with rendezvous_raft.use_context(rendezvous_raft.RendezvousContext(uuid.uuid4().hex)):
+    primary.set("started", "yes")
+    FIRST_POST = post(uuid.uuid4().hex)
