@@ -1,0 +1,236 @@
+"""An application on the real `tracking`, `context` and `propagation`, with a stand-in driver.
+
+The driver does what the SQL instrumentation does: it describes its connection as a `Source`, waits,
+and then runs the query on the replica or the primary.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import Counter
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from http.cookies import SimpleCookie
+
+from outcome_servers import ANSWER_S, ORIGIN, Database, Node, elapsed_s, new_ulid
+from support.generated_rules import generated
+
+from chaos.benches.virtual_time import advance
+from rendezvous_raft.client.evidence import reads_without_evidence
+from rendezvous_raft.context import current_session
+from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.instrument import Rule
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
+from rendezvous_raft.propagation.asgi import ContextMiddleware
+from rendezvous_raft.propagation.cookie import BrowserCookie
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking import checkpoints
+from rendezvous_raft.tracking.backoff import Backoff
+from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open, primary_end_s
+from rendezvous_raft.tracking.read_source import NoCheckpoint, SeenMarkers, Source
+from rendezvous_raft.tracking.reads import Reader
+from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
+from rendezvous_raft.tracking.writes import Write
+
+POOL_SIZE = 5
+QUERY_S = 0.005
+GENERATED = generated()
+
+
+@dataclass(frozen=True)
+class SetUp:
+    """How the application is configured. The default is a bare driver with the rules of `init`."""
+
+    description: str
+    raises: bool = False
+    can_fall_back: bool = False
+    has_cluster: bool = False
+    rule: tuple = ()
+    """Further fields of the rule, as pairs."""
+
+
+class Application:
+    """One process with a pool of connections to the replica. It keeps the tally of a row."""
+
+    def __init__(self, incident, set_up):
+        self.database, self.set_up = Database(incident), set_up
+        self.node = Node(self.database) if set_up.has_cluster else None
+        strictness = {"on_timeout": "raise"} if set_up.raises else {}
+        fields = GENERATED | strictness | dict(set_up.rule)
+        self.rule = Rule(service="shop", regions=["eu"], **fields)
+        cookie = BrowserCookie(
+            secret=new_ulid(), timeout_s=2, max_age_s=600, is_standalone=not set_up.has_cluster
+        )
+        self.incoming = IncomingPolicy(
+            start_requests=True, cookie=cookie, proceeds=not set_up.raises
+        )
+        self.outcomes, self.longest_s = Counter(), 0.0
+        self._rows, self._counted = itertools.count(), _counted()
+        self._pool = asyncio.Queue()
+        for _ in range(POOL_SIZE):
+            self._pool.put_nowait(SeenMarkers(lasts=True))
+        self.restart()
+
+    def restart(self):
+        """Continues as a new process would, such as that of a worker which forks for each job."""
+        self._reader = Reader(self.node, self.node, [self.rule])
+        self._primary = _Primary(self.database)
+
+    def note(self, outcome, due_s):
+        """Adds a piece of work to the tally. Without Rendezvous, it would have read at `due_s`."""
+        self.outcomes[outcome] += 1
+        self.longest_s = max(self.longest_s, elapsed_s() - due_s)
+
+    def write(self, age_s=0):
+        """Returns a new row of the current request, whose transaction has lasted `age_s`."""
+        row, session = next(self._rows), current_session()
+        accident = self.database.incident.accident if row % 10 == 0 else ""
+        seen = SeenMarkers("first primary")
+        write = Write(None, session, "primary", ORIGIN, witness=seen, ulid=lambda: new_ulid(age_s))
+        write.add([self.rule])
+        marker = write.markers[0][1]
+        if self.node:
+            self.node.branches[session.request_id].append(marker)
+        if not accident:
+            self.database.commit(row, marker)
+        if accident != "killed":
+            write.committed()
+        return row
+
+    async def read(self, row, *, snapshot=None, has_markers=True):
+        """Reads a row, and returns the outcome. A row that exists nowhere cannot be missed."""
+        async with self._connection() as seen:
+            source = self._source(seen, snapshot) if has_markers else None
+            try:
+                found = await self._query(row, source)
+            except RendezvousError:
+                return "failed"
+            before, self._counted = self._counted, _counted()
+            is_counted, is_stale = self._counted > before, found != self.database.on_primary([row])
+            await advance(QUERY_S)
+        return "counted" if is_counted else "silent" if is_stale else "fresh"
+
+    async def serve(self, handler, headers=(), cookies=None):
+        """Serves an HTTP request. The handler gets a coroutine function that begins the response.
+
+        Returns when the response began, and updates the browser's `cookies`.
+        """
+        began_s = []
+
+        async def application(_scope, _receive, send):
+            await handler(lambda: send({"type": "http.response.start", "status": 200}))
+
+        async def send(message):
+            began_s.append(elapsed_s())
+            for name, value in message.get("headers", ()):
+                if name.lower() == b"set-cookie" and cookies is not None:
+                    cookies.update({k: v.value for k, v in SimpleCookie(value.decode()).items()})
+
+        jar = "; ".join(f"{name}={value}" for name, value in (cookies or {}).items())
+        sent = [(k.encode(), v.encode()) for k, v in {**dict(headers), "cookie": jar}.items() if v]
+        scope = {"type": "http", "method": "POST", "path": "/", "headers": sent}
+        await ContextMiddleware(application, admission=self.incoming)(scope, None, send)
+        return began_s[0]
+
+    @asynccontextmanager
+    async def _connection(self):
+        seen = await self._pool.get()
+        try:
+            yield seen
+        finally:
+            self._pool.put_nowait(seen)
+
+    def _source(self, seen, snapshot):
+        database = self.database
+
+        def check(_rule, markers):
+            database.replica_statements += 1
+            if error := database.incident.check_error(elapsed_s()):
+                raise error
+            seen.detached = frozenset(markers if database.incident.is_detached else ())
+            return database.on_replica(markers)
+
+        return Source(
+            database.name,
+            look=check,
+            origin=lambda: ORIGIN,
+            snapshot=snapshot,
+            witness=seen,
+            upstream=lambda: self._primary,
+            is_replica=lambda: True,
+        )
+
+    async def _query(self, row, source):
+        def wait(on, **options):
+            return self._reader.wait([self.rule], on, is_async=True, **options)
+
+        # Like Django and SQLAlchemy, a driver with fallback first chooses the server.
+        may_fall_back = self.set_up.can_fall_back and source and not source.snapshot
+        if may_fall_back and await wait(replace(source, move=self._primary.choose), decides=False):
+            await wait(self._primary.source())
+            return self.database.on_primary([row])
+        await wait(source)
+        return self.database.on_replica([row])
+
+
+class _Primary:
+    """The driver's connection to the primary, for fallback and as a `CheckpointWriter`."""
+
+    key = "primary"
+
+    def __init__(self, database, *, is_of_primary=False):
+        self._database, self._is_of_primary, self._backoff = database, is_of_primary, Backoff()
+
+    def source(self):
+        seen = SeenMarkers("current primary")
+        seen.is_primary = True
+        writer = _Primary(self._database, is_of_primary=True)
+        return Source(
+            "primary", self._check, origin=lambda: ORIGIN, witness=seen, upstream=lambda: writer
+        )
+
+    async def choose(self, rule, left_s):
+        """Logs in, and sends the query."""
+        if self._backoff.is_active or self._database.incident.is_detached:
+            return False
+        try:
+            with asking_primary(proceeds=fails_open(rule)):
+                for _ in "login", "query":
+                    await self._ask(max(left_s, ATTEMPT_S_MIN))
+        except (NoCheckpoint, TimeoutError):
+            self._backoff.note_timeout()
+            return False
+        return True
+
+    async def is_primary(self, _rule):
+        return self._is_of_primary
+
+    async def commit(self, _rule, timeout_s):
+        await self._ask(timeout_s)
+        checkpoints.note_answer()
+        self._database.commit(marker := f"shop-{new_ulid()}")
+        return marker
+
+    async def find_markers(self, _rule, markers, timeout_s):
+        await self._ask(timeout_s)
+        return self._database.on_primary(markers)
+
+    async def _check(self, _rule, markers):
+        self._database.primary_statements += 1
+        await advance(ANSWER_S)
+        return self._database.on_primary(markers)
+
+    async def _ask(self, timeout_s):
+        """Raises `TimeoutError` at the caller's deadline, and else `NoCheckpoint`."""
+        left_s = max(primary_end_s() - clock.monotonic(), 0)
+        try:
+            await self._database.ask_primary(min(timeout_s, left_s))
+        except TimeoutError as error:
+            if left_s < timeout_s:
+                raise
+            raise NoCheckpoint(str(error), is_silent=True) from None
+
+
+def _counted():
+    return sum(reads_without_evidence().values())

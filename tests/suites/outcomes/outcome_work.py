@@ -1,0 +1,273 @@
+"""The kinds of work. Each is a coroutine function that runs a stream of work in an `Application`.
+
+A stream has 20 pieces: two a second for 7 s, and then one every 20 s for two minutes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from outcome_servers import elapsed_s
+
+from chaos.benches.virtual_time import advance
+from rendezvous_raft.context import Session, current_session, use_session
+from rendezvous_raft.context.deadline import timeout_headers
+from rendezvous_raft.instrument.request.incoming import new_request, new_request_id
+from rendezvous_raft.instrument.tasks import jobs
+from rendezvous_raft.propagation import context_headers
+from rendezvous_raft.tracking.script_session import ScriptSession
+
+TIMES_S = (*(n / 2 for n in range(14)), *range(20, 140, 20))
+BUSY_S = tuple(range(120))
+RUSH_S = tuple(n / 3 for n in range(24))
+"""The times of the work that competes with bystanders."""
+VISITS_S = tuple(n * 0.55 for n in range(20))
+OLD_ROW = "an old row"
+
+
+async def stream(piece, times_s=TIMES_S):
+    """Starts each piece at its time, whether or not the earlier ones have ended."""
+
+    async def at(time_s):
+        await advance(time_s - elapsed_s())
+        await piece()
+
+    await asyncio.gather(*map(at, times_s))
+
+
+async def in_turn(piece, times_s=TIMES_S, workers=1):
+    """Runs the pieces of a queue. `piece` is called on time, and returns the queued part."""
+    free = asyncio.Semaphore(workers)
+
+    async def queued():
+        job = piece()
+        async with free:
+            await job
+
+    await stream(queued, times_s)
+
+
+def worst(outcomes):
+    return max(outcomes, key=["fresh", "counted", "silent", "failed"].index)
+
+
+# Pages
+
+
+async def page(app, steps, cookies=None, headers=()):
+    """Serves a page. Returns the result of its steps, and when its response began."""
+    results = []
+
+    async def handler(respond):
+        results.append(await steps())
+        await respond()
+
+    began_s = await app.serve(handler, headers, cookies)
+    return results[0], began_s
+
+
+async def write_and_read(app):
+    return await app.read(app.write())
+
+
+async def own_write(app):
+    async def piece():
+        due_s = elapsed_s()
+        app.note((await page(app, partial(write_and_read, app)))[0], due_s)
+
+    await stream(piece)
+
+
+async def next_pages(app, *, after_s, pages=1, reads=1):
+    """A user saves something, and then opens pages. The cookie names the write."""
+
+    async def save():
+        return app.write()
+
+    async def show(row):
+        return worst([await app.read(row) for _ in range(reads)])
+
+    async def piece():
+        row, _ = await page(app, save, cookies := {})
+        for _ in range(pages):
+            await advance(after_s)
+            due_s = elapsed_s()
+            app.note((await page(app, partial(show, row), cookies))[0], due_s)
+
+    await stream(piece, TIMES_S[::pages])
+
+
+async def bystander(app, *, workers=1_000):
+    """Visitors who have written nothing share the process with the pages of writers."""
+    free = asyncio.Semaphore(workers)
+
+    async def save():
+        return app.write()
+
+    async def writer():
+        row, _ = await page(app, save, cookies := {})
+        await advance(2.5)
+        async with free:
+            await page(app, partial(app.read, row), cookies)
+        async with free:
+            await page(app, partial(write_and_read, app))
+
+    async def visitor():
+        due_s = elapsed_s()
+        async with free:
+            app.note((await page(app, partial(app.read, OLD_ROW)))[0], due_s)
+
+    await asyncio.gather(stream(writer, RUSH_S), stream(visitor, VISITS_S))
+
+
+async def fresh_read(app):
+    """Another user has just written, so no context names the write."""
+
+    async def steps(row):
+        with use_session(current_session().fresh_from_now()):
+            return await app.read(row)
+
+    async def piece():
+        due_s = elapsed_s()
+        with use_session(new_request()):
+            row = app.write()
+        app.note((await page(app, partial(steps, row)))[0], due_s)
+
+    await stream(piece)
+
+
+# Calls between services
+
+
+def call_after_write(app, timeout_s):
+    """Writes in another service, and returns the row and the headers of that service's call."""
+    with use_session(caller := new_request()):
+        return app.write(), context_headers() | timeout_headers(caller, timeout_s)
+
+
+async def call(app, *, timeout_s, **options):
+    async def piece():
+        due_s, (row, headers) = elapsed_s(), call_after_write(app, timeout_s)
+        outcome, began_s = await page(app, partial(app.read, row, **options), headers=headers)
+        app.note("failed" if began_s - due_s > timeout_s else outcome, due_s)
+
+    await stream(piece)
+
+
+async def after_response(app):
+    """The service answers at once, and reads in a background task or in a streamed body."""
+
+    async def piece():
+        due_s, (row, headers) = elapsed_s(), call_after_write(app, timeout_s=1)
+
+        async def handler(respond):
+            await respond()
+            app.note(await app.read(row), due_s)
+
+        await app.serve(handler, headers)
+
+    await stream(piece)
+
+
+async def parallel_write(app):
+    """A service calls two others at once. One writes, and then the other reads."""
+
+    async def piece():
+        due_s = elapsed_s()
+        with use_session(caller := new_request()):
+            headers = context_headers()
+        with use_session(Session(caller.context)):
+            row = app.write()
+        app.note((await page(app, partial(app.read, row), headers=headers))[0], due_s)
+
+    await stream(piece)
+
+
+# Queues and scripts
+
+
+async def queue(app, *, attempts=1, forks=False, is_fresh=False, transaction_s=0, **queueing):
+    """A request writes, and sends a task. A failed task is delivered again."""
+
+    async def run(row, fields, due_s):
+        for _ in range(attempts):
+            if forks:
+                app.restart()
+            with jobs.running(app.incoming, fields, name="mail"):
+                session = current_session()
+                with use_session(session.fresh_from_now() if is_fresh else session):
+                    outcome = await app.read(row)
+            if outcome != "failed":
+                break
+        app.note(outcome, due_s)
+
+    def send():
+        with use_session(new_request()):
+            return run(app.write(transaction_s), jobs.fields_to_send(), elapsed_s())
+
+    await in_turn(send, **queueing)
+
+
+async def bystander_of_tasks(app):
+    """A web process also consumes messages, any number at once, and shares its pool with them."""
+
+    async def task():
+        with use_session(new_request()):
+            row, fields = app.write(), jobs.fields_to_send()
+        with jobs.running(app.incoming, fields):
+            await app.read(row)
+
+    async def visitor():
+        due_s = elapsed_s()
+        app.note((await page(app, partial(app.read, OLD_ROW)))[0], due_s)
+
+    await asyncio.gather(stream(task, RUSH_S), stream(visitor, VISITS_S))
+
+
+async def script(app, *, is_server=False):
+    """A script polls for the rows that other programs write."""
+    session = ScriptSession(new_request_id, {}, lambda: is_server, lambda: False)
+
+    async def run(row, due_s):
+        with use_session(session):
+            app.note(await app.read(row), due_s)
+
+    def send():
+        with use_session(new_request()):
+            return run(app.write(), elapsed_s())
+
+    await in_turn(send)
+
+
+WORK = {
+    "page that reads its write": own_write,
+    "page after a redirect": partial(next_pages, after_s=0.05),
+    "page 2.5 s after the write": partial(next_pages, after_s=2.5),
+    "bystander, shares the pool": bystander,
+    "call with a 1 s timeout": partial(call, timeout_s=1),
+    "work after the response": after_response,
+    "task from a queue": queue,
+    "task, up to 3 deliveries": partial(queue, attempts=3),
+    "script": script,
+    "fresh read": fresh_read,
+}
+"""The kinds of work that meet every incident."""
+
+SPECIAL_WORK = {
+    "page with 10 queries": partial(next_pages, after_s=0.05, reads=10),
+    "4 pages, 25 s apart": partial(next_pages, after_s=25, pages=4),
+    "4 pages, 1 s apart": partial(next_pages, after_s=1, pages=4),
+    "bystander, one worker": partial(bystander, workers=1),
+    "bystander of tasks": bystander_of_tasks,
+    "call with a 5 s timeout": partial(call, timeout_s=5),
+    "call that reads S3": partial(call, timeout_s=5, has_markers=False),
+    "read of a parallel write": parallel_write,
+    "task each second": partial(queue, times_s=BUSY_S),
+    "task each second, forking": partial(queue, times_s=BUSY_S, forks=True),
+    "task, 4 threads": partial(queue, workers=4),
+    "task after a long import": partial(queue, transaction_s=100, forks=True),
+    "task with a fresh read": partial(queue, is_fresh=True),
+    "starting server": partial(script, is_server=True),
+}
+"""The kinds that meet only the incidents in which they differ from their nearest relative."""

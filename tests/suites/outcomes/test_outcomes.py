@@ -1,0 +1,25 @@
+"""What every kind of reader gets in every incident. README.md explains the tables."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from outcome_table import TABLES, run, table
+
+UNNAMED = "read of a parallel write"
+"""Without a cluster, nothing names this write. docs/guarantees.md lists that gap."""
+
+
+@pytest.mark.parametrize("name", TABLES)
+def test_each_reader_gets_what_the_table_says(name, golden):
+    results = {row: run(row) for row in TABLES[name]}
+    # These promises come first, so that `--rewrite` cannot accept a breach.
+    for row, application in results.items():
+        outcomes = application.outcomes
+        assert outcomes.total() >= 20, row
+        if row.work != UNNAMED or row.set_up.has_cluster:
+            assert not outcomes["silent"], row
+        if not row.set_up.raises:
+            assert not outcomes["failed"], row
+    golden(Path(__file__).with_name("tables") / f"{name}.txt", table(results))
