@@ -335,6 +335,12 @@ def finish_if_late(client: object) -> None:
         _finish_unless_down([client], clock.monotonic() + FINISH_S_MAX)
 
 
+def finish_if_fork_may_follow(client: object) -> None:
+    """Waits for a client's work in uWSGI's master, whose workers hang if it forks during a call."""
+    if process.may_fork_unprepared() and not is_current():
+        _finish(client, clock.monotonic() + FINISH_S_MAX, is_down)
+
+
 def _finish_imports() -> None:
     """Completes the client's lazy imports before a fork.
 

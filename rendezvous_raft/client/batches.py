@@ -249,6 +249,7 @@ class Batches(ABC, Generic[BranchT]):
             self._unfinished.pending.pop((self, branch), None)
             raise
         background.finish_if_late(branch.client)
+        background.finish_if_fork_may_follow(branch.client)
 
     @abstractmethod
     def _accept(self, branch: BranchT, *, is_urgent: bool) -> None: ...

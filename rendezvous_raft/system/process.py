@@ -279,10 +279,15 @@ def pause(seconds: float) -> None:
 
 def safe_pause_s(seconds: float) -> float:
     """Returns how long a thread sleeps that would like to wake after so many seconds."""
+    return max(seconds, MASTER_PAUSE_S_MIN) if may_fork_unprepared() else seconds
+
+
+def may_fork_unprepared() -> bool:
+    """Returns whether this is uWSGI's master, which can fork at any time without `before_fork`."""
     server: Any = sys.modules.get("uwsgi")
     # Without `--master`, the process that loads the application forks, and then becomes a worker.
-    may_fork = hasattr(server, "masterpid") and server.masterpid() in {0, os.getpid()}
-    return max(seconds, MASTER_PAUSE_S_MIN) if may_fork and not server.worker_id() else seconds
+    is_loader = hasattr(server, "masterpid") and not server.worker_id()
+    return is_loader and server.masterpid() in {0, os.getpid()}
 
 
 def _prepare_fork() -> None:

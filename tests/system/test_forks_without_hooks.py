@@ -14,6 +14,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from rendezvous_raft.client import Client, background
+from rendezvous_raft.shims.tracking import WriteTracker
 from rendezvous_raft.system import process
 
 PROGRAM = """
@@ -129,3 +131,14 @@ def test_our_threads_rarely_wake_where_uwsgi_forks(monkeypatch, master, worker, 
     monkeypatch.setitem(sys.modules, "uwsgi", stand_in)
 
     assert process.safe_pause_s(0.05) == expected_s
+
+
+def test_a_write_in_uwsgis_master_leaves_no_call_in_progress(monkeypatch, rendezvous_server):
+    monkeypatch.setattr(background, "SILENCE_S", 120)  # A busy machine is no outage.
+    monkeypatch.setitem(sys.modules, "uwsgi", SimpleNamespace(masterpid=os.getpid, worker_id=int))
+    with Client(rendezvous_server.address) as client, client.request():
+        for count in (1, 2, 3):
+            with WriteTracker(client, "posts", regions=["eu"]).track(lambda _: False):
+                assert background.running(client) == []
+            assert len(rendezvous_server.open_branches()) == count
+        assert not any(one.pipeline for one in client._transport._here().open)
