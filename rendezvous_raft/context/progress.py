@@ -55,11 +55,11 @@ class Progress:
     __slots__ = (
         "__weakref__", "_locks", "began_s", "begun", "callers_open", "changes", "cluster_identity",
         "deadline_s", "deferred", "earlier", "exports", "has_ended", "has_writes", "is_damaged",
-        "is_down", "is_new", "is_private", "lost_s", "markers", "min_revision", "open",
-        "others_open", "others_revision", "own", "owner", "paths", "primary_counted_s",
-        "primary_spent_s", "proceeds", "process_id", "reads", "received_timeouts", "registrations",
-        "replaced", "summarise", "summarised", "summary", "task", "unnamed", "unneeded", "unsent",
-        "weak_sessions",
+        "is_down", "is_new", "is_on_event_loop", "is_private", "is_queued", "lost_s", "markers",
+        "min_revision", "open", "others_open", "others_revision", "own", "owner", "paths",
+        "primary_counted_s", "primary_spent_s", "proceeds", "process_id", "reads",
+        "received_timeouts", "registrations", "replaced", "summarise", "summarised", "summary",
+        "task", "unnamed", "unneeded", "unsent", "weak_sessions",
     )  # fmt: skip
 
     def __init__(self, *, is_new: bool) -> None:
@@ -73,7 +73,8 @@ class Progress:
         self.received_timeouts: tuple[str, ...] = ()  # what its header `rendezvous-timeout` says
         # How much of its caller's time it has spent on primaries, and up to which moment.
         self.primary_spent_s = self.primary_counted_s = 0.0
-        self.has_writes = self.has_ended = False  # It ends when this process has answered it.
+        # It ends when this process has answered it. `workload.py` explains the last two flags.
+        self.has_writes = self.has_ended = self.is_queued = self.is_on_event_loop = False
         self.paths: tuple[str, ...] = ()  # its URL path or gRPC method, for the rules
         self.task = ""  # the name of its background task, for the rules
         self.owner: Callable[[], Any] | None = None

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, MutableMapping
 from typing import Any
 
-from rendezvous_raft.context import serving
+from rendezvous_raft.context import serving, workload
 from rendezvous_raft.context.deadline import end_deadline
 from rendezvous_raft.propagation.calls import CallDetails
 from rendezvous_raft.propagation.cookie import TOKEN_HEADER
@@ -62,7 +62,7 @@ class ContextMiddleware(NestableMiddleware[Application]):
         if not is_new_call or (call := self._receive(scope, _describe(scope))) is None:
             await self._app(scope, receive, send)
             return
-        owner = CallOwner(call, scope)
+        owner, key = CallOwner(call, scope), workload.begin_call(call.session, on_event_loop=True)
 
         async def send_with_context(message: Message) -> None:
             if begins_response := message["type"] in _RESPONSE_STARTS:
@@ -71,6 +71,7 @@ class ContextMiddleware(NestableMiddleware[Application]):
                 await call.hold.wait_async()
             if begins_response:  # only now, because the caller also waits during the hold
                 end_deadline(call.session)
+                workload.open_calls.discard(key)
             if message["type"] == "http.response.start":
                 headers = list(message.get("headers", ()))
                 is_secure, method = scope.get("scheme") == "https", scope.get("method", "GET")
@@ -81,8 +82,11 @@ class ContextMiddleware(NestableMiddleware[Application]):
                 message = {**message, "headers": headers}
             await send(message)
 
-        with serving(call.session):
-            await self._app(scope, receive, send_with_context)
+        try:
+            with serving(call.session):
+                await self._app(scope, receive, send_with_context)
+        finally:
+            workload.open_calls.discard(key)
 
 
 def _describe(scope: Scope) -> CallDetails:

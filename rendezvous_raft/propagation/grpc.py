@@ -25,7 +25,14 @@ from typing import Any, TypeAlias, TypeVar
 import grpc
 import grpc.aio
 
-from rendezvous_raft.context import DropHook, RendezvousContext, Session, current_session, serving
+from rendezvous_raft.context import (
+    DropHook,
+    RendezvousContext,
+    Session,
+    current_session,
+    serving,
+    workload,
+)
 from rendezvous_raft.context.deadline import TIMEOUT_HEADER, note_timeout, timeout_headers
 from rendezvous_raft.propagation.baggage import in_metadata
 from rendezvous_raft.propagation.calls import (
@@ -39,6 +46,7 @@ from rendezvous_raft.propagation.calls import (
 )
 from rendezvous_raft.propagation.dropped_contexts import counting_drops
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS
+from rendezvous_raft.system import process
 
 ResultT = TypeVar("ResultT")
 Metadata = tuple[tuple[str, str | bytes], ...]
@@ -183,9 +191,11 @@ def _answering(call: IncomingCall, context: grpc.ServicerContext) -> Generator[_
     if call.session is not None and (timeout_s := context.time_remaining()) is not None:
         note_timeout(call.session, timeout_s)
     with serving(call.session):
+        key = workload.begin_call(call.session, on_event_loop=process.is_in_event_loop())
         try:
             yield servicer
         finally:
+            workload.open_calls.discard(key)
             servicer.set_trailing_metadata(servicer.trailing_metadata())
 
 

@@ -25,6 +25,7 @@ from rendezvous_raft.context import (
     _Block,
     _current,
     _detached,
+    workload,
 )
 from rendezvous_raft.context.deadline import TIMEOUT_HEADERS, end_deadline
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
@@ -88,11 +89,14 @@ class ContextMiddleware(NestableMiddleware[WSGIApplication]):
         files: list[object] = []
         if callable(file_wrapper) and not isinstance(file_wrapper, type):
             environ["wsgi.file_wrapper"] = partial(_wrap_file, file_wrapper, files)
+        key = workload.begin_call(call.session)
         try:
             body = request.run(self._app, environ, start_with_context)
         except BaseException:
             _end(call.session)
             raise
+        finally:
+            workload.open_calls.discard(key)
         if call.hold is not None:  # A server sends the headers only with the body.
             call.hold.wait()
         # Lists and real files stay unwrapped, so that the server can use their length or

@@ -23,7 +23,8 @@ from enum import Enum, auto
 
 RECENT_S = 60.0
 """A read that prefers the primary does not wait for a write in the user's cookie once the write is
-this old. Otherwise a stuck replica would stall the user's pages until the cookie expires."""
+this old. Otherwise a stuck replica would stall the user's pages until the cookie expires. It is
+also the longest time by which a stuck replica delays a queue."""
 
 
 class Action(Enum):
@@ -51,7 +52,7 @@ class EvidenceGap(Enum):
     DETACHED = auto()
     """The server is a copy of the writer's database, and does not seem to replicate it."""
     OVERDUE = auto()
-    """The server is a stuck replica. `stuck_replicas.py` has the rule."""
+    """The server is so far behind that this read should not wait. See `stuck_replicas.py`."""
     UNCOMMITTED = auto()
     """The marker's transaction is open, and its owner waits for this read."""
     UNCONFIRMED = auto()

@@ -72,6 +72,8 @@ class MarkerChecks:
         """The ids of checkpoints, the markers without data that stand for all earlier commits. A
         missing checkpoint is always treated as lag. If the process has written it to another
         shard's primary by mistake, the read must not pass as up to date."""
+        self.has_checked_others = False
+        """Whether the read has called `check_others`."""
         self._has_lost: bool | None = None
         self._lagging_until_s: dict[str, float] = {}
 
@@ -115,6 +117,7 @@ class MarkerChecks:
     async def check_others(self, branch_ids: Iterable[str]) -> bool:
         """Checks for other requests' markers, and adds them to `found`. False: the check failed."""
         missing = [one for one in branch_ids if one not in self.found]
+        self.has_checked_others = True
         with ignore(Exception), suppress():  # tidy: allow swallowing: the next check reports it
             self.found.update(await resolved(self.source.look(self.rule, missing)))
             return True

@@ -2,7 +2,7 @@
 
 `read_wait.py` creates one `MissingWrites` when a marker check has blocked a read. `gap` names the
 cause from what the read's own server says. Most often that cause is lag, and the read falls back to
-the primary. If the read stays, `examine_lag` also considers a stuck replica and a lost marker.
+the primary. If the read stays, `examine_lag` also considers an overdue replica and a lost marker.
 
 A cause is only a guess, and never proves that the server has a write. It can shorten the wait of a
 read that *fails open*, which would go ahead at the end of its time limit anyway.
@@ -14,17 +14,20 @@ that the last check has not found.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 
 from rendezvous_raft.client.evidence import Reason
-from rendezvous_raft.context import UNCONFIRMED
+from rendezvous_raft.context import UNCONFIRMED, Session, workload
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.tracking import missing_evidence
 from rendezvous_raft.tracking.decision import RECENT_S, EvidenceGap
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
+from rendezvous_raft.tracking.missed_markers import Lag
 from rendezvous_raft.tracking.read_limits import FREE_S, ReadLimits, age_s
 from rendezvous_raft.tracking.read_source import AbsenceReason, MissingTable
 from rendezvous_raft.tracking.required_writes import CheckpointWrites, RequiredWrites
-from rendezvous_raft.tracking.stuck_replicas import ReplicaProgress
+from rendezvous_raft.tracking.script_session import ScriptSession
+from rendezvous_raft.tracking.stuck_replicas import ReplicaProgress, is_hopeless
 from rendezvous_raft.tracking.writes import recent_writes
 
 Lacking = Mapping[str, AbsenceReason]
@@ -36,14 +39,18 @@ class MissingWrites:
 
     def __init__(
         self,
+        session: Session,
         checks: MarkerChecks,
         limits: ReadLimits,
         progress: ReplicaProgress,
         *,
         is_async: bool,
     ) -> None:
-        self._checks, self._limits = checks, limits
+        self._session, self._checks, self._limits = session, checks, limits
         self.progress, self._is_async = progress, is_async
+        self._is_queued = workload.can_delay_queue(session, is_async=is_async)
+        if self._is_queued:
+            progress.missed.share_with_jobs()
         self._on_primary: dict[RequiredWrites, bool | None] = {}
         """Whether the primary has any of a request's missing markers. None: it has not answered."""
 
@@ -71,16 +78,18 @@ class MissingWrites:
         return EvidenceGap.LAGGING
 
     async def examine_lag(self, required: RequiredWrites, lacking: Lacking) -> EvidenceGap:
-        """Returns `OVERDUE` for a stuck replica, `LOST` for lost markers, and else `LAGGING`.
+        """Returns `OVERDUE` if the read should skip its wait, `LOST`, or else `LAGGING`.
 
-        It sends no query unless some marker is as old as the read's time limit.
+        It sends no query unless some marker is as old as the read's time limit. Call `end` later.
         """
         limits, progress = self._limits, self.progress
         is_cookie, limit_s = limits.is_cookie(required), limits.limit_s(required)
+        progress.waiting.add(self, self._session, may_yield=limits.proceeds)
         may_go_ahead = limits.proceeds or is_cookie  # Other reads wait for their whole limit.
         if not (may_go_ahead and _checked(lacking)):
             return EvidenceGap.LAGGING
-        if limits.proceeds and await progress.is_stuck(self._checks, limit_s):
+        should_skip = partial(self._should_skip, required, lacking)
+        if limits.proceeds and await progress.ends_wait(self._checks, limit_s, should_skip):
             return EvidenceGap.OVERDUE
         if isinstance(required, CheckpointWrites) or not self._is_late(required, lacking):
             return EvidenceGap.LAGGING
@@ -91,16 +100,24 @@ class MissingWrites:
         # Without the primary, nothing proves that the replica is stuck. But once a read has timed
         # out, a user's pages must not keep stalling for a write that is older than their limit.
         is_unprovable = is_cookie and progress.primary.failure
-        if is_unprovable and progress.overdue(limit_s, self._checks.found):
+        if is_unprovable and progress.missed.lag(self._checks.found).least_s >= limit_s:
             return EvidenceGap.OVERDUE
         return EvidenceGap.LAGGING
 
+    def end(self) -> None:
+        """Notes that the read waits no longer."""
+        self.progress.waiting.remove(self)
+
     def note_missed(self, required: RequiredWrites, lacking: Lacking) -> None:
-        """Tells later reads that this read has given up on a lagging replica."""
+        """Tells later reads that this read has given up on a lagging replica.
+
+        Reads that skip their wait do so too. A replica that lags by more than the time limit
+        therefore stays overdue, and does not stall the pool again and again.
+        """
         # The marker of an open transaction is missing everywhere, and says nothing about a replica.
         is_committed = required.has_committed(lacking) or self._on_primary.get(required)
         if is_committed and (markers := _checked(lacking)):
-            self.progress.note_missed(min(markers), self._limits.began_s, self._checks.rule)
+            self.progress.missed.add(min(markers), self._limits.began_s)
 
     def error(
         self, required: RequiredWrites, gap: EvidenceGap, lacking: Lacking
@@ -124,6 +141,24 @@ class MissingWrites:
         if gap is EvidenceGap.LAGGING and (failure := self.progress.primary.failure):
             detail += f". {missing_evidence.NOT_PROVEN_STUCK}: {failure}"
         return missing_evidence.missing(server, first, detail)
+
+    def _should_skip(self, required: RequiredWrites, lacking: Lacking, lag: Lag) -> bool:
+        """Returns whether a wait for an overdue replica is hopeless, or harms a bystander."""
+        timing = self._limits.timing(required, lacking, has_paused=True)
+        # However far its queue falls behind, a fresh task needs a new checkpoint.
+        delays_queue = self._is_queued and not isinstance(required, CheckpointWrites)
+        if is_hopeless(lag, timing, delays_queue=delays_queue):
+            return True
+        session = self._session
+        is_script = isinstance(session, ScriptSession) and session.is_script
+        # On a moving replica, the oldest waits are the nearest to success. In a stall, they are the
+        # likeliest to time out.
+        return self.progress.waiting.must_yield(
+            self,
+            is_task=self._is_queued or is_script,
+            is_on_event_loop=self._is_async and workload.is_on_event_loop(session),
+            newest_first=lag.is_moving,
+        )
 
     def _is_late(self, required: RequiredWrites, lacking: Lacking) -> bool:
         """Returns whether the markers have been missing for so long that they may be lost."""

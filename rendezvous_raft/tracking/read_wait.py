@@ -14,7 +14,6 @@ import time
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from functools import cached_property
 from typing import NamedTuple
 
 from rendezvous_raft.client import evidence
@@ -93,6 +92,7 @@ class ReadWait:
     _checks: MarkerChecks
     _memory: ServerMemory
     """Only `wait` sets these three, because `wait_for_monitors` uses no connection."""
+    _known_missing: MissingWrites | None = None
 
     def __init__(
         self,
@@ -140,6 +140,8 @@ class ReadWait:
             _count_fallback(self._rule.service)
         finally:
             self._charge()
+            if self._known_missing is not None:
+                self._known_missing.end()
         if self._checkpoint is not None:
             self._note_use(self._checkpoint, has_fallen_back=has_fallen_back)
         # A fallback connection is outside of that transaction too. On the replica, `conclude` or
@@ -393,11 +395,15 @@ class ReadWait:
             await self._replace_lost(required, lacking)
         return False
 
-    @cached_property
+    @property
     def _missing(self) -> MissingWrites:
         """Explains missing markers. Most reads find all markers, and never need this object."""
-        progress = self._memory.progress_of(self._source, self._rule)
-        return MissingWrites(self._checks, self._limits, progress, is_async=self._is_async)
+        if self._known_missing is None:
+            progress = self._memory.progress_of(self._source, self._rule)
+            self._known_missing = MissingWrites(
+                self._session, self._checks, self._limits, progress, is_async=self._is_async
+            )
+        return self._known_missing
 
     async def _decide(
         self, required: RequiredWrites, gap: EvidenceGap, lacking: Lacking | None = None

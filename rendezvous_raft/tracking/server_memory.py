@@ -22,12 +22,13 @@ class ServerMemory:
 
     def __init__(self) -> None:
         self._queues = lru_cache(SERVERS_MAX)(lambda *_key: CheckpointQueue())
-        self._progress = lru_cache(SERVERS_MAX)(lambda *_key: ReplicaProgress())
+        self._progress = lru_cache(SERVERS_MAX)(lambda _pid, _rule, *own: ReplicaProgress(*own))
 
     def queue_of(self, writer: CheckpointWriter, rule: RuleSettings) -> CheckpointQueue:
         """Returns the queue for the checkpoints of a writer."""
         return self._queues(os.getpid(), writer.key, id(rule))
 
     def progress_of(self, source: Source, rule: RuleSettings) -> ReplicaProgress:
-        """Returns the markers that the server of a read has lacked."""
-        return self._progress(os.getpid(), source.server, id(rule))
+        """Returns what is known about the lag of a read's server."""
+        name = f"{source.server} {rule.service}"
+        return self._progress(os.getpid(), id(rule), name, rule.timeout)

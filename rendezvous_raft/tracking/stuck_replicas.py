@@ -1,46 +1,45 @@
-"""Recognises a stuck replica, so that reads which fail open stop waiting for it.
+"""Decides whether a read that fails open keeps waiting for a replica that is far behind.
 
-A read *fails open* if it goes ahead when its time limit is over. While it waits, it holds a
-connection of the application's pool. If every read waited for its whole limit, a stuck replica
-would use up the pool, and stall users who have written nothing. So `missing_writes.py` asks
-`ReplicaProgress.is_stuck` before such a read waits.
+A read *fails open* if it goes ahead when its time limit is over. A replica is *overdue* if it has
+lacked a marker for a whole time limit (`missed_markers.py`). If every read waited for such a
+replica, the reads would use up the application's pool, and stall users who have written nothing.
 
-A *missed* marker is one that a read has given up on. A replica is *stuck* if all of these hold:
+The invariant: a read skips its wait for an overdue replica only for one of two reasons.
 
-1. The replica has lacked a missed marker for a whole time limit.
-2. The replica has none of the markers that were missed later.
-3. The primary has the marker. Otherwise a failover may have lost the marker, or a forged context
-   may have invented it, and the replica may well be healthy.
+1. The wait cannot succeed (`is_hopeless`).
+2. A bystander may need the read's connection or thread (`bystanders.py`).
 
-For example, a read gives up on the marker A after 3 s. The next blocked read finds that the replica
-still lacks A, and asks the primary, which has A. That read goes ahead at once, and increments
-`rendezvous_reads_without_evidence_total`. Each further read repeats the check on its own
-connection. As soon as the replica shows A, reads wait again.
+In both cases, the primary must have the overdue marker. Otherwise a failover may have lost the
+marker, or a forged context may have invented it, and the replica may well be healthy.
+
+For example, a replica lags by a steady 4 s, and the limit is 3 s. The first page times out. From
+then on, a page that has just written goes ahead at once, and increments
+`rendezvous_reads_without_evidence_total`. A page whose write is 3 s old waits for a second. A task
+always waits: that delays its queue by 4 s, and the later tasks then find their writes at once.
 
 Nothing here ever proves that a server has a write. Threads share these objects without a lock: a
-race can only forget a marker, or ask the primary twice.
+race can only ask the primary twice.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
-from itertools import takewhile
-from typing import NamedTuple
+from collections.abc import Callable, Collection
 
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX, Backoff
 from rendezvous_raft.tracking.blocks import suppress
+from rendezvous_raft.tracking.bystanders import WaitingReads
 from rendezvous_raft.tracking.call_deadlines import asking_primary
+from rendezvous_raft.tracking.decision import RECENT_S, Timing
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
+from rendezvous_raft.tracking.missed_markers import Lag, MissedMarkers
 from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX, RuleSettings, Source
 
-MISSED_MAX = 8
-"""The missed markers that a process keeps for one replica. Together they span two time limits."""
-FORGET_S = 60.0
-"""How long a process keeps the missed markers after the last read has given up. Until then, they
-cost each blocked read one more marker check."""
+STUCK_LIMITS = 2
+"""A replica that stands still for this many time limits is *stuck*. A shorter stall usually ends
+with all its writes at once, so the reads that began during the stall can still succeed."""
 REFRESH_S = 1.0
 """The age at which the next read renews the primary's answer."""
 TRUSTED_S = 2 * REFRESH_S + PAUSE_S_MAX
@@ -48,49 +47,51 @@ TRUSTED_S = 2 * REFRESH_S + PAUSE_S_MAX
 back-off, and is so short that a failover soon ends the verdict."""
 
 
-class _Missed(NamedTuple):
-    """A marker that a read has given up on."""
+def is_hopeless(lag: Lag, timing: Timing, *, delays_queue: bool) -> bool:
+    """Returns whether a wait for an overdue replica cannot be expected to protect any read.
 
-    branch_id: str
-    since_s: float
-    """When that read began to wait."""
+    `delays_queue` says that the wait gives the writes of later tasks time to arrive. `RECENT_S`
+    bounds that delay.
+    """
+    if delays_queue and lag.least_s < RECENT_S:
+        return False
+    if lag.is_moving:
+        return lag.least_s - timing.age_s > timing.left_s
+    return lag.least_s >= STUCK_LIMITS * timing.limit_s
 
 
 class ReplicaProgress:
-    """The markers that reads have recently missed on one replica."""
+    """What the reads of a process know about one replica under one rule."""
 
-    def __init__(self) -> None:
+    def __init__(self, name: str, timeout_s: float) -> None:
+        self.missed = MissedMarkers(name, timeout_s)
+        self.waiting = WaitingReads()
         self.primary = PrimaryAnswers()
-        self._missed: dict[int, _Missed] = {}
-        """The first missed marker of each period, by the period's number. The newest is first."""
-        self._forget_s = -math.inf
 
-    def note_missed(self, branch_id: str, since_s: float, rule: RuleSettings) -> None:
-        """Notes a committed marker that the replica has lacked from `since_s` until now.
+    async def ends_wait(
+        self, checks: MarkerChecks, limit_s: float, should_end: Callable[[Lag], bool]
+    ) -> bool:
+        """Returns whether the replica is overdue, and `should_end` accepts its lag.
 
-        Reads that skip their wait add their markers too. So a replica that moves, but lags by more
-        than the time limit, stays stuck, and does not stall the pool again and again.
+        `checks` and `limit_s` are a read's connection and time limit.
         """
-        period_s, missed = max(1.0, 2 * rule.timeout / MISSED_MAX), dict(self._recent())
-        missed.setdefault(int(since_s / period_s), _Missed(branch_id, since_s))
-        self._missed = dict(sorted(missed.items(), reverse=True)[:MISSED_MAX])
-        self._forget_s = clock.monotonic() + FORGET_S
 
-    async def is_stuck(self, checks: MarkerChecks, limit_s: float) -> bool:
-        """Returns whether the replica is stuck, given a read's connection and time limit."""
-        overdue = self.overdue(limit_s, checks.found)
-        # The marker check below is only worth its cost if the primary can confirm a marker.
-        if not (overdue and (self.primary.may_ask() or self.primary.has_any(overdue))):
-            return False
-        if not await checks.check_others(self._missed_ids()):
-            return False
-        overdue = self.overdue(limit_s, checks.found)  # The check may have found some of them.
-        return bool(overdue) and await self.is_on_primary(checks, overdue) is True
+        def is_due() -> bool:
+            lag = self.missed.lag(checks.found)
+            return lag.least_s >= limit_s and lag.least_s > 0 and should_end(lag)
 
-    def overdue(self, limit_s: float, found: Collection[str]) -> list[str]:
-        """Returns the markers that meet conditions 1 and 2. The replica has those in `found`."""
-        newer = takewhile(lambda one: one.branch_id not in found, self._recent().values())
-        return [one.branch_id for one in newer if clock.monotonic() - one.since_s >= limit_s]
+        if self.missed.lag(checks.found).least_s < limit_s:
+            return False
+        # A read that keeps waiting checks the missed markers once, and again before it gives up.
+        if checks.has_checked_others and not is_due():
+            return False
+        # The marker check is only worth its cost if the primary can confirm a marker.
+        if not (self.primary.may_ask() or self.primary.has_any(self.missed.ids())):
+            return False
+        if not (await checks.check_others(self.missed.ids()) and is_due()):
+            return False
+        oldest = self.missed.oldest_lacking(checks.found)
+        return await self.is_on_primary(checks, [oldest]) is True
 
     async def is_on_primary(self, checks: MarkerChecks, branch_ids: Collection[str]) -> bool | None:
         """Returns whether the primary has any of the markers, or None if that is not known.
@@ -98,17 +99,10 @@ class ReplicaProgress:
         The question also covers the missed markers. Those that the primary lacks are forgotten.
         """
         if self.primary.may_ask() and not self.primary.has_just_answered(branch_ids):
-            asked = [*self._missed_ids(), *branch_ids]
+            asked = [*self.missed.ids(), *branch_ids]
             if lost := await self.primary.ask(checks.source, checks.rule, asked):
-                missed = self._missed.items()
-                self._missed = {period: one for period, one in missed if one.branch_id not in lost}
+                self.missed.forget(lost)
         return self.primary.has_any(branch_ids)
-
-    def _missed_ids(self) -> list[str]:
-        return [one.branch_id for one in self._missed.values()]
-
-    def _recent(self) -> dict[int, _Missed]:
-        return self._missed if clock.monotonic() < self._forget_s else {}
 
 
 class PrimaryAnswers:

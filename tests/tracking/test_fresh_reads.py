@@ -377,7 +377,7 @@ def test_a_command_without_checkpoints_names_the_cause_once(replica, costs, monk
     ("lag_s", "is_down", "waited_s", "counted"),
     [
         (0.3, False, 12.1, {"busy_script": 10}),  # The budget refills while the reads wait.
-        (math.inf, False, 2 + 49 * 0.025, {"no_request": 50}),
+        (math.inf, False, 4 + 49 * 0.025, {"no_request": 50}),  # stuck after two limits
         (0, True, 0, {"no_request": 50}),
     ],
 )

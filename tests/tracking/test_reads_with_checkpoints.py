@@ -193,7 +193,7 @@ def test_a_replica_is_stuck_only_after_a_whole_wait_for_one_checkpoint(server):
 
 @pytest.mark.parametrize("pause_s", [0.1, 2, 4, 50])
 @pytest.mark.parametrize("is_script", [False, True])
-def test_reads_wait_once_for_a_stuck_replica_and_again_when_it_recovers(
+def test_reads_stop_waiting_for_a_stuck_replica_until_it_recovers(
     server, world, pause_s, is_script
 ):
     def read():
@@ -201,7 +201,9 @@ def test_reads_wait_once_for_a_stuck_replica_and_again_when_it_recovers(
         return server.read(script if is_script else fresh(), FALLBACK)
 
     server.lag_s, script = inf, ScriptSession(lambda: "r", {}, bool, bool)
-    assert [read()[1] for _ in range(30)] == [1] + [0] * 29
+    # A script has no bystanders, so it waits until the replica has stood still for two limits.
+    second_s = max(1 - pause_s, 0) if is_script else 0
+    assert [read()[1] for _ in range(30)] == [1, second_s] + [0] * 28
     server.lag_s, server.arrivals_s = 0.3, dict.fromkeys(server.arrivals_s, 0)
     assert read() == ("read", 0.3)
 

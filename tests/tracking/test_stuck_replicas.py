@@ -4,10 +4,16 @@ A replica is *stuck* if it gets no writes at all, which `server.lag_s = inf` sim
 read has waited for its whole second, a *question* to the primary confirms that the marker exists.
 Later reads that may proceed then do not wait. So `[1, 0, 0]` lists the seconds that three reads
 have waited. `tracking_bench.py` explains `server` and the rules.
+
+These reads run one at a time, as in a server with one thread. `tests/suites/outcomes` has the
+processes with several.
 """
 
 from __future__ import annotations
 
+import asyncio
+import json
+import os
 from dataclasses import replace
 from math import inf
 
@@ -17,17 +23,21 @@ from tracking_bench import (
     LENIENT,
     STRICT,
     answering,
+    context,
     new_id,
     page_after,
     request,
     sync_and_async,
 )
 
+from rendezvous_raft.context import workload
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
+from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.tracking.read_source import NoCheckpoint
 
 # The ways in which a request needs a new write: by its context, by a cookie, or as a fresh read.
 KINDS = {
-    "task": lambda server: request(server.write(server.lag_s)),
+    "call": lambda server: request(server.write(server.lag_s)),
     "page": lambda server: page_after(server.write(server.lag_s), patience_s=1),
     "fresh": lambda _server: request().fresh_from_now(),
 }
@@ -127,12 +137,12 @@ def test_protection_returns_within_a_second_if_a_failover_loses_the_missed_marke
 
 def test_a_replica_that_lags_by_more_than_the_limit_does_not_stall_reads_again(server):
     server.lag_s = 20
-    assert waits(server, "task", 200, pause_s=0.5) == [1] + [0] * 199
+    assert waits(server, "call", 200, pause_s=0.5) == [1] + [0] * 199
 
 
 def test_the_primary_gets_one_question_a_second_and_no_write(server, world):
     server.lag_s = inf
-    waits(server, "task", 1_000, pause_s=0.01)
+    waits(server, "call", 1_000, pause_s=0.01)
     assert 1 < len(server.questions) <= world.now_s + 1
     assert max(map(len, server.questions)) <= 10
     assert not server.checkpoints
@@ -148,7 +158,7 @@ def test_ordinary_lag_and_a_fallback_cost_no_question(server, source):
 
 def test_without_the_primary_reads_keep_waiting_and_the_log_says_why(server, caplog):
     server.find_markers, server.lag_s = answering(NoCheckpoint("no route")), inf
-    assert waits(server, "task", 3) == [1, 1, 1]
+    assert waits(server, "call", 3) == [1, 1, 1]
     assert "cannot confirm that replication is stuck: no route" in caplog.text
 
 
@@ -170,18 +180,62 @@ def test_a_primary_that_has_not_answered_a_fallback_gets_no_question(server, wor
 
 def test_one_failed_question_does_not_make_reads_wait_again(server):
     server.lag_s = inf
-    waits(server, "task", 2)
+    waits(server, "call", 2)
     ask, server.find_markers = server.find_markers, answering(NoCheckpoint("busy"))
-    assert waits(server, "task", pause_s=1.5) == [0]
+    assert waits(server, "call", pause_s=1.5) == [0]
     server.find_markers = ask
-    assert waits(server, "task", 20, pause_s=0.5) == [0] * 20
+    assert waits(server, "call", 20, pause_s=0.5) == [0] * 20
 
 
 def test_each_server_is_judged_by_its_own_markers(server):
     server.lag_s = inf
-    waits(server, "task", 2)
+    waits(server, "call", 2)
     healthy = {"look": lambda _, markers: set(markers) - {marker}, "witness": None}
     marker = server.write(inf)
     assert server.read(request(marker), replace(FALLBACK), **healthy)[1] == 1
     assert server.read(request(marker), FALLBACK, **healthy)[1] == 1
-    assert waits(server, "task") == [0]
+    assert waits(server, "call") == [0]
+
+
+def message(server):
+    return IncomingPolicy().of_message(context(server.write(inf)).to_headers())
+
+
+def task(server):
+    return jobs.arrive(IncomingPolicy(), {jobs.CONTEXT: context(server.write(inf)).encode()})
+
+
+@pytest.mark.parametrize("arrive", [message, task])
+def test_a_stuck_replica_delays_a_queue_by_a_minute(server, arrive):
+    server.name = new_id()
+    seconds = [server.read(arrive(server), FALLBACK)[1] for _ in range(200)]
+    assert seconds == [1] * 60 + [0] * 140
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
+def test_a_worker_that_forks_for_each_job_recognises_a_stuck_replica(server, world):
+    def job_in_child():
+        session, (reading, writing) = task(server), os.pipe()
+        if not (child := os.fork()):
+            try:
+                os.write(writing, json.dumps(server.read(session, rule)).encode())
+            finally:
+                os._exit(0)
+        os.close(writing)
+        with open(reading) as result:
+            seconds = json.load(result)[1]
+        os.waitpid(child, 0)
+        world.sleep(seconds)
+        return seconds
+
+    server.name, rule = new_id(), replace(FALLBACK, timeout=30)
+    assert [job_in_child() for _ in range(4)] == [30, 30, 0, 0]
+
+
+def test_a_message_does_not_keep_blocking_the_event_loop_of_a_server(server):
+    async def consume():
+        return [server.read(message(server), FALLBACK)[1] for _ in range(3)]
+
+    server.name = new_id()
+    workload.open_calls.discard(workload.begin_call(None))
+    assert asyncio.run(consume()) == [1, 0, 0]

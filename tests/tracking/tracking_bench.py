@@ -135,7 +135,7 @@ def answering(answer, calls=None):
 class Server:
     """One connection to a replica, and its `CheckpointWriter`."""
 
-    key = "replica"
+    key, name = "replica", "db:2"
 
     def __init__(self, world, node=None):
         # An instrumentor has both clients, and must use the one that suits the driver.
@@ -169,7 +169,7 @@ class Server:
     def source(self, **fields):
         usual = {"origin": lambda: HERE, "witness": self.seen, "is_replica": lambda: True}
         usual |= {"look": self.world.sync_or_async(self.check), "upstream": lambda: self}
-        return Source("db:2", **usual | fields)
+        return Source(self.name, **usual | fields)
 
     def read(self, session, rule=STRICT, *, decides=True, has_markers=True, **fields):
         """Returns "read", "fallback", the counted reason or the error's class, and the seconds."""

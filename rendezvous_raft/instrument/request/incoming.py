@@ -23,7 +23,13 @@ from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.context import RendezvousContext, Session, entered_session, use_session
+from rendezvous_raft.context import (
+    RendezvousContext,
+    Session,
+    entered_session,
+    use_session,
+    workload,
+)
 from rendezvous_raft.instrument.request.holds import HeldPaths, Hold
 from rendezvous_raft.propagation import edge, find_context
 from rendezvous_raft.propagation.cookie import BrowserCookie
@@ -146,11 +152,11 @@ class IncomingPolicy:
         note_server()
         faults: list[str] = []
         context = find_context(message, on_dropped=faults.append)
-        if context is None:
-            return self._without_context(is_damaged=bool(faults))
         session = entered_session()
+        if context is None:
+            return workload.queued(self._without_context(is_damaged=bool(faults)))
         if session is None or session.request_id != context.request_id:
-            return Session(context)
+            return workload.queued(Session(context))
         session.learn(context)
         if not context.min_revision:
             # The context does not say how current a node must be, so waits have to ask the leader.

@@ -42,6 +42,7 @@ from rendezvous_raft.context import (
     current_session,
     serving,
     use_session,
+    workload,
 )
 from rendezvous_raft.context.lineage import UNREPORTED, Lineage
 from rendezvous_raft.context.session import EARLIER_PATIENCE_S
@@ -53,6 +54,7 @@ from rendezvous_raft.propagation.calls import context_to_send, wait_until
 from rendezvous_raft.propagation.dropped_contexts import report_drop
 from rendezvous_raft.tracking.blocks import is_suppressed, suppress, suppressed
 from rendezvous_raft.tracking.cluster_outages import RETRY_S, ClusterOutages
+from rendezvous_raft.tracking.missed_markers import memory_for_jobs
 
 RESULT_DELAY_S_MAX = 2.0
 """How long a task waits for its registrations before it stores its result. Without the wait, a
@@ -71,6 +73,7 @@ AT_END = "rendezvous_end"
 Fields = Mapping[str, Any]
 ValueT = TypeVar("ValueT")
 
+memory_for_jobs()  # A worker may fork for each job, so the memory must exist before the first one.
 _outage = ClusterOutages()
 _confirmers: set[int] = set()
 """The ids of the processes that have waited for registrations. Such a process learns of an outage
@@ -152,12 +155,12 @@ def arrive(
         name: The name of the task in its queue.
     """
     context = _context_in(fields) if fields.get(ALL_MARKERS) else None
-    session = Session(context) if context else incoming.of_message(fields)
+    session = workload.queued(Session(context)) if context else incoming.of_message(fields)
     # The task also needs the writes of its dependencies, and those of its own previous run.
     for text in (*after, *filter(None, [fields.get(AT_END)])):
         end = RendezvousContext.decode(text)
         if session is None:
-            session = None if end is None else Session(end)
+            session = None if end is None else workload.queued(Session(end))
         elif end is None or end.request_id == session.request_id:
             _learn(session, end)
         elif markers := _markers_of_other(end):

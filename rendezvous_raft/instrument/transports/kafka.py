@@ -25,6 +25,7 @@ from rendezvous_raft.context import (
     current_session,
     prepare_switch,
     use_session,
+    workload,
 )
 from rendezvous_raft.instrument.patching.function_proxy import FunctionProxy
 from rendezvous_raft.instrument.patching.imports import after_import
@@ -131,7 +132,7 @@ def _request_of_all(batches: Sequence[_Batch]) -> Session | None:
         return None
     # If one message has no context, the batch's writes are not all known either.
     kind = ContextlessSession if any(one.unprotected for one in found) else Session
-    session = kind.private(new_request_id())
+    session = workload.queued(kind.private(new_request_id()))
     session.follow(found)
     for batch in batches:
         batch.whole = session

@@ -65,6 +65,8 @@ class Application:
         self.incoming = IncomingPolicy(
             start_requests=True, cookie=cookie, proceeds=not set_up.raises
         )
+        self.is_async = True
+        """False: the driver says that it is synchronous, and the work limits the threads."""
         self.outcomes, self.longest_s = Counter(), 0.0
         self._rows, self._counted = itertools.count(), _counted()
         self._pool = asyncio.Queue()
@@ -163,7 +165,7 @@ class Application:
 
     async def _query(self, row, source):
         def wait(on, **options):
-            return self._reader.wait([self.rule], on, is_async=True, **options)
+            return self._reader.wait([self.rule], on, is_async=self.is_async, **options)
 
         # Like Django and SQLAlchemy, a driver with fallback first chooses the server.
         may_fall_back = self.set_up.can_fall_back and source and not source.snapshot

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import pytest
@@ -93,7 +94,7 @@ TABLES = {
         *rows(INCIDENTS["short_lag"], [GENERATED], ["task after a long import", "starting server"]),
         *rows(INCIDENTS["short_lag"], [FALLBACK], ["page with 10 queries", "call that reads S3"]),
         *rows(INCIDENTS["steady_lag"], [GENERATED], _QUEUES + _BYSTANDERS),
-        *rows(INCIDENTS["stuck_replica"], [GENERATED], [*SPECIAL_WORK][:6]),
+        *rows(INCIDENTS["stuck_replica"], [GENERATED], [*SPECIAL_WORK][:7]),
         *rows(INCIDENTS["stuck_replica"], [GENERATED], _QUEUES),
         *rows(INCIDENTS["slow_primary"], [FALLBACK], ["call with a 5 s timeout"]),
         *rows(INCIDENTS["lost_write"], [GENERATED, FALLBACK], ["4 pages, 1 s apart"]),
@@ -135,6 +136,7 @@ def _follow(loop, patch):
     patch.setattr(clock, "time_ns", lambda: 17 * 10**17 + clock.monotonic_ns())
     # As on a real clock, even the shortest pause takes time.
     patch.setattr(clock, "sleep_async", lambda seconds: advance(max(seconds, 1e-6)))
+    patch.setattr(read_wait, "time", SimpleNamespace(sleep=clock.sleep_async))
     patch.setattr(read_wait, "PAUSE_S_MIN", 0.05)
     patch.setattr(read_wait, "PAUSE_SHARE", 1.0)
     patch.setattr(read_wait, "STEADY_PAUSE_S", 0.25)

@@ -98,9 +98,9 @@ async def next_pages(app, *, after_s, pages=1, reads=1):
     await stream(piece, TIMES_S[::pages])
 
 
-async def bystander(app, *, workers=1_000):
+async def bystander(app, *, threads=None):
     """Visitors who have written nothing share the process with the pages of writers."""
-    free = asyncio.Semaphore(workers)
+    free, app.is_async = asyncio.Semaphore(threads or 1_000), not threads
 
     async def save():
         return app.write()
@@ -258,7 +258,8 @@ SPECIAL_WORK = {
     "page with 10 queries": partial(next_pages, after_s=0.05, reads=10),
     "4 pages, 25 s apart": partial(next_pages, after_s=25, pages=4),
     "4 pages, 1 s apart": partial(next_pages, after_s=1, pages=4),
-    "bystander, one worker": partial(bystander, workers=1),
+    "bystander, 1 thread": partial(bystander, threads=1),
+    "bystander, 4 threads": partial(bystander, threads=4),
     "bystander of tasks": bystander_of_tasks,
     "call with a 5 s timeout": partial(call, timeout_s=5),
     "call that reads S3": partial(call, timeout_s=5, has_markers=False),

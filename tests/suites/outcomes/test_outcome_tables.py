@@ -9,6 +9,10 @@ from outcome_table import TABLES, run, table
 
 UNNAMED = "read of a parallel write"
 """Without a cluster, nothing names this write. docs/guarantees.md lists that gap."""
+BYSTANDER_S = 4.5
+"""A bystander is delayed only until the first reads have timed out, after 3 s and a short queue."""
+QUEUE_S = 64
+"""A queue is delayed by a minute, and by the wait of the task that ends that minute."""
 
 
 @pytest.mark.parametrize("name", TABLES)
@@ -22,4 +26,7 @@ def test_each_reader_gets_what_the_table_says(name, golden):
             assert not outcomes["silent"], row
         if not row.set_up.raises:
             assert not outcomes["failed"], row
+            assert application.longest_s < (BYSTANDER_S if "bystander" in row.work else QUEUE_S), (
+                row
+            )
     golden(Path(__file__).with_name("tables") / f"{name}.txt", table(results))
