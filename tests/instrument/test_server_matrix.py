@@ -195,6 +195,8 @@ def command_of(cell):
     theirs = LAUNCHERS.get(cell.agent, [])
     if server[0] == "uwsgi" and cell.agent == "Datadog":
         theirs = []
+    if server[0] == "uwsgi" and cell.agent == "Sentry":  # Its threads send spans during the fork.
+        server.append("--py-call-uwsgi-fork-hooks")
     if cell.agent == "Sentry" and not cell.is_ours_first:
         return server  # The application imports Rendezvous after it has started Sentry.
     return [*ours, *theirs, *server] if cell.is_ours_first else [*theirs, *ours, *server]
