@@ -12,11 +12,12 @@ from collections import Counter
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from http.cookies import SimpleCookie
+from math import inf
 
 from outcome_servers import ANSWER_S, ORIGIN, Database, Node, elapsed_s, new_ulid
 from support.generated_rules import generated
 
-from chaos.benches.virtual_time import advance
+from chaos.benches.virtual_time import BEGIN_S, advance
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import RendezvousError
@@ -68,7 +69,7 @@ class Application:
         self.is_async = True
         """False: the driver says that it is synchronous, and the work limits the threads."""
         self.outcomes, self.longest_s = Counter(), 0.0
-        self._rows, self._counted = itertools.count(), _counted()
+        self._rows, self._turns, self._counted = itertools.count(), itertools.count(), _counted()
         self._pool = asyncio.Queue()
         for _ in range(POOL_SIZE):
             self._pool.put_nowait(SeenMarkers(lasts=True))
@@ -86,6 +87,12 @@ class Application:
 
     def write(self, age_s=0):
         """Returns a new row of the current request, whose transaction has lasted `age_s`."""
+        row, commit = self.begin(age_s)
+        commit()
+        return row
+
+    def begin(self, age_s=0):
+        """Returns a new row of the current request, and the function that commits it."""
         row, session = next(self._rows), current_session()
         accident = self.database.incident.accident if row % 10 == 0 else ""
         seen = SeenMarkers("first primary")
@@ -94,11 +101,15 @@ class Application:
         marker = write.markers[0][1]
         if self.node:
             self.node.branches[session.request_id].append(marker)
-        if not accident:
-            self.database.commit(row, marker)
-        if accident != "killed":
-            write.committed()
-        return row
+        write.stays_open()
+
+        def commit():
+            if not accident:
+                self.database.commit(row, marker)
+            if accident != "killed":
+                write.committed()
+
+        return row, commit
 
     async def read(self, row, *, snapshot=None, has_markers=True):
         """Reads a row, and returns the outcome. A row that exists nowhere cannot be missed."""
@@ -144,19 +155,31 @@ class Application:
             self._pool.put_nowait(seen)
 
     def _source(self, seen, snapshot):
-        database = self.database
+        database, incident = self.database, self.database.incident
 
         def check(_rule, markers):
             database.replica_statements += 1
-            if error := database.incident.check_error(elapsed_s()):
+            if error := incident.check_error(elapsed_s()):
                 raise error
-            seen.detached = frozenset(markers if database.incident.is_detached else ())
+            seen.detached = frozenset(markers if incident.is_detached else ())
             return database.on_replica(markers)
 
+        async def explain(_rule, markers):
+            database.replica_statements += 1
+            return dict.fromkeys(markers, incident.absence) if incident.absence else {}
+
+        async def hold(_rule, _markers):
+            """Returns whether the pooler has chosen the healthy replica for the read."""
+            database.replica_statements += 1
+            return next(self._turns) % 2 == 0
+
+        seen.is_pooled = incident.is_pooled
         return Source(
             database.name,
             look=check,
-            origin=lambda: ORIGIN,
+            origin=lambda: incident.origin,
+            explain=explain,
+            hold=hold if incident.is_pooled else None,
             snapshot=snapshot,
             witness=seen,
             upstream=lambda: self._primary,
@@ -173,6 +196,9 @@ class Application:
             await wait(self._primary.source())
             return self.database.on_primary([row])
         await wait(source)
+        if source and source.snapshot:  # It shows only what had arrived at its first read.
+            taken_s = source.snapshot.taken_s - BEGIN_S
+            return [row] if self.database.arrivals_s.get(row, inf) <= taken_s else []
         return self.database.on_replica([row])
 
 
@@ -210,6 +236,8 @@ class _Primary:
 
     async def commit(self, _rule, timeout_s):
         await self._ask(timeout_s)
+        if self._database.incident.refuses_checkpoints:
+            raise NoCheckpoint("permission denied")
         checkpoints.note_answer()
         self._database.commit(marker := f"shop-{new_ulid()}")
         return marker

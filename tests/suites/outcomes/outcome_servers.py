@@ -9,15 +9,18 @@ import itertools
 import math
 from collections import defaultdict
 from collections.abc import Callable
+from copy import copy
 from dataclasses import dataclass
 from types import SimpleNamespace
 
 from chaos.benches.virtual_time import BEGIN_S, advance, now_s
+from rendezvous_raft.client.checks import wait_margin_s
 from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import DeadlineExceeded
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.read_source import AbsenceReason
 from rendezvous_raft.types import Verdict
 
 ORIGIN = "servers/shop"
@@ -52,6 +55,15 @@ class Incident:
     """What a marker check on the replica raises."""
     is_detached: bool = False
     """Whether the replica is a restored copy, and says that it follows no primary."""
+    origin: str = ORIGIN
+    """The database that the replica says it holds."""
+    absence: AbsenceReason | None = None
+    """Why the replica says that a marker is missing, if it knows more than its origin."""
+    is_pooled: bool = False
+    """Whether a pooler sends every other read to a second replica, which is stuck."""
+    refuses_checkpoints: bool = False
+    node_error: Exception | None = None
+    """What a node answers to a wait."""
 
 
 class Database:
@@ -90,6 +102,7 @@ class Node:
         self._database = database
         self.branches = defaultdict(list)
         """The branch ids of each request."""
+        self.calls = 0
 
     async def describe_request(self, *, timeout, **_):
         await self._answer(timeout)
@@ -109,7 +122,9 @@ class Node:
         )
 
     async def wait_request(self, *, timeout, **_):
-        await self._answer(timeout + 0.25)  # A client gives the node a margin.
+        await self._answer(timeout + wait_margin_s(timeout))
+        if error := self._database.incident.node_error:
+            raise copy(error)
         arrivals_s, branches = (
             self._database.arrivals_s,
             self.branches[current_session().request_id],
@@ -124,6 +139,7 @@ class Node:
         await self._answer(timeout)
 
     async def _answer(self, timeout_s):
+        self.calls += 1
         answer_s = self._database.incident.node_s(elapsed_s())
         await advance(min(answer_s, timeout_s))
         if answer_s > timeout_s:

@@ -11,11 +11,12 @@ from functools import partial
 from outcome_servers import elapsed_s
 
 from chaos.benches.virtual_time import advance
-from rendezvous_raft.context import Session, current_session, use_session
+from rendezvous_raft.context import CONTEXT_HEADER, Session, current_session, use_session
 from rendezvous_raft.context.deadline import timeout_headers
 from rendezvous_raft.instrument.request.incoming import new_request, new_request_id
 from rendezvous_raft.instrument.tasks import jobs
-from rendezvous_raft.propagation import context_headers
+from rendezvous_raft.propagation import context_headers, update_context
+from rendezvous_raft.tracking.read_source import Snapshot
 from rendezvous_raft.tracking.script_session import ScriptSession
 
 TIMES_S = (*(n / 2 for n in range(14)), *range(20, 140, 20))
@@ -69,14 +70,6 @@ async def page(app, steps, cookies=None, headers=()):
 
 async def write_and_read(app):
     return await app.read(app.write())
-
-
-async def own_write(app):
-    async def piece():
-        due_s = elapsed_s()
-        app.note((await page(app, partial(write_and_read, app)))[0], due_s)
-
-    await stream(piece)
 
 
 async def next_pages(app, *, after_s, pages=1, reads=1):
@@ -137,6 +130,66 @@ async def fresh_read(app):
     await stream(piece)
 
 
+async def steps_of_page(app, steps, headers=()):
+    """Serves pages that run `steps(app)`."""
+
+    async def piece():
+        due_s = elapsed_s()
+        app.note((await page(app, partial(steps, app), headers=headers))[0], due_s)
+
+    await stream(piece)
+
+
+async def read_old_row(app):
+    app.write()
+    return await app.read(OLD_ROW)
+
+
+async def read_before_commit(app):
+    row, commit = app.begin()
+    outcome = await app.read(row)
+    commit()
+    return outcome
+
+
+async def read_in_snapshot(app, *, writes_between):
+    """Reads twice at REPEATABLE READ."""
+    snapshot, row = Snapshot(), app.write()
+    first = await app.read(row, snapshot=snapshot)
+    return worst([first, await app.read(app.write() if writes_between else row, snapshot=snapshot)])
+
+
+async def read_unnamed_write(app, *, queries=1):
+    """Reads a write that the request's context does not name."""
+    with use_session(new_request()):
+        row = app.write()
+    return worst([await app.read(row) for _ in range(queries)])
+
+
+async def read_freshly(app, **options):
+    with use_session(new_request()):
+        row = app.write()
+    with use_session(current_session().fresh_from_now()):
+        return worst([await app.read(row, **options) for _ in range(3)])
+
+
+async def after_lost_response(app):
+    """A called service has written, and a proxy has damaged the context in its response."""
+    update_context({CONTEXT_HEADER: "damaged"})
+    return await read_unnamed_write(app, queries=3)
+
+
+async def websocket(app):
+    """One request writes and reads for two minutes."""
+    session = new_request()
+
+    async def run(due_s):
+        with use_session(session):
+            app.note(await write_and_read(app), due_s)
+
+    await in_turn(lambda: run(elapsed_s()), BUSY_S)
+
+
 # Calls between services
 
 
@@ -146,10 +199,15 @@ def call_after_write(app, timeout_s):
         return app.write(), context_headers() | timeout_headers(caller, timeout_s)
 
 
-async def call(app, *, timeout_s, **options):
+async def call(app, *, timeout_s, queries=1, is_fresh=False, **options):
+    async def steps(row):
+        session = current_session()
+        with use_session(session.fresh_from_now() if is_fresh else session):
+            return worst([await app.read(row, **options) for _ in range(queries)])
+
     async def piece():
         due_s, (row, headers) = elapsed_s(), call_after_write(app, timeout_s)
-        outcome, began_s = await page(app, partial(app.read, row, **options), headers=headers)
+        outcome, began_s = await page(app, partial(steps, row), headers=headers)
         app.note("failed" if began_s - due_s > timeout_s else outcome, due_s)
 
     await stream(piece)
@@ -225,7 +283,7 @@ async def bystander_of_tasks(app):
     await asyncio.gather(stream(task, RUSH_S), stream(visitor, VISITS_S))
 
 
-async def script(app, *, is_server=False):
+async def script(app, *, is_server=False, times_s=TIMES_S):
     """A script polls for the rows that other programs write."""
     session = ScriptSession(new_request_id, {}, lambda: is_server, lambda: False)
 
@@ -237,11 +295,15 @@ async def script(app, *, is_server=False):
         with use_session(new_request()):
             return run(app.write(), elapsed_s())
 
-    await in_turn(send)
+    await in_turn(send, times_s)
+
+
+def _page(steps, **options):
+    return partial(steps_of_page, steps=partial(steps, **options))
 
 
 WORK = {
-    "page that reads its write": own_write,
+    "page that reads its write": _page(write_and_read),
     "page after a redirect": partial(next_pages, after_s=0.05),
     "page 2.5 s after the write": partial(next_pages, after_s=2.5),
     "bystander, shares the pool": bystander,
@@ -254,7 +316,7 @@ WORK = {
 }
 """The kinds of work that meet every incident."""
 
-SPECIAL_WORK = {
+RARE_WORK = {
     "page with 10 queries": partial(next_pages, after_s=0.05, reads=10),
     "4 pages, 25 s apart": partial(next_pages, after_s=25, pages=4),
     "4 pages, 1 s apart": partial(next_pages, after_s=1, pages=4),
@@ -262,7 +324,10 @@ SPECIAL_WORK = {
     "bystander, 4 threads": partial(bystander, threads=4),
     "bystander of tasks": bystander_of_tasks,
     "call with a 5 s timeout": partial(call, timeout_s=5),
-    "call that reads S3": partial(call, timeout_s=5, has_markers=False),
+    "call with 3 queries": partial(call, timeout_s=5, queries=3),
+    "fresh call with a timeout": partial(call, timeout_s=1, queries=3, is_fresh=True),
+    "call that reads S3": partial(call, timeout_s=5, queries=3, has_markers=False),
+    "read of an old row": _page(read_old_row),
     "read of a parallel write": parallel_write,
     "task each second": partial(queue, times_s=BUSY_S),
     "task each second, forking": partial(queue, times_s=BUSY_S, forks=True),
@@ -270,5 +335,16 @@ SPECIAL_WORK = {
     "task after a long import": partial(queue, transaction_s=100, forks=True),
     "task with a fresh read": partial(queue, is_fresh=True),
     "starting server": partial(script, is_server=True),
+    "script, a job each second": partial(script, times_s=BUSY_S),
+    "websocket": websocket,
+    "page in its own transaction": _page(read_before_commit),
+    "page with a snapshot": _page(read_in_snapshot, writes_between=False),
+    "page with an old snapshot": _page(read_in_snapshot, writes_between=True),
+    "page with 3 fresh reads": _page(read_freshly),
+    "fresh read of S3": _page(read_freshly, has_markers=False),
+    "page after a lost response": _page(after_lost_response),
+    "call with a damaged context": partial(
+        steps_of_page, steps=read_unnamed_write, headers={CONTEXT_HEADER: "damaged"}
+    ),
 }
 """The kinds that meet only the incidents in which they differ from their nearest relative."""

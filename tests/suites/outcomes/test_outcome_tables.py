@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from outcome_table import TABLES, run, table
+from outcome_rows import TABLES
+from outcome_table import run, table
 
 UNNAMED = "read of a parallel write"
 """Without a cluster, nothing names this write. docs/guarantees.md lists that gap."""

@@ -1,0 +1,204 @@
+"""The incidents and the set-ups, and which of their combinations each table shows."""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+from outcome_application import SetUp
+from outcome_servers import ANSWER_S, Incident
+from outcome_work import RARE_WORK, WORK
+
+from rendezvous_raft.errors import UnknownName
+from rendezvous_raft.tracking.read_source import AbsenceReason, MissingTable
+
+END_S = 100
+"""When the long incidents end, so that the last two pieces of a stream show the recovery."""
+
+
+def lag(lag_s):
+    return lambda committed_s: min(committed_s + lag_s, max(END_S, committed_s) + 0.01)
+
+
+def stall(*periods):
+    return lambda committed_s: next(
+        (end_s for start_s, end_s in periods if start_s <= committed_s < end_s), committed_s + 0.01
+    )
+
+
+def answers_in(answer_s):
+    return lambda now_s: answer_s if now_s < END_S else ANSWER_S
+
+
+INCIDENTS = {
+    "none": Incident("none; the replica lags by 10 ms"),
+    "short_lag": Incident("the replica lags by 1.2 s", lag(1.2)),
+    "steady_lag": Incident("the replica lags by a steady 4 s", lag(4)),
+    "one_stall": Incident("the replica stands still once, for 3.4 s", stall((0, 3.4))),
+    "stuck_replica": Incident("the replica is stuck", stall((0, END_S))),
+    "slow_primary": Incident(
+        "the primary takes 0.8 s for each answer, and the replica lags by 0.5 s",
+        lag(0.5),
+        primary_s=answers_in(0.8),
+    ),
+    "silent_primary": Incident(
+        "the primary does not answer Rendezvous, and the replica lags by 0.5 s",
+        lag(0.5),
+        primary_s=answers_in(math.inf),
+    ),
+    "lost_write": Incident("failovers lose every tenth write", accident="lost"),
+    "killed_writer": Incident("every tenth writer dies before its commit", accident="killed"),
+    "no_cluster": Incident("no node answers", node_s=answers_in(math.inf)),
+}
+
+GENERATED = SetUp("generated rules")
+FALLBACK = SetUp("generated rules, fallback, cluster", can_fall_back=True, has_cluster=True)
+RAISE = SetUp('"raise", cluster', raises=True, has_cluster=True)
+RAISE_FALLBACK = SetUp('"raise", fallback', raises=True, can_fall_back=True)
+SET_UPS = (GENERATED, FALLBACK, RAISE, RAISE_FALLBACK)
+"""Any two of the three choices occur in all their combinations."""
+
+
+class Row(NamedTuple):
+    """A kind of work in an incident."""
+
+    work: str
+    incident: Incident
+    set_up: SetUp
+
+
+def rows(incident, set_ups, work):
+    """Returns all combinations. Only a task that can fail is delivered again."""
+    return [
+        Row(one, incident, set_up)
+        for set_up in set_ups
+        for one in work
+        if set_up.raises or "deliveries" not in one
+    ]
+
+
+def failing(error):
+    return lambda now_s: error("the check has failed") if now_s < END_S else None
+
+
+def rare(*beginnings):
+    return [one for one in RARE_WORK if one.startswith(beginnings)]
+
+
+NONE, SHORT_LAG, STEADY_LAG, _, STUCK, SLOW, SILENT, LOST, _, NO_CLUSTER = INCIDENTS.values()
+PATIENT = SetUp("primary_after = 1, fallback", can_fall_back=True, rule=(("primary_after", 1),))
+DISTRUST = SetUp("trust_connection = false", has_cluster=True, rule=(("trust_connection", False),))
+PAGE, CALL, TASK = "page that reads its write", "call with a 1 s timeout", "task each second"
+WAITING = [PAGE, "page 2.5 s after the write", TASK]
+UNNAMED = rare("page after a lost", "call with a damaged", "page with 3")
+NEVER = stall((0, math.inf))
+
+RARE_ROWS = [
+    *rows(NONE, [GENERATED, FALLBACK], ["read of a parallel write", "page in its own transaction"]),
+    *rows(NONE, [GENERATED], UNNAMED),
+    *rows(NONE, [RAISE], rare("websocket", "fresh read of")),
+    *rows(SHORT_LAG, [GENERATED], rare("task after", "starting", "script", "page with a")),
+    *rows(SHORT_LAG, [GENERATED], ["websocket"]),
+    *rows(SHORT_LAG, [FALLBACK], [*rare("page with 10", "call that"), *UNNAMED]),
+    *rows(SHORT_LAG, [PATIENT, DISTRUST], [PAGE, "page with 10 queries"]),
+    *rows(STEADY_LAG, [GENERATED], rare("task", "bystander")),
+    *rows(STUCK, [GENERATED], rare("task", "bystander", "page with 10", "4 pages", "call with")),
+    *rows(STUCK, [RAISE], rare("4 pages, 25", "page with 10", "call that")),
+    *rows(SLOW, [FALLBACK], ["call with a 5 s timeout", "fresh call with a timeout"]),
+    *rows(SILENT, [GENERATED, FALLBACK], [*UNNAMED, "fresh call with a timeout"]),
+    *rows(LOST, [GENERATED, FALLBACK], ["4 pages, 1 s apart"]),
+    *rows(NO_CLUSTER, [FALLBACK], rare("call with 3", "call that")),
+]
+"""The rare kinds of work, in the incidents that matter to them."""
+
+RARE_INCIDENTS = [
+    (Incident("the replica lags by 80 ms", lag(0.08)), [RAISE], ["websocket"]),
+    (Incident("the replica lags by 20 s", lag(20)), [GENERATED], WAITING),
+    (Incident("the replica lags by 80 s", lag(80)), [GENERATED], WAITING),
+    (Incident("the replica stalls twice", stall((0, 3.4), (20, 23.4))), [GENERATED], [TASK]),
+    (
+        Incident("the replica is stuck, and the primary is silent", NEVER, answers_in(math.inf)),
+        [GENERATED, FALLBACK],
+        [PAGE, "4 pages, 1 s apart"],
+    ),
+    (
+        Incident(
+            "the replica is stuck, and the primary is silent from the sixth second on",
+            NEVER,
+            lambda now_s: ANSWER_S if now_s < 6 else math.inf,
+        ),
+        [GENERATED],
+        [PAGE, "bystander, shares the pool"],
+    ),
+    (
+        Incident("the replica lags by 1.2 s, and some writes are lost", lag(1.2), accident="lost"),
+        [GENERATED],
+        [PAGE, "task from a queue"],
+    ),
+    (
+        Incident("the user may not write checkpoints", refuses_checkpoints=True),
+        [GENERATED, FALLBACK],
+        ["fresh read", "script"],
+    ),
+    (
+        Incident("the replica has no marker table", check_error=failing(MissingTable)),
+        [GENERATED, FALLBACK],
+        [PAGE],
+    ),
+    (Incident("marker checks fail", check_error=failing(OSError)), [GENERATED, RAISE], [PAGE]),
+    (
+        Incident("the connection allows no check", lag(1.2), check_error=failing(RuntimeError)),
+        [GENERATED, RAISE],
+        [PAGE],
+    ),
+    (Incident("the replica is a restored copy", NEVER, is_detached=True), [GENERATED], [PAGE]),
+    (
+        Incident("a pooler has a second replica, which is stuck", is_pooled=True),
+        [GENERATED],
+        [PAGE],
+    ),
+    (
+        Incident("the read goes to another shard", NEVER, origin="servers/other"),
+        [GENERATED],
+        ["read of an old row"],
+    ),
+    (
+        Incident("the replica's markers have expired", NEVER, absence=AbsenceReason.DELETED),
+        [GENERATED],
+        ["read of an old row"],
+    ),
+    (
+        Incident("Redis may hold other data", NEVER, absence=AbsenceReason.PROBABLY_FOREIGN),
+        [GENERATED],
+        ["read of an old row"],
+    ),
+    (
+        Incident("the replica does not say what it holds", lag(1.2), origin=""),
+        [GENERATED, RAISE],
+        [PAGE, CALL],
+    ),
+    (
+        Incident("the rule's service is mistyped", node_error=UnknownName("no such service")),
+        [FALLBACK, RAISE],
+        ["call that reads S3", CALL],
+    ),
+    (
+        Incident(
+            "no node answers for 5 s, and then each answer takes 0.22 s",
+            node_s=lambda now_s: math.inf if now_s < 5 else 0.22,
+        ),
+        [RAISE],
+        [TASK],
+    ),
+]
+"""Each has the set-ups and the kinds of work that show its rule."""
+
+TABLES = {
+    **{
+        name: rows(one, [FALLBACK, RAISE] if one is NO_CLUSTER else SET_UPS, WORK)
+        for name, one in INCIDENTS.items()
+    },
+    "rare_work": RARE_ROWS,
+    "rare_incidents": [row for one in RARE_INCIDENTS for row in rows(*one)],
+}
+"""The rows of each file."""
