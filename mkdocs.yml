@@ -3,7 +3,7 @@ site_name: Rendezvous
 site_dir: build/manual
 strict: true
 use_directory_urls: false
-hooks: [scripts/manual.py]
+hooks: [scripts/generate/manual.py]
 theme:
   name: mkdocs
   highlightjs: false  # it would load from another site

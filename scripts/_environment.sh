@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Sourced by the scripts beside it, from the root of the repository and with `set -o pipefail`.
+# Sourced by the other scripts, from the root of the repository and with `set -o pipefail`.
 # Needs Python 3.11 or newer.
 # `environment [GROUP...]` creates .venv, or renews an outdated one, with the versions that
 # constraints.txt names. It then installs the dependency groups and puts .venv/bin on the PATH.
@@ -11,7 +11,10 @@
 
 say() { printf '== %s\n' "$*" >&2; }
 has() { command -v "$1" >/dev/null; }
-usage() { sed -n '2,/^[^#]/s/^# \{0,1\}//p' "scripts/${0##*/}" && exit; }
+# `$0` may be relative to the caller's directory, which the script has left.
+script_path=scripts/${0##*/}
+[ -f "$script_path" ] || script_path=scripts/install/${0##*/}
+usage() { sed -n '2,/^[^#]/s/^# \{0,1\}//p' "$script_path" && exit; }
 
 # Tests and the demo start many processes. Without cached bytecode, each compiles the package again.
 unset PYTHONDONTWRITEBYTECODE

@@ -86,7 +86,7 @@ class Session:
     """The changing context of a request, shared by its tasks and threads. Thread-safe.
 
     The clients update it. Applications see it as `current_context()`. Each release freezes the
-    public members, so new ones must be private; `scripts/interfaces.py` checks that.
+    public members, so new ones must be private; `scripts/checks/interfaces.py` checks that.
     """
 
     __slots__ = ("__weakref__", "_progress", "fresh_block", "request_id", "zone")

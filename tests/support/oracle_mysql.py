@@ -1,4 +1,4 @@
-"""Oracle's MySQL in place of MariaDB. `scripts/install_mysql` installs it."""
+"""Oracle's MySQL in place of MariaDB. `scripts/install/mysql` installs it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def find_server():
         program = (directory / "mysqld").resolve()
         if program.name == "mysqld" and program.exists():  # MariaDB has a link of this name
             return str(program)
-    raise GeoStoreError("Oracle's mysqld is not installed; run scripts/install_mysql")
+    raise GeoStoreError("Oracle's mysqld is not installed; run scripts/install/mysql")
 
 
 class OracleMysqlStore(MysqlStore):

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.check_releases import ROOT, MissingRelease, check_out
+from scripts.checks.check_releases import ROOT, MissingRelease, check_out
 
 PATIENCE_S = 90
 

@@ -1,4 +1,4 @@
-# Tells Grafana to load the JSON files in this directory. scripts/gen_dashboards.py writes them.
+# Tells Grafana to load the JSON files in this directory. scripts/generate/gen_dashboards.py writes them.
 apiVersion: 1
 providers:
   - name: Rendezvous

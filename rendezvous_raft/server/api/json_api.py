@@ -55,7 +55,7 @@ METHODS = {
 """By path."""
 OPENAPI_PATH = "/v1/openapi.json"
 OPENAPI_FILE = Path(__file__).with_name("openapi.json")
-"""`scripts/gen_openapi.py` writes it."""
+"""`scripts/generate/gen_openapi.py` writes it."""
 JSON = "application/json"
 BODY_S_MAX = 30.0
 """How long a caller may take to send its body."""

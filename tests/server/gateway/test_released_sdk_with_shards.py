@@ -8,7 +8,7 @@ import pytest
 from routing_world import id_in
 
 from rendezvous_raft import current_context
-from scripts.check_releases import RELEASES
+from scripts.checks.check_releases import RELEASES
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

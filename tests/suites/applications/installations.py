@@ -35,7 +35,7 @@ def install_rendezvous(name, tree=ROOT):
     It first installs the application itself if that is one of `requirements/on_demand`.
     """
     if not (INSTALLED / ".installed").exists():
-        pytest.skip("the applications are not installed; run scripts/install_applications")
+        pytest.skip("the applications are not installed; run scripts/install/applications")
     # Workers share the environment, and a second installation would break a running application.
     wanted = f"{RUN_ID} {tree}"
     with (INSTALLED / f".{name}.rendezvous").open("a+") as stamp:

@@ -301,7 +301,7 @@ class MLflow(Application):
 
 
 APPLICATIONS = [Pretix(), Prefect(), FitTrackee(), IHateMoney()]
-"""Those that scripts/install_applications installs."""
+"""Those that scripts/install/applications installs."""
 
 
 def accepted(response):

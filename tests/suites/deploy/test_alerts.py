@@ -459,7 +459,7 @@ SITUATIONS: dict[str, tuple[Series, set[str]]] = {
 def run_promtool(*arguments: object) -> None:
     program = shutil.which("promtool")
     if program is None:
-        pytest.skip("promtool is not installed; scripts/install_prometheus installs it")
+        pytest.skip("promtool is not installed; scripts/install/prometheus installs it")
     done = subprocess.run(
         [program, *map(str, arguments)], capture_output=True, text=True, check=False
     )

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts import release
-from scripts.release import NotReady, build_packages, check_checkout, write_bill
+from scripts.programs import release
+from scripts.programs.release import NotReady, build_packages, check_checkout, write_bill
 
 pytestmark = pytest.mark.slow
 

@@ -1,6 +1,6 @@
 """The middleware for Node.js and Go, with a service in Python and a real replica that is paused.
 
-`scripts/install_languages` installs the compilers and libraries that the tests need.
+`scripts/install/languages` installs the compilers and libraries that the tests need.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ class Node:
     def __init__(self, root):
         modules = ROOT / "build" / "node-middleware" / "node_modules"
         if not modules.is_dir():
-            pytest.skip("Express and pg are not installed; run scripts/install_languages")
+            pytest.skip("Express and pg are not installed; run scripts/install/languages")
         self.directory = root / "examples" / "node" / "middleware"
         without = shutil.ignore_patterns("node_modules")
         shutil.copytree(ROOT / "examples" / "node" / "middleware", self.directory, ignore=without)
@@ -173,7 +173,7 @@ class Go:
 
     def __init__(self, root):
         if not (GO / "share" / "gocode" / "src" / "github.com" / "lib" / "pq").is_dir():
-            pytest.skip("Go and lib/pq are not installed; run scripts/install_languages")
+            pytest.skip("Go and lib/pq are not installed; run scripts/install/languages")
         self.directory = root / "examples" / "src" / "shop"
         shutil.copytree(ROOT / "examples" / "go" / "middleware", self.directory)
         (binaries,) = GO.glob("lib/go-*/bin")

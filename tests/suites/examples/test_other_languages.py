@@ -1,6 +1,6 @@
 """Compiles the clients in Go, Java and Node.js, and runs them with a real cluster.
 
-`scripts/install_languages` installs the compilers and libraries that the tests need.
+`scripts/install/languages` installs the compilers and libraries that the tests need.
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ def output_of(directory: Path, *command: str | Path, **variables: str) -> str:
 def run_go(directory: Path) -> str:
     """Runs the example with the libraries of Debian, which need no module proxy."""
     if not GO.is_dir():
-        pytest.skip("Go is not installed; run scripts/install_languages")
+        pytest.skip("Go is not installed; run scripts/install/languages")
     program = directory / "src" / "example"
     shutil.copytree(EXAMPLES / "go", program)
     (directory / "proto").symlink_to(ROOT / "proto")
@@ -171,7 +171,7 @@ def run_java(directory: Path) -> str:
     """Compiles the example without Maven, which would have to download its plugins."""
     plugin = shutil.which("grpc_java_plugin")
     if plugin is None or shutil.which("javac") is None:
-        pytest.skip("gRPC for Java is not installed; run scripts/install_languages")
+        pytest.skip("gRPC for Java is not installed; run scripts/install/languages")
     libraries = ("grpc-*", "netty-*", "protobuf", "guava", "perfmark-api", "opencensus-api")
     jars = [jar for name in libraries for jar in JARS.glob(f"{name}.jar")]
     jars += JARS.glob("geronimo-annotation-*.jar")
@@ -186,7 +186,7 @@ def run_java(directory: Path) -> str:
 def install_node(directory: Path) -> Path:
     modules = BUILD / "node" / "node_modules"
     if not modules.is_dir():
-        pytest.skip("gRPC for Node.js is not installed; run scripts/install_languages")
+        pytest.skip("gRPC for Node.js is not installed; run scripts/install/languages")
     program = directory / "examples" / "node"
     shutil.copytree(EXAMPLES / "node", program, ignore=shutil.ignore_patterns("node_modules"))
     (program / "node_modules").symlink_to(modules)

@@ -9,7 +9,7 @@ from printed_commands import GUIDE, Page
 from private_network import ROOT, here
 from shop_cluster import MEMBERS, Shop
 
-from scripts.hosts import PREVIOUS_RELEASE
+from scripts.programs.hosts import PREVIOUS_RELEASE
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ import tomllib
 
 from packaging.version import Version
 
-from scripts.check_releases import RELEASES, ROOT
+from scripts.checks.check_releases import RELEASES, ROOT
 
 
 def read(name: str) -> str:

@@ -14,7 +14,7 @@ from rendezvous_raft import DeadlineExceeded
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.settings.node import load_node_config
-from scripts.check_releases import ROOT, MissingRelease, check_out, compare
+from scripts.checks.check_releases import ROOT, MissingRelease, check_out, compare
 
 # The file, a text in it, its replacement, and what the gate must say.
 BREAKS = [
@@ -119,7 +119,7 @@ def test_the_gate_fails_for_each_kind_of_break(tmp_path):
         text = (tmp_path / name).read_text()
         assert old in text
         (tmp_path / name).write_text(text.replace(old, new))
-    command = [sys.executable, ROOT / "scripts" / "check_releases.py", "--tree", tmp_path]
+    command = [sys.executable, ROOT / "scripts/checks/check_releases.py", "--tree", tmp_path]
     run = subprocess.run(command, capture_output=True, text=True, check=False)
     assert run.returncode == 1
     assert [said for *_, said in BREAKS if f"ce1e820 {said}" not in run.stdout] == [], run.stderr
@@ -167,7 +167,7 @@ def test_a_deadline_is_definite_unless_its_maker_says_otherwise():
 
 @pytest.mark.slow
 def test_later_members_of_a_session_must_be_private():
-    from scripts.interfaces import new_members  # The quick part has no griffe.
+    from scripts.checks.interfaces import new_members  # The quick part has no griffe.
 
     item = "python context.Session"
     items = {item: ["has zone", "has colour"], f"{item}.end": [], f"{item}.paint": []}

@@ -20,7 +20,7 @@ from versions import HERE, Node, application, leaves, releases_with, unpack
 
 from rendezvous_raft import Client, RendezvousContext, RequestExpired, Status, use_context
 from rendezvous_raft.replication.codec import COMMAND_VERSION
-from scripts.check_releases import RELEASES
+from scripts.checks.check_releases import RELEASES
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

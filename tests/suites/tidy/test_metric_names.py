@@ -38,7 +38,7 @@ NOT_A_NAME = re.compile(
 @pytest.fixture(scope="module")
 def defined() -> set[str]:
     """Returns the names of all series, from the manual's list of the metrics in the code."""
-    page = runpy.run_path(str(ROOT / "scripts" / "gen_metrics.py"))["page"]()
+    page = runpy.run_path(str(ROOT / "scripts/generate/gen_metrics.py"))["page"]()
     return OF_OTHERS | {
         name + suffix
         for name, kind in re.findall(r"^\| `(\w+)` \| (\w+) \|", page, re.MULTILINE)

@@ -33,7 +33,10 @@ RELEASED_NAMES = (
 )
 RELEASED_IN = {
     "rendezvous_raft/tracking/writes.py": {"witness"},  # a parameter of `Write`
-    "scripts/interfaces.py": {"greeting", "greetings"},  # names in the releases that it reads
+    "scripts/checks/interfaces.py": {
+        "greeting",
+        "greetings",
+    },  # names in the releases that it reads
 }
 HISTORY = re.compile(
     r"CHANGELOG\.md|rendezvous_raft/system/moved\.py|tests/system/test_moved_modules\.py"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-SCRIPT = Path(__file__).resolve().parents[3] / "scripts" / "check_rules.py"
+SCRIPT = Path(__file__).resolve().parents[3] / "scripts/checks/check_rules.py"
 RULES = """\
 # The rules.
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts import gen_protos
+from scripts.generate import gen_protos
 
 SCRIPTS = Path(__file__).parents[3] / "scripts"
 

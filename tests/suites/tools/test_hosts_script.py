@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from scripts import hosts
+from scripts.programs import hosts
 
 
 def test_every_file_of_the_suite_is_a_part_that_the_help_names():

@@ -7,7 +7,7 @@ from pathlib import Path
 import grimp
 import pytest
 
-from scripts.import_table import violations
+from scripts.checks.import_table import violations
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from support.packages import QUICK
 
-from scripts import try_readme
+from scripts.programs import try_readme
 
 ROOT = Path(__file__).parents[3]
 README = (ROOT / "README.md").read_text(encoding="utf-8")

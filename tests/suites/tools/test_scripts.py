@@ -194,7 +194,7 @@ def test_the_arguments_choose_what_is_installed_and_tested(
 def test_ci_runs_every_stage_and_fails_if_one_does(checkout: Path, failing: str) -> None:
     """The scripts and git are stand-ins."""
     shutil.copytree(ROOT / ".ci", checkout / ".ci")
-    for script in filter(Path.is_file, (checkout / "scripts").iterdir()):
+    for script in filter(Path.is_file, (checkout / "scripts").rglob("*")):
         script.write_text('#!/bin/sh\ncase "${0##*/} $*" in *"$FAILING"*) exit 1 ;; esac\n')
     (checkout / "scripts" / "_environment.sh").write_text("environment() { :; }\n")
     (checkout / "bin" / "git").write_text("#!/bin/sh\necho 2\n")

@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 RULES = "docs/semantics-rules.txt"
 RULE = re.compile(r"([A-Z]?\d+(?:\.\d+)?)\s+\S")
 MARKER = re.compile(r"#\s*semantics:(.*)")

@@ -9,20 +9,19 @@ from __future__ import annotations
 
 import posixpath
 import re
+import runpy
 from collections.abc import Iterator
 from pathlib import Path
 
 import click
-import gen_limits
 import gen_metrics
-from check_releases import public_names
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.system.moved import places_of
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 LINK = re.compile(r"(?<=\]\()(?!\w+:)[^)#\s]+")
 
@@ -40,10 +39,11 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
             files.append(File.generated(config, _place(path), abs_src_path=str(path)))
     references = {
         "commands.md": "# Commands\n\n" + "".join(_commands(app, "rendezvous", None)),
-        "all-limits.md": gen_limits.page(),
+        "all-limits.md": runpy.run_path(str(ROOT / "scripts/gen_limits.py"))["page"](),
         "all-metrics.md": gen_metrics.page(),
     }
     api: dict[str, str] = {}
+    public_names = runpy.run_path(str(ROOT / "scripts/checks/check_releases.py"))["public_names"]
     for public in public_names():
         name, *_ = places_of(public) or [public]
         # A page for each package, and for each module at the top.

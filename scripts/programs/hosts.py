@@ -24,7 +24,7 @@ from contextlib import contextmanager, suppress
 from itertools import takewhile
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 CACHE = (ROOT / "build/hosts").resolve()
 PARTS = {
     "guide": "test_hosts_guide.py",

@@ -16,7 +16,7 @@ from suites.integration.chromium import chromium  # type: ignore[import-not-foun
 
 from chaos.drill.run import Drill
 
-PICTURE = Path(__file__).resolve().parents[1] / "docs" / "dashboard.png"
+PICTURE = Path(__file__).resolve().parents[2] / "docs" / "dashboard.png"
 INCIDENT = "stale-reads"
 KEEP_THE_TOP = f"""
 const overview = document.getElementById("{INCIDENT}-overview");

@@ -25,7 +25,7 @@ from typing import Any
 
 import yaml
 
-TARGET = Path(__file__).resolve().parent.parent / "deploy/grafana/dashboards"
+TARGET = Path(__file__).resolve().parents[2] / "deploy/grafana/dashboards"
 RULES = TARGET.parents[1] / "prometheus/rules/rendezvous.yml"
 SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 COLUMNS = 24
@@ -1027,7 +1027,10 @@ def main() -> int:
         if not arguments.check:
             file.write_text(text, encoding="utf-8")
         elif not file.is_file() or file.read_text(encoding="utf-8") != text:
-            print(f"{file.name} is out of date: run scripts/gen_dashboards.py", file=sys.stderr)
+            print(
+                f"{file.name} is out of date: run scripts/generate/gen_dashboards.py",
+                file=sys.stderr,
+            )
             status = 1
     return status
 

@@ -32,7 +32,7 @@ CLOSED_CLASSES = {"python context.Session": "51045ce0"}
 
 Every release freezes the public members of an exported class, so later members must be private.
 """
-_BASELINES = Path(__file__).resolve().parent.parent / "tests" / "suites" / "releases"
+_BASELINES = Path(__file__).resolve().parents[2] / "tests" / "suites" / "releases"
 
 _BOUNDS = {
     "at least": ("minimum", "exclusiveMinimum", "minItems", "minLength"),

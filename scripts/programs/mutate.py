@@ -36,7 +36,7 @@ from typing import Any
 import pytest
 from coverage import CoverageData
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 CODE = ("core", "node", "tracking", "replication/raft/rules", "replication/raft/state_checks.py")
 TESTS = ("core", "node", "replication", "tracking", "suites/shards", "suites/visibility")
 WITHOUT_CLOCK = re.compile(
@@ -316,7 +316,7 @@ class Copy:
             os.dup2(log.fileno(), 2)
         common = ["-q", "--seed=1", "-W", "ignore::pytest.PytestAssertRewriteWarning"]
         common += [f"--reports={self.directory}/reports", f"--basetemp={self.directory}/files"]
-        ours = "rendezvous_raft.testing.pytest_plugin", "scripts.mutate_plugin"
+        ours = "rendezvous_raft.testing.pytest_plugin", "scripts.programs.mutate_plugin"
         plugins = list(map(importlib.import_module, PLUGINS + ours))
         status = next(filter(None, (pytest.main(common + one, plugins) for one in runs)), 0)
         sys.stdout.flush()

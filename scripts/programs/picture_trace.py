@@ -16,7 +16,7 @@ from typing import Any
 
 from PIL import Image, ImageDraw, ImageFont
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 LAG_S = 0.3
 FACTS = ("outcome", "reason")
 WIDTH, BARS_LEFT, BARS_WIDTH, ROW = 900, 190, 400, 26

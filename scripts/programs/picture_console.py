@@ -17,7 +17,7 @@ from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.results import SubscriptionEventKind
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
 
-PICTURE = Path(__file__).resolve().parents[1] / "docs" / "console.png"
+PICTURE = Path(__file__).resolve().parents[2] / "docs" / "console.png"
 LAGS_S = {"eu": 0.02, "us": 0.3, "ap": 0.7}
 REQUESTS = {
     "publish-4711": ("posts",),

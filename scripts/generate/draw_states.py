@@ -17,7 +17,7 @@ from xml.sax.saxutils import escape
 
 from rendezvous_raft.core.model import BRANCH_REGION_TRANSITIONS, REQUEST_TRANSITIONS
 
-TARGET = Path(__file__).resolve().parent.parent / "rendezvous_raft" / "core" / "states.svg"
+TARGET = Path(__file__).resolve().parents[2] / "rendezvous_raft" / "core" / "states.svg"
 Table: TypeAlias = tuple[tuple[str, str, str], ...]
 
 BOX_WIDTH, BOX_HEIGHT = 120, 40
@@ -33,7 +33,7 @@ TITLE = 30
 HEAD = """\
 <svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" \
 viewBox="0 0 {width} {height}" font-family="sans-serif" font-size="13">
-<!-- Written by scripts/draw_states.py. -->
+<!-- Written by scripts/generate/draw_states.py. -->
 <defs><marker id="tip" viewBox="0 0 8 8" refX="8" refY="4" markerWidth="8" markerHeight="8" \
 orient="auto"><path d="M0,0 L8,4 L0,8 z"/></marker></defs>
 <rect width="100%" height="100%" fill="white"/>
@@ -177,7 +177,7 @@ def main() -> int:
         return 0
     if TARGET.is_file() and TARGET.read_text(encoding="utf-8") == picture:
         return 0
-    print(f"{TARGET.name} is out of date; run scripts/draw_states.py", file=sys.stderr)
+    print(f"{TARGET.name} is out of date; run scripts/generate/draw_states.py", file=sys.stderr)
     return 1
 
 

@@ -17,7 +17,7 @@ import tomllib
 import venv
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 EXTRAS = "server,cli,monitor,redis,postgres,mysql,mongodb,aws"
 """What the container image installs. The bill of materials lists it."""
 PYTHON = sys.executable

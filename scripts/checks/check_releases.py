@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 BASELINES = ROOT / "tests" / "suites" / "releases"
 RELEASES = sorted(file.parent.name for file in BASELINES.glob("*/interfaces.json"))
 BUF = Path(sysconfig.get_path("scripts")) / "buf"
@@ -46,7 +46,12 @@ def find_breaks(tree: Path) -> list[str]:
 
 def describe(tree: Path, *options: str) -> str:
     """Returns the interfaces of the code in a directory, as JSON."""
-    command = [sys.executable, str(ROOT / "scripts" / "interfaces.py"), *options, *public_names()]
+    command = [
+        sys.executable,
+        str(ROOT / "scripts/checks/interfaces.py"),
+        *options,
+        *public_names(),
+    ]
     return subprocess.check_output(command, env={**os.environ, "PYTHONPATH": str(tree)}, text=True)
 
 

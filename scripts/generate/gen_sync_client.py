@@ -14,14 +14,14 @@ import subprocess
 import sys
 from pathlib import Path
 
-CLIENT = Path(__file__).resolve().parent.parent / "rendezvous_raft" / "client"
+CLIENT = Path(__file__).resolve().parents[2] / "rendezvous_raft" / "client"
 SOURCE = CLIENT / "_async_client.py"
 TARGET = CLIENT / "_sync_client.py"
 
 HEADER = '''\
 """The synchronous client. Generated from `_async_client.py`: change that file instead.
 
-Then run `scripts/gen_sync_client.py`.
+Then run `scripts/generate/gen_sync_client.py`.
 """
 # ruff: noqa: UP028 - the asyncio client has no `yield from`
 '''
@@ -67,7 +67,7 @@ def main() -> int:
         return 0
     if TARGET.is_file() and TARGET.read_text(encoding="utf-8") == text:
         return 0
-    print(f"{TARGET.name} is out of date: run scripts/gen_sync_client.py", file=sys.stderr)
+    print(f"{TARGET.name} is out of date: run scripts/generate/gen_sync_client.py", file=sys.stderr)
     return 1
 
 

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 STEP_S_MAX = 3_600
 STOP_S_MAX = 60
 """After these times, a command counts as hanging: in all, and after Ctrl-C."""

@@ -14,7 +14,7 @@ from grimp import ImportGraph
 from importlinter import Contract, ContractCheck, output
 
 _PACKAGE = "rendezvous_raft"
-_PAGE = Path(__file__).parent.parent / "ARCHITECTURE.md"
+_PAGE = Path(__file__).parents[2] / "ARCHITECTURE.md"
 _NAME = re.compile(r"`([\w.]+)`")
 # "`core`", or "`core` only in `store.py` and `codec.py`"
 _PERMISSION = re.compile(r"`([\w.]+)`((?:(?: only in| and) `\w+\.py`)*)")
