@@ -24,10 +24,11 @@ from typing import Any, TypeVar, get_args
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from chaos import check, harness, hostile, kill, network, packets, replicas, scenario
-from chaos.attacks import ATTACKS
-from chaos.check import EXIT_CODES
+from chaos.commands import check, hostile, kill, replicas
+from chaos.commands.attacks import ATTACKS
+from chaos.commands.check import EXIT_CODES
 from chaos.faults import CLUSTER_FAULTS
+from chaos.running import harness, network, packets, scenario
 from rendezvous_raft.devcluster.topology import RegionLatencies
 from rendezvous_raft.settings.inputs import parse_duration, parse_list
 

@@ -18,7 +18,8 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from chaos import history, verdict
+from chaos.judging import verdict
+from chaos.running import history
 
 POLL_EVERY_S = 2.0
 ROOT = Path(__file__).resolve().parent.parent

@@ -18,7 +18,7 @@ from pathlib import Path
 from chaos.crowds import clients
 from chaos.crowds.clients import LAG, REGIONS, SERVICE, Crowd, Post
 from chaos.crowds.probe import turns_in
-from chaos.process_usage import memory_mb
+from chaos.metering.process_usage import memory_mb
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, node_command
 from rendezvous_raft.devcluster.node_process import NodeProcess

@@ -14,8 +14,8 @@ import aiohttp
 from redis.asyncio import Redis
 
 from chaos.drill.prometheus import ENDS_WITH_DRILL
-from chaos.nodes import READY_TIMEOUT_S
-from chaos.stage import Void, evidence
+from chaos.running.nodes import READY_TIMEOUT_S
+from chaos.running.stage import Void, evidence
 from rendezvous_raft.devcluster.child_process import ChildProcess
 from rendezvous_raft.devcluster.node_process import fetch_page
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports

@@ -12,8 +12,8 @@ from xml.etree.ElementTree import Element
 
 from chaos.drill.evidence import Curve, Panel, Record
 from chaos.drill.prometheus import SCRAPE_S
-from chaos.plots import ROW, Chart, add
-from chaos.timeline import Level
+from chaos.reporting.plots import ROW, Chart, add
+from chaos.reporting.timeline import Level
 
 COLORS = (
     *("#1d5fb8", "#b86e00", "#17703a", "#7b3fa0", "#0b8a8f", "#c2449a"),

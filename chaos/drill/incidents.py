@@ -23,8 +23,8 @@ from chaos.drill.comparisons import Comparison
 from chaos.drill.evidence import SLICE_S
 from chaos.drill.prometheus import DEPLOY, FOR_S, SCRAPE_S
 from chaos.drill.site import REGIONS, SERVICE, TIMEOUT_S, Layout, Site
-from chaos.nodes import READY_TIMEOUT_S
-from chaos.stage import Void, evidence
+from chaos.running.nodes import READY_TIMEOUT_S
+from chaos.running.stage import Void, evidence
 from rendezvous_raft import AsyncClient, BranchSpec
 from rendezvous_raft.admin.health import ask_digests
 from rendezvous_raft.admin.members import ask_members, leader_of

@@ -11,7 +11,7 @@ from chaos.drill import drawing
 from chaos.drill.drawing import draw_board
 from chaos.drill.evidence import PROMISES, SLICES, Curve, Look, Panel, Record
 from chaos.drill.prometheus import FOR_S, SCRAPE_S, critical_alerts, dashboards
-from chaos.plots import add, new_page, table, text_of
+from chaos.reporting.plots import add, new_page, table, text_of
 
 STYLE = """
 section { border-top: 3px solid #1c2430; margin-top: 3em } section h2 + table { font-size: .9em }

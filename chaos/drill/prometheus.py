@@ -17,7 +17,7 @@ import aiohttp
 import yaml
 
 from chaos.drill.evidence import Alert, Curve, Look, Panel
-from chaos.stage import evidence
+from chaos.running.stage import evidence
 from rendezvous_raft.devcluster.child_process import ChildProcess
 
 DEPLOY = Path(__file__).parents[2] / "deploy"

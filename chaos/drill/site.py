@@ -25,8 +25,8 @@ from redis.asyncio import Redis
 from chaos.drill.application import JOB, RENDEZVOUS, Application
 from chaos.drill.evidence import TIMED_OUT, Alert, Call
 from chaos.drill.prometheus import CLUSTER, RATE_S
-from chaos.hooks import Hooks, hooks_of
-from chaos.nodes import READY_TIMEOUT_S
+from chaos.running.hooks import Hooks, hooks_of
+from chaos.running.nodes import READY_TIMEOUT_S
 from rendezvous_raft.admin.scaling.ceilings import Ceilings
 from rendezvous_raft.admin.target import Target
 from rendezvous_raft.client import AsyncClient
@@ -286,7 +286,7 @@ class Site:
             f"RENDEZVOUS_TIMERS={json.dumps(TIMERS)}",
             f"PYTHONPATH={Path(__file__).parents[2]}",
         )
-        return ("env", *variables, sys.executable, "-m", "chaos.hooks", *arguments)
+        return ("env", *variables, sys.executable, "-m", "chaos.running.hooks", *arguments)
 
     async def _endpoints(self, region: str) -> list[str]:
         endpoints = []

@@ -15,9 +15,9 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
-from chaos.load import RecordedClient, connect
-from chaos.nodes import Nodes
-from chaos.stage import BACKGROUND, NODES, Fault, Turn, Void, evidence
+from chaos.running.nodes import Nodes
+from chaos.running.stage import BACKGROUND, NODES, Fault, Turn, Void, evidence
+from chaos.workloads.load import RecordedClient, connect
 from rendezvous_raft.devcluster.delay_link import DelayLink
 
 FLAP_S = (0.1, 0.5)

@@ -15,8 +15,8 @@ from contextlib import suppress
 from functools import partial
 
 from chaos.faults.processes import kill
-from chaos.nodes import READY_TIMEOUT_S, NotRecovered
-from chaos.stage import BACKGROUND, NODES, Fault, Turn, Void, evidence
+from chaos.running.nodes import READY_TIMEOUT_S, NotRecovered
+from chaos.running.stage import BACKGROUND, NODES, Fault, Turn, Void, evidence
 from rendezvous_raft.devcluster.node_process import describe_exit
 from rendezvous_raft.errors import RendezvousError
 

@@ -7,8 +7,8 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from chaos.nodes import READY_TIMEOUT_S, Nodes, NotRecovered
-from chaos.stage import NODES, Fault, Turn, evidence
+from chaos.running.nodes import READY_TIMEOUT_S, Nodes, NotRecovered
+from chaos.running.stage import NODES, Fault, Turn, evidence
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.arguments import MemberSpec
 from rendezvous_raft.errors import NotFound, RendezvousError

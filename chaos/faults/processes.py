@@ -14,9 +14,9 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 
-from chaos.load import Prober, RecordedClient, connect
-from chaos.nodes import READY_TIMEOUT_S, Nodes, NotRecovered
-from chaos.stage import NODES, Fault, Turn, Void, evidence
+from chaos.running.nodes import READY_TIMEOUT_S, Nodes, NotRecovered
+from chaos.running.stage import NODES, Fault, Turn, Void, evidence
+from chaos.workloads.load import Prober, RecordedClient, connect
 from rendezvous_raft.devcluster.node_process import describe_exit
 from rendezvous_raft.errors import RendezvousError
 

@@ -10,7 +10,7 @@ async def postgres(tmp_path_factory):
     # The quick tests load this file too, and have no drivers.
     from installations import Postgres
 
-    from chaos.counting_postgres import CountingPostgres
+    from chaos.metering.counting_postgres import CountingPostgres
     from rendezvous_raft.lab.stores.geo import GeoStoreError
     from rendezvous_raft.lab.stores.sql import find_postgres
 

@@ -22,9 +22,9 @@ from installations import (
 from support.waiting import until
 from visits import Addresses, accepted
 
-from chaos.costs import Cost
-from chaos.meter import RETURN_FREE_MEMORY, Meter, Site
-from chaos.nodes import Nodes
+from chaos.metering.costs import Cost
+from chaos.metering.meter import RETURN_FREE_MEMORY, Meter, Site
+from chaos.running.nodes import Nodes
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, MonitorSettings
 from rendezvous_raft.devcluster.topology import free_ports
 

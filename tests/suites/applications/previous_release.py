@@ -16,7 +16,7 @@ from crowds import Crowd
 from installations import PATIENCE_S, ROOT, install_rendezvous
 from visits import APPLICATIONS, MLflow
 
-from chaos.costs import ADDED_STATEMENTS_MAX
+from chaos.metering.costs import ADDED_STATEMENTS_MAX
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(4 * PATIENCE_S)]
 

@@ -14,7 +14,7 @@ from crowds import LAG_S, Crowd
 from installations import PRIMARY, Postgres
 from visits import APPLICATIONS
 
-from chaos.counting_postgres import CountingPostgres
+from chaos.metering.counting_postgres import CountingPostgres
 from rendezvous_raft.devcluster.directories import temporary_directory
 from rendezvous_raft.lab.interpreter import describe_interpreter
 

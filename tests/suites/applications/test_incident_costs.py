@@ -9,7 +9,7 @@ from crowds import LAG_S, Crowd
 from installations import PATIENCE_S, PRIMARY
 from visits import APPLICATIONS, IHateMoney
 
-from chaos.costs import GROWTH_MB_MAX
+from chaos.metering.costs import GROWTH_MB_MAX
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * PATIENCE_S)]
 

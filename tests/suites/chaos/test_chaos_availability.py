@@ -15,9 +15,9 @@ from dataclasses import replace
 
 import pytest
 
-from chaos import history as h
-from chaos import starvation, verdict
-from chaos.starvation import Spans
+from chaos.judging import starvation, verdict
+from chaos.judging.starvation import Spans
+from chaos.running import history as h
 
 NODES = ("n1", "n2", "n3")
 SIGNALS = ("/readyz", "check health", "the alerts")
@@ -213,7 +213,7 @@ async def test_the_thread_that_waited_longest_decides(monkeypatch):
 
 @pytest.mark.slow  # needs PyYAML
 def test_an_alert_blames_its_node_or_the_whole_cluster():
-    signals = pytest.importorskip("chaos.canary.signals")
+    signals = pytest.importorskip("chaos.workloads.canary.signals")
     alert = {"alertname": "A", "severity": "warning", "cluster": "c"}
     assert signals.blamed_by([alert | {"node": "n2"}], NODES) == {"n2": "A"}
     assert signals.blamed_by([alert], NODES) == dict.fromkeys(NODES, "A")

@@ -9,13 +9,15 @@ from html.parser import HTMLParser
 
 import pytest
 
-from chaos import check, timeline, verdict
-from chaos import history as h
-from chaos.costs import Costs
-from chaos.history import History, Outcome, SeenBranch
-from chaos.ledger import Ledger
-from chaos.verdict import CHEAP, CLOSED, DURABLE, FRESH, GENTLE, LIVE, ONCE, SERVED
-from chaos.waits import Answers
+from chaos.commands import check
+from chaos.judging import verdict
+from chaos.judging.ledger import Ledger
+from chaos.judging.verdict import CHEAP, CLOSED, DURABLE, FRESH, GENTLE, LIVE, ONCE, SERVED
+from chaos.judging.waits import Answers
+from chaos.metering.costs import Costs
+from chaos.reporting import timeline
+from chaos.running import history as h
+from chaos.running.history import History, Outcome, SeenBranch
 
 OK = Outcome.ACKNOWLEDGED
 SHUT, OPEN = SeenBranch("b", {"eu": True}), SeenBranch("b", {"eu": False})

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from chaos.ledger import VIOLATIONS_KEPT, Ledger, Outcome, SeenBranch
+from chaos.judging.ledger import VIOLATIONS_KEPT, Ledger, Outcome, SeenBranch
 
 OPEN = {"eu": False, "us": False}
 CLOSED_EU = {"eu": True, "us": False}

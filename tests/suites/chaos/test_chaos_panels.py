@@ -12,12 +12,12 @@ from dataclasses import replace
 
 import pytest
 
-from chaos import scenario
 from chaos.drill import comparisons, page
 from chaos.drill.comparisons import compare
 from chaos.drill.evidence import MEASURED, TIMED_OUT, Call, Curve, Record
 from chaos.drill.incidents import INCIDENTS
 from chaos.drill.prometheus import dashboards, panel_of
+from chaos.running import scenario
 
 POINTS = 24
 # For two minutes, one wait a second times out after 5.01 s.

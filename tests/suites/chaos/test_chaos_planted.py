@@ -8,7 +8,9 @@ from dataclasses import replace
 
 import pytest
 
-from chaos import planted, scenario, verdict
+from chaos import planted
+from chaos.judging import verdict
+from chaos.running import scenario
 
 pytestmark = pytest.mark.slow  # the workload `social` needs drivers
 

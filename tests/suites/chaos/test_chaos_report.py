@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from chaos.__main__ import parse_arguments
-from chaos.kill import (
+from chaos.commands.kill import (
     OPERATIONS_PER_KILL_MIN,
     WAITS_PER_KILL_MIN,
     KillPlan,
@@ -20,7 +20,7 @@ from chaos.kill import (
     quantile,
     summary,
 )
-from chaos.ledger import Outcome
+from chaos.judging.ledger import Outcome
 
 KILLS = 4 + 3 * 1
 

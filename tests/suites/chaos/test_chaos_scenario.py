@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from chaos import scenario
 from chaos.__main__ import parse_arguments
 from chaos.faults import CLUSTER_FAULTS
-from chaos.harness import deal
-from chaos.scenario import Scenario
-from chaos.stage import ALONE
+from chaos.running import scenario
+from chaos.running.harness import deal
+from chaos.running.scenario import Scenario
+from chaos.running.stage import ALONE
 
 NAMES = [fault.name for fault in CLUSTER_FAULTS]
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from chaos.ledger import BranchWrites, Ledger, Outcome, Write
-from chaos.waits import LATE_S, Answer, Answers
+from chaos.judging.ledger import BranchWrites, Ledger, Outcome, Write
+from chaos.judging.waits import LATE_S, Answer, Answers
 
 ACKNOWLEDGED = Outcome.ACKNOWLEDGED
 REGISTERED = Write(sent_s=1.0, outcome=ACKNOWLEDGED, acknowledged_s=2.0, revision=7)

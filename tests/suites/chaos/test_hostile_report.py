@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from chaos.__main__ import parse_arguments
-from chaos.attacks import ATTACKS
-from chaos.hostile import HostilePlan, HostileResult, Sample, as_values, summary
+from chaos.commands.attacks import ATTACKS
+from chaos.commands.hostile import HostilePlan, HostileResult, Sample, as_values, summary
 
 LOUD, QUIET = ATTACKS.keys() & {"lists", "garbage"}
 

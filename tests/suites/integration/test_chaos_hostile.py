@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos import hostile
+from chaos.commands import hostile
 
 pytestmark = [
     pytest.mark.slow,

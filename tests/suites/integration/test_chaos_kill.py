@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos import kill
+from chaos.commands import kill
 from rendezvous_raft.devcluster.cluster import node_command
 from rendezvous_raft.devcluster.topology import DevNode
 

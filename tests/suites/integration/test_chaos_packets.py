@@ -11,7 +11,8 @@ from random import Random
 import pytest
 
 from chaos import __main__ as command
-from chaos import harness, history, network, packets, scenario, verdict
+from chaos.judging import verdict
+from chaos.running import harness, history, network, packets, scenario
 
 
 @pytest.mark.slow

@@ -14,12 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from chaos import harness, history, scenario, stage, verdict
-from chaos.api import ApiWorkload
 from chaos.faults import CLUSTER_FAULTS
-from chaos.hooks import Hooks
-from chaos.scenario import Scenario
-from chaos.stage import NODES, Fault, Stage, Turn
+from chaos.judging import verdict
+from chaos.running import harness, history, scenario, stage
+from chaos.running.hooks import Hooks
+from chaos.running.scenario import Scenario
+from chaos.running.stage import NODES, Fault, Stage, Turn
+from chaos.workloads.api import ApiWorkload
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

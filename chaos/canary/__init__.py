@@ -1,7 +1,0 @@
-"""The workload `canary`: a few callers, monitors and an operator, under faults that last long."""
-
-from __future__ import annotations
-
-from chaos.canary.workload import CanaryWorkload
-
-__all__ = ["CanaryWorkload"]

@@ -1,0 +1,1 @@
+"""Decides from the history of a run whether the product kept its promises."""

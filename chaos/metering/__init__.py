@@ -1,0 +1,1 @@
+"""Measures what a load costs the datastore, the application and the cluster."""

@@ -1,7 +1,0 @@
-"""The workload `scaling`: posts at a changing rate, with gateways, Prometheus and a scaler."""
-
-from __future__ import annotations
-
-from chaos.scaling.workload import ScalingWorkload
-
-__all__ = ["ScalingWorkload"]

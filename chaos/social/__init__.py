@@ -1,7 +1,0 @@
-"""The workload `social`: the application of `rendezvous bench social`, and its own faults."""
-
-from __future__ import annotations
-
-from chaos.social.workload import SocialWorkload
-
-__all__ = ["SocialWorkload"]

@@ -1,7 +1,0 @@
-"""The workload `website`: an instrumented application, standalone and with the cluster."""
-
-from __future__ import annotations
-
-from chaos.website.workload import WebsiteWorkload
-
-__all__ = ["WebsiteWorkload"]

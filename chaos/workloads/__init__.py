@@ -1,0 +1,1 @@
+"""The clients and applications that put load on the cluster during a run."""
