@@ -46,12 +46,8 @@ def find_breaks(tree: Path) -> list[str]:
 
 def describe(tree: Path, *options: str) -> str:
     """Returns the interfaces of the code in a directory, as JSON."""
-    command = [
-        sys.executable,
-        str(ROOT / "scripts/checks/interfaces.py"),
-        *options,
-        *public_names(),
-    ]
+    program = ROOT / "scripts/checks/interfaces.py"
+    command = [sys.executable, str(program), *options, *public_names()]
     return subprocess.check_output(command, env={**os.environ, "PYTHONPATH": str(tree)}, text=True)
 
 

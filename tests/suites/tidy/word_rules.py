@@ -33,10 +33,7 @@ RELEASED_NAMES = (
 )
 RELEASED_IN = {
     "rendezvous_raft/tracking/writes.py": {"witness"},  # a parameter of `Write`
-    "scripts/checks/interfaces.py": {
-        "greeting",
-        "greetings",
-    },  # names in the releases that it reads
+    "scripts/checks/interfaces.py": {"greeting", "greetings"},  # names in the releases it reads
 }
 HISTORY = re.compile(
     r"CHANGELOG\.md|rendezvous_raft/system/moved\.py|tests/system/test_moved_modules\.py"
