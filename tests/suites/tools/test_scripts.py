@@ -16,8 +16,10 @@ import yaml
 
 from rendezvous_raft.lab.commands.demo import demo
 from rendezvous_raft.propagation import context_fields
+from scripts.programs import release
 
 ROOT = Path(__file__).parents[3]
+WORKFLOW = ROOT / ".github" / "workflows" / "ci.yml"
 SUPPORTED = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
 TOOLS = ("bash", "cat", "cksum", "dirname", "head", "sed")
 """The programs that the scripts use before they have a Python."""
@@ -220,8 +222,23 @@ def test_each_program_that_cannot_be_installed_gets_one_line(checkout: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("actionlint") is None, reason="actionlint is not installed")
-def test_the_workflow_is_valid_and_has_every_supported_python() -> None:
-    workflow = ROOT / ".github" / "workflows" / "ci.yml"
-    subprocess.run(["actionlint", workflow], check=True)
-    jobs = yaml.safe_load(workflow.read_text())["jobs"].values()
-    assert [job["strategy"]["matrix"]["python"] for job in jobs] == [SUPPORTED, SUPPORTED]
+def test_the_workflow_is_valid() -> None:
+    subprocess.run(["actionlint", WORKFLOW], check=True)
+
+
+@pytest.mark.parametrize(("name", "command"), [("quick", "scripts/test"), ("gate", ".ci/run")])
+def test_each_change_is_tested_with_every_supported_python(name: str, command: str) -> None:
+    job = yaml.safe_load(WORKFLOW.read_text())["jobs"][name]
+    assert "if" not in job
+    assert job["steps"][-1] == {"run": command}
+    assert job["strategy"]["matrix"]["python"] == SUPPORTED
+    assert "3.14" in SUPPORTED, "the image has this version"
+
+
+def test_the_schedule_runs_all_that_a_release_demands() -> None:
+    workflow = yaml.safe_load(WORKFLOW.read_text())
+    assert workflow[True]["schedule"]  # YAML reads the key `on` as a boolean
+    commands = workflow["jobs"]["scheduled"]["strategy"]["matrix"]["command"]
+    assert {".ci/run", *(one.partition(" --share ")[0] for one in commands)} == set(release.TESTS)
+    shares = re.findall(r"--share (\S+)", " ".join(commands))
+    assert shares == [f"{number}/{len(shares)}" for number in range(1, len(shares) + 1)]
