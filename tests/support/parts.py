@@ -128,7 +128,9 @@ def pytest_terminal_summary(
         map(_reason, terminalreporter.getreports("skipped"))
     ).most_common():
         terminalreporter.line(f"skipped {count}: {reason}", yellow=True)
-    if config.option.part == "quick":
+    if config.getoption("testmon", default=False):
+        terminalreporter.line("These were only the affected quick tests. `.ci/run` runs the rest.")
+    elif config.option.part == "quick":
         terminalreporter.line("This was the quick part. `scripts/test --slow` runs the rest.")
 
 

@@ -172,6 +172,12 @@ def test_a_layer_needs_no_newer_glibc_than_its_runtime_has(
         ("tests/core", ["full"], "tests/core"),
         ("core::test_it", ["full"], "ROOT/tests/core::test_it"),
         ("--quick tests/core", ["small"], "tests/core --part=quick"),
+        ("--changed", ["small"], "--testmon --testmon-forceselect --part=quick"),
+        (
+            "--changed core",
+            ["small"],
+            "ROOT/tests/core --testmon --testmon-forceselect --part=quick",
+        ),
     ],
 )
 def test_the_arguments_choose_what_is_installed_and_tested(
@@ -187,6 +193,34 @@ def test_the_arguments_choose_what_is_installed_and_tested(
     *installed, command = done.stdout.splitlines()
     assert installed == steps
     assert command.partition(" -rfE ")[2] == arguments.replace("ROOT", str(checkout))
+
+
+@pytest.mark.parametrize(
+    ("line", "workers"),
+    [
+        ("small.py", "0"),
+        ("--quick small.py -k wait", "0"),
+        ("large.py::test_it", "0"),
+        ("large.py", "auto"),
+        ("small.py large.py", "auto"),
+        ("scripts", "auto"),
+        ("--ignore small.py", "auto"),
+    ],
+)
+def test_one_small_file_starts_no_workers(checkout: Path, line: str, workers: str) -> None:
+    (checkout / "small.py").write_text("\n" * 500)
+    (checkout / "large.py").write_text("\n" * 501)
+    with (checkout / "scripts" / "_environment.sh").open("a") as script:
+        script.write("prepare() { :; }\n")
+    (checkout / "bin" / "python").symlink_to(shutil.which("echo"))
+    done = run(checkout, "bash", "-c", f"scripts/test {line}")
+    assert done.stdout.startswith(f"-m pytest -n {workers} ")
+
+
+def test_changed_code_selects_no_slow_tests(checkout: Path) -> None:
+    done = run(checkout, "bash", "scripts/test", "--slow", "--changed")
+    assert done.returncode == 2
+    assert "only among the quick tests" in done.stderr
 
 
 @pytest.mark.parametrize(
