@@ -336,9 +336,10 @@ class Work:
         is_async: bool,
     ) -> RendezvousError | None:
         """Waits for the jobs of one request. Returns None if all have ended, or else the error."""
-        # A request has no jobs if nobody else knows its id (`is_private`), and it has no writes
-        # other than its markers (`unnamed`).
-        if request.is_private and not request.unnamed:
+        # A job is a branch without a marker. Others can add one only if they know the request's id,
+        # and the request lists its own branches without markers in `unnamed`.
+        may_have_jobs = not request.is_private or bool(request.unnamed)
+        if not may_have_jobs:
             return None
         current_jobs = _jobs_in(request)  # a worker must not wait for its own job
         cutoff = horizon.as_digits(int((clock.time() - RECENT_S) * 1_000))

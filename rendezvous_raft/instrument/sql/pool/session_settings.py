@@ -273,8 +273,12 @@ _ADMISSION = f"""
 starts from. Those are mainly the built-in defaults of the settings that the primary's configuration
 has changed."""
 _CALLS_CURRENT_SETTING = "':funcid (2077|2078|3294) '"
-"""Matches the OIDs of `current_setting` and `set_config` in a stored expression. Only matching
-expressions are converted to SQL, because the conversion locks their tables."""
+"""Matches a call of `current_setting` or `set_config` in a stored expression.
+
+PostgreSQL stores views and policies as parse trees, in which `:funcid` precedes the OID of a called
+function. 2077 and 3294 are the two forms of `current_setting`, and 2078 is `set_config`. Only
+matching expressions are converted to SQL, because the conversion locks their tables.
+"""
 # Objects with OIDs below 16384 are built in. `found[2]` is null unless the name is a literal.
 _VARIABLES_IN_SCHEMA = rf"""
 SELECT DISTINCT name FROM (
@@ -292,11 +296,19 @@ unnest(ARRAY[lower(found[2]), CASE WHEN found[2] IS NULL
 WHERE strpos(name, '.') > 0 OR name = '{HIDDEN}'"""
 """Returns the custom variables that functions, policies and views read or set. It includes `HIDDEN`
 if code outside of extensions computes the name of a variable that it reads."""
-_SETTERS = rf"""
+_SETTERS = (
+    # `stored`: the parse trees of views (rules for SELECT have `ev_type` 1) and of row security
+    # policies, each with its view or table.
+    """
 WITH RECURSIVE stored (catalog, id, relation, tree) AS (
   SELECT tableoid, oid, ev_class, ev_action::text FROM pg_catalog.pg_rewrite
   WHERE oid >= 16384 AND ev_type = '1'
-  UNION ALL SELECT tableoid, oid, polrelid, polqual::text FROM pg_catalog.pg_policy
+  UNION ALL SELECT tableoid, oid, polrelid, polqual::text FROM pg_catalog.pg_policy"""
+    # `code`: each object that a query can name, with its source. Functions come first, without
+    # those for triggers, which no read runs. A first argument of `typtype` 'c' is a row. The source
+    # of a view or table is reduced to 'set_config' if its tree calls that function (OID 2078). A
+    # read of a materialized view (`relkind` 'm') runs no code.
+    """
 ), code (catalog, id, name, suffix, text) AS (
   SELECT p.tableoid, p.oid, proname::text, CASE typtype WHEN 'c' THEN '' ELSE '(' END,
     lower(CASE prosrc WHEN '' THEN pg_get_functiondef(p.oid) ELSE prosrc END)
@@ -304,7 +316,11 @@ WITH RECURSIVE stored (catalog, id, relation, tree) AS (
   WHERE p.oid >= 16384 AND prorettype NOT IN ('trigger'::regtype, 'event_trigger'::regtype)
   UNION ALL SELECT catalog, id, relname::text, '',
     CASE WHEN strpos(tree, ':funcid 2078 ') > 0 THEN 'set_config' END
-  FROM stored JOIN pg_catalog.pg_class c ON c.oid = relation AND relkind <> 'm'
+  FROM stored JOIN pg_catalog.pg_class c ON c.oid = relation AND relkind <> 'm'"""
+    # `uses`: the texts that name what an object uses. These are its source, and the names of the
+    # functions and relations on which it depends. Operators, casts and the constraints of domains
+    # run without being named, so they all count as `HIDDEN`.
+    f"""
 ), uses (name, suffix, text) AS (
   SELECT name, suffix, text FROM code
   UNION ALL
@@ -314,9 +330,16 @@ WITH RECURSIVE stored (catalog, id, relation, tree) AS (
   LEFT JOIN pg_catalog.pg_class c ON (refclassid, refobjid) = (c.tableoid, c.oid)
   WHERE objid >= 16384 AND (name IS NOT NULL
     OR classid IN ('pg_operator'::regclass, 'pg_cast'::regclass)
-    OR objid IN (SELECT oid FROM pg_catalog.pg_constraint WHERE contypid <> 0))
+    OR objid IN (SELECT oid FROM pg_catalog.pg_constraint WHERE contypid <> 0))"""
+    # `words`: those texts split into words, once for all rounds of the recursion.
+    r"""
 ), words (name, suffix, word) AS MATERIALIZED (
-  SELECT name, suffix, unnest(regexp_split_to_array(text, $$\W+$$)) FROM uses
+  SELECT name, suffix, unnest(regexp_split_to_array(text, $$\W+$$)) FROM uses"""
+    # `setters` is the only recursive part. It starts with the code that calls `set_config`, or has
+    # SET or RESET where a statement can begin. Each round adds the objects that mention a setter's
+    # name, or EXECUTE, since dynamic SQL can call any setter. The recursion ends when a round adds
+    # no object.
+    r"""
 ), setters (name, suffix) AS (
   SELECT name, suffix FROM code
   WHERE text ~ $x$set_config|(^|[;'$/]|--[^\n]*|begin|then|else|loop)\s*(re)?set\s$x$
@@ -324,6 +347,7 @@ WITH RECURSIVE stored (catalog, id, relation, tree) AS (
     SELECT DISTINCT unnest(ARRAY['execute', substring(lower(name), $$\w+$$)]) FROM setters
   ) found (word) USING (word)
 ) SELECT name || suffix FROM setters"""
+)
 """Returns the names through which a query may change a setting.
 
 These are the functions, views and tables whose code or policies contain `set_config`, SET or RESET.
