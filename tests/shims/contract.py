@@ -1,7 +1,7 @@
 """What the marker and the probe of every datastore must show (V21).
 
 A subclass has the fixture `store`: a running datastore in two regions, whose link can be cut.
-`MARKER_WRITES` makes the test with a parallel reader longer, see CONTRIBUTING.md.
+`MARKER_WRITES` makes the test with a parallel reader longer, see tests/README.md.
 """
 
 from __future__ import annotations
