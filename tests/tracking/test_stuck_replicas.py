@@ -222,7 +222,7 @@ def test_a_worker_that_forks_for_each_job_recognises_a_stuck_replica(server, wor
             finally:
                 os._exit(0)
         os.close(writing)
-        with open(reading) as result:
+        with os.fdopen(reading) as result:
             seconds = json.load(result)[1]
         os.waitpid(child, 0)
         world.sleep(seconds)
