@@ -13,8 +13,8 @@ For example, eight pages wait during a stall, and the first one times out. The o
 waiting. When a visitor's call arrives, one of the seven goes ahead, and is counted. A server with a
 single thread has a capacity of one, so none of its pages waits.
 
-Threads share these objects without a lock. A race can only let one read more wait, until its next
-marker check.
+Threads share these objects without a lock. A race can only let one read more wait until its next
+marker check, or make one more go ahead and be counted.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ class WaitingReads:
 
     def remove(self, read: object) -> None:
         """Notes that a read's wait is over."""
+        _all_waiting().discard(read)  # first, so that no other read yields in this one's place
         self._may_yield.pop(read, None)
-        _all_waiting().discard(read)
 
     def must_yield(
         self, read: object, *, is_task: bool, is_on_event_loop: bool, newest_first: bool
@@ -59,9 +59,10 @@ class WaitingReads:
                 then wait even with a capacity of one, until a call is open.
             newest_first: Whether the reads that began last yield first. Otherwise the oldest do.
         """
+        reads = self._may_yield.copy()
         calls, waiting = len(workload.open_calls), len(_all_waiting())
         excess = waiting + calls + 1 - self._capacity
         if excess <= 0 or (not calls and (is_task or (is_on_event_loop and waiting == 1))):
             return False
-        order = [one for one, may_yield in self._may_yield.copy().items() if may_yield]
+        order = [one for one, may_yield in reads.items() if may_yield]
         return read in (order[-excess:] if newest_first else order[:excess])
