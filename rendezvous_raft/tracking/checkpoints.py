@@ -43,10 +43,6 @@ deleted checkpoint would time out."""
 SKIP_S_MAX = 0.5
 """The longest time for which fresh reads fall back without trying a checkpoint. While a replica
 lags, this saves each request a write on the primary and `GRACE_S`."""
-_STEPS_MAX = 3
-"""A read waits this many timeouts for another read's checkpoint, which may try several servers, or
-as long as one login may last. Without a limit, one hanging checkpoint would stall every read that
-shares its queue."""
 
 _committing: ContextVar[CheckpointQueue | None] = ContextVar("rendezvous_checkpoint", default=None)
 """The queue whose checkpoint the current thread or task is writing."""
@@ -140,7 +136,8 @@ class CheckpointQueue:
                     with ignore(ValueError):  # The garbage collector ends an abandoned task.
                         _committing.reset(token)
             # A login reports only its end, and a distant primary can extend the login's timeout.
-            patience_s = max(_STEPS_MAX * timeout_s, timeout_s + EXTENSION_S_MAX)
+            # Without any limit, one hanging checkpoint would stall every read of this queue.
+            patience_s = timeout_s + EXTENSION_S_MAX
             try:
                 with asking_primary(proceeds=proceeds) as end_s:
                     left_s = max(end_s - now_s, 0.0)

@@ -7,9 +7,9 @@ calls `decide` whenever a read lacks evidence. `decide` answers three questions 
 2. If not, does the policy accept a read without evidence? Then the read proceeds, or else it fails.
 3. Is the primary a better place for the read? Then the read falls back, and is decided again there.
 
-Two invariants hold for every input. Only a read with complete evidence gets `READ`, so times and
-guesses about a cause never make a read count as fresh. And a read that would fail never cuts short
-a wait that could succeed.
+Two invariants hold for every input. No action lets a read pass as fresh, so times and guesses about
+a cause never stand in for evidence. And a read that would fail never cuts short a wait that could
+succeed.
 
 For example, a replica lacks a marker. With the default rule, the read gets `WAIT` until its
 timeout, and then `FAIL`. With the rule of `rendezvous init`, the read gets `FALL_BACK` at once. If
@@ -30,7 +30,6 @@ also the longest time by which a stuck replica delays a queue."""
 class Action(Enum):
     """What a read does next."""
 
-    READ = auto()
     WAIT = auto()
     FALL_BACK = auto()
     PROCEED = auto()
@@ -86,8 +85,7 @@ class EvidenceGap(Enum):
 class Evidence:
     """What a read knows about the writes of one request."""
 
-    gap: EvidenceGap | None
-    """None: the server has all the writes."""
+    gap: EvidenceGap
     is_cookie: bool = False
     """Whether the writes are those of the user's earlier request, which a cookie names."""
     has_monitors: bool = False
@@ -138,7 +136,7 @@ _MISSING = {
 }
 """The gaps for which a read falls back after `primary_after`, even if it could keep waiting."""
 _HARMLESS = {EvidenceGap.NO_NODE, EvidenceGap.UNWATCHED, EvidenceGap.NAMELESS}
-"""The gaps that cause no error and no fallback. A cluster outage must not overload the primary."""
+"""The gaps that cause no error. `read_wait.py` offers no fallback for them either."""
 _FINAL = _HARMLESS | {
     EvidenceGap.UNKNOWN,
     EvidenceGap.OLD_SNAPSHOT,
@@ -150,13 +148,11 @@ _FINAL = _HARMLESS | {
 
 def decide(evidence: Evidence, policy: Policy, timing: Timing) -> Action:
     """Returns a read's next step. If a fallback fails, ask again without `can_fall_back`."""
-    if evidence.gap is None:
-        return Action.READ
     if _is_worth_waiting(evidence, policy, timing):
         action = Action.WAIT
     else:
         action = Action.PROCEED if _is_accepted(evidence, policy) else Action.FAIL
-    if not (evidence.can_fall_back and policy.prefers_primary) or evidence.gap in _HARMLESS:
+    if not (evidence.can_fall_back and policy.prefers_primary):
         return action
     has_waited_enough = action is not Action.WAIT or timing.waited_s >= policy.primary_after_s
     is_due = evidence.gap in _MISSING and has_waited_enough

@@ -243,7 +243,8 @@ class ReadWait:
         for required in self._required:
             if uncertainty := required.uncertainty():
                 gap = required.gap_of(uncertainty)
-                # A node's failure alone causes no fallback if the context names all writes.
+                # A node's failure alone causes no fallback if the context names all writes. An
+                # outage of the cluster must not overload the primary.
                 only_node_failed = uncertainty is required.error and required.is_complete
                 if not only_node_failed:
                     await self._decide(required, gap)

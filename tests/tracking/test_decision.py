@@ -35,7 +35,6 @@ TIMES = {
 read has waited until the limit. In "spent", earlier reads of its request have used up the time."""
 TABLE = """
 gap           facts              time  | default proceed raise     web       init      distant
--             fall_back          over  | read    read    read      read      read      read
 LAGGING       -                  early | wait    wait    wait      wait      wait      wait
 LAGGING       -                  old   | wait    wait    wait      wait      wait      wait
 LAGGING       -                  over  | fail    proceed fail      proceed   proceed   proceed
@@ -69,9 +68,9 @@ NO_CHECKPOINT fall_back          early | fail    proceed fall_back fall_back fal
 UNKNOWN       fall_back          early | fail    proceed fail      fall_back fall_back fall_back
 OLD_SNAPSHOT  fall_back          early | fail    proceed fail      proceed   proceed   proceed
 REFUSED       -                  early | fail    fail    fail      proceed   proceed   proceed
-NO_NODE       fall_back          early | proceed proceed proceed   proceed   proceed   proceed
-UNWATCHED     fall_back          early | proceed proceed proceed   proceed   proceed   proceed
-NAMELESS      fall_back          early | proceed proceed proceed   proceed   proceed   proceed
+NO_NODE       -                  early | proceed proceed proceed   proceed   proceed   proceed
+UNWATCHED     -                  early | proceed proceed proceed   proceed   proceed   proceed
+NAMELESS      -                  early | proceed proceed proceed   proceed   proceed   proceed
 """
 ROWS = [line.split() for line in TABLE.strip().splitlines()[1:]]
 
@@ -80,7 +79,7 @@ ROWS = [line.split() for line in TABLE.strip().splitlines()[1:]]
 def test_the_table(row):
     gap, facts, time, _, *actions = row
     evidence = Evidence(
-        gap=None if gap == "-" else EvidenceGap[gap],
+        gap=EvidenceGap[gap],
         is_cookie="cookie" in facts,
         has_monitors="monitors" in facts,
         can_fall_back="fall_back" in facts,
@@ -89,7 +88,7 @@ def test_the_table(row):
 
 
 def test_the_table_has_every_gap():
-    assert {row[0] for row in ROWS} == {"-", *EvidenceGap.__members__}
+    assert {row[0] for row in ROWS} == set(EvidenceGap.__members__)
 
 
 @pytest.mark.parametrize("gap", EvidenceGap)
@@ -100,7 +99,6 @@ def test_the_invariants(gap):
             gap=gap, is_cookie=cookie, has_monitors=monitors, can_fall_back=fall_back
         )
         action = decide(evidence, policy, timing)
-        assert action is not Action.READ
         if policy.never_fails or policy.request_proceeds or cookie:
             assert action is not Action.FAIL
         elif not policy.rule_proceeds and gap not in {
