@@ -57,6 +57,21 @@ def within_deadline(timeout_s: float) -> float:
     return min(timeout_s, max(allowance_s(session, 0.0, proceeds=True), STEP_S_MIN))
 
 
+def end_of_wait_s(wait_s: float) -> float:
+    """Returns when to give up on a silent node, for a wait of this length that begins now.
+
+    The client gives a node a margin after the end of a wait. The result is infinite if the caller
+    has time for that margin.
+    """
+    from rendezvous_raft.client.checks import wait_margin_s  # noqa: PLC0415 - only with a cluster
+
+    session = current_session()
+    spare_s = math.inf if session is None else OPEN_SHARE * (seconds_to_deadline(session) - wait_s)
+    if spare_s >= wait_margin_s(wait_s):
+        return math.inf
+    return clock.monotonic() + wait_s + max(spare_s, STEP_S_MIN)
+
+
 def fails_open(rule: RuleSettings) -> bool:
     """Returns whether the current request's reads under a rule go ahead without evidence."""
     session = current_session()

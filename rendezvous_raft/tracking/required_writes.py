@@ -27,6 +27,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rendezvous_raft.client.evidence import Reason, reason_of
@@ -48,16 +49,16 @@ from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
-from rendezvous_raft.tracking.call_deadlines import within_deadline
+from rendezvous_raft.tracking.call_deadlines import end_of_wait_s, within_deadline
 from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
 from rendezvous_raft.tracking.cluster_outages import ANSWER_S, NO_ANSWER, ClusterOutages
 from rendezvous_raft.tracking.decision import EvidenceGap
+from rendezvous_raft.tracking.primary_liveness import run_until
 from rendezvous_raft.tracking.read_source import (
     AbsenceReason,
     NoCheckpoint,
     RuleSettings,
     gate_of,
-    policy_of,
 )
 from rendezvous_raft.tracking.required_checkpoints import CheckpointCause
 from rendezvous_raft.tracking.sync_async import resolved
@@ -357,8 +358,19 @@ class RequiredWrites:
             return None  # An earlier wait has covered these writes, and they stay visible.
         self.is_complete = False  # Without a marker check, only the node can give evidence.
         timeout_s = max(left_s, min(self._rule.timeout, POLL_TIMEOUT_S))
-        if (revision := await self._call(self._granted, timeout_s, continues=False)) is not None:
-            self._node_answers.answers[key] = NodeAnswer(revision, listed)
+        wait, shared = (
+            partial(self._call, self._granted, timeout_s, continues=False),
+            self._node_answers,
+        )
+        is_async = self._cluster is not None and self._cluster.is_async
+        try:
+            revision = await run_until(end_of_wait_s(timeout_s), wait, is_async=is_async)
+        except TimeoutError:  # The call continues, and notes the outage for other requests.
+            shared.outage = Unavailable("no node has answered before the caller's deadline")
+            shared.backoff.note_timeout()
+            return copy(shared.outage)
+        if revision is not None:
+            shared.answers[key] = NodeAnswer(revision, listed)
         return self.error
 
     async def _call(self, function: Any, timeout_s: float, **options: Any) -> Any:
@@ -383,7 +395,7 @@ class RequiredWrites:
     def _can_do_without(self) -> bool:
         """Returns whether the read goes ahead even if no node answers."""
         has_other_evidence = self.is_complete and self._rule.trust_connection
-        return has_other_evidence or policy_of(self._rule).never_fails
+        return has_other_evidence or self._rule.on_timeout == "proceed"
 
     async def _wait(self, cluster: ClusterAccess, timeout_s: float, *, continues: bool) -> bool:
         """Returns whether the monitors have closed the service's branches in time."""

@@ -235,6 +235,7 @@ class _Primary:
         return self._is_of_primary
 
     async def commit(self, _rule, timeout_s):
+        await advance(self._database.incident.login_s - elapsed_s())
         await self._ask(timeout_s)
         if self._database.incident.refuses_checkpoints:
             raise NoCheckpoint("permission denied")

@@ -87,6 +87,7 @@ def rare(*beginnings):
 
 NONE, SHORT_LAG, STEADY_LAG, _, STUCK, SLOW, SILENT, LOST, _, NO_CLUSTER = INCIDENTS.values()
 PATIENT = SetUp("primary_after = 1, fallback", can_fall_back=True, rule=(("primary_after", 1),))
+WAITS = SetUp('when_late = "wait", cluster', has_cluster=True, rule=(("when_late", "wait"),))
 DISTRUST = SetUp("trust_connection = false", has_cluster=True, rule=(("trust_connection", False),))
 PAGE, CALL, TASK = "page that reads its write", "call with a 1 s timeout", "task each second"
 WAITING = [PAGE, "page 2.5 s after the write", TASK]
@@ -95,24 +96,30 @@ NEVER = stall((0, math.inf))
 
 RARE_ROWS = [
     *rows(NONE, [GENERATED, FALLBACK], ["read of a parallel write", "page in its own transaction"]),
-    *rows(NONE, [GENERATED], UNNAMED),
+    *rows(NONE, [GENERATED], [*UNNAMED, "server without requests"]),
     *rows(NONE, [RAISE], rare("websocket", "fresh read of")),
     *rows(SHORT_LAG, [GENERATED], rare("task after", "starting", "script", "page with a")),
-    *rows(SHORT_LAG, [GENERATED], ["websocket"]),
+    *rows(SHORT_LAG, [GENERATED], ["websocket", "work during the response"]),
     *rows(SHORT_LAG, [FALLBACK], [*rare("page with 10", "call that"), *UNNAMED]),
     *rows(SHORT_LAG, [PATIENT, DISTRUST], [PAGE, "page with 10 queries"]),
     *rows(STEADY_LAG, [GENERATED], rare("task", "bystander")),
     *rows(STUCK, [GENERATED], rare("task", "bystander", "page with 10", "4 pages", "call with")),
     *rows(STUCK, [RAISE], rare("4 pages, 25", "page with 10", "call that")),
+    *rows(STUCK, [WAITS], ["4 pages, 25 s apart"]),
     *rows(SLOW, [FALLBACK], ["call with a 5 s timeout", "fresh call with a timeout"]),
     *rows(SILENT, [GENERATED, FALLBACK], [*UNNAMED, "fresh call with a timeout"]),
     *rows(LOST, [GENERATED, FALLBACK], ["4 pages, 1 s apart"]),
-    *rows(NO_CLUSTER, [FALLBACK], rare("call with 3", "call that")),
+    *rows(LOST, [GENERATED], ["scheduler"]),
+    *rows(NO_CLUSTER, [FALLBACK, WAITS], rare("call with 3", "call that")),
 ]
 """The rare kinds of work, in the incidents that matter to them."""
 
 RARE_INCIDENTS = [
-    (Incident("the replica lags by 80 ms", lag(0.08)), [RAISE], ["websocket"]),
+    (Incident("the replica lags by 80 ms", lag(0.08)), [GENERATED, RAISE, PATIENT], ["websocket"]),
+    (Incident("the replica lags by 1.8 s", lag(1.8)), [RAISE], ["page that writes again"]),
+    (Incident("a login to the primary takes 4 s", login_s=4), [GENERATED], ["fresh read"]),
+    (Incident("a login to the primary hangs for 30 s", login_s=30), [GENERATED], ["fresh read"]),
+    (Incident("the nodes restart", refuses_connections=True), [RAISE], [CALL]),
     (Incident("the replica lags by 20 s", lag(20)), [GENERATED], WAITING),
     (Incident("the replica lags by 80 s", lag(80)), [GENERATED], WAITING),
     (Incident("the replica stalls twice", stall((0, 3.4), (20, 23.4))), [GENERATED], [TASK]),
@@ -142,7 +149,7 @@ RARE_INCIDENTS = [
     ),
     (
         Incident("the replica has no marker table", check_error=failing(MissingTable)),
-        [GENERATED, FALLBACK],
+        [GENERATED, FALLBACK, RAISE],
         [PAGE],
     ),
     (Incident("marker checks fail", check_error=failing(OSError)), [GENERATED, RAISE], [PAGE]),

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 from chaos.benches.virtual_time import BEGIN_S, advance, now_s
 from rendezvous_raft.client.checks import wait_margin_s
 from rendezvous_raft.context import current_session
-from rendezvous_raft.errors import DeadlineExceeded
+from rendezvous_raft.errors import DeadlineExceeded, Unavailable
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.system import clock
@@ -61,9 +61,13 @@ class Incident:
     """Why the replica says that a marker is missing, if it knows more than its origin."""
     is_pooled: bool = False
     """Whether a pooler sends every other read to a second replica, which is stuck."""
+    login_s: float = 0
+    """Until when checkpoints hang in a login, whatever their timeout."""
     refuses_checkpoints: bool = False
     node_error: Exception | None = None
     """What a node answers to a wait."""
+    refuses_connections: bool = False
+    """Whether the nodes are down for the first second."""
 
 
 class Database:
@@ -140,6 +144,8 @@ class Node:
 
     async def _answer(self, timeout_s):
         self.calls += 1
+        if self._database.incident.refuses_connections and elapsed_s() < 1:
+            raise Unavailable("the connection was refused")
         answer_s = self._database.incident.node_s(elapsed_s())
         await advance(min(answer_s, timeout_s))
         if answer_s > timeout_s:

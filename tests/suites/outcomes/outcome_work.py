@@ -72,14 +72,15 @@ async def write_and_read(app):
     return await app.read(app.write())
 
 
-async def next_pages(app, *, after_s, pages=1, reads=1):
+async def next_pages(app, *, after_s, pages=1, reads=1, writes=False):
     """A user saves something, and then opens pages. The cookie names the write."""
 
     async def save():
         return app.write()
 
     async def show(row):
-        return worst([await app.read(row) for _ in range(reads)])
+        outcomes = [await app.read(row) for _ in range(reads)]
+        return worst([*outcomes, await write_and_read(app)] if writes else outcomes)
 
     async def piece():
         row, _ = await page(app, save, cookies := {})
@@ -190,6 +191,20 @@ async def websocket(app):
     await in_turn(lambda: run(elapsed_s()), BUSY_S)
 
 
+async def scheduler(app):
+    """A script writes once, and then reads each minute."""
+    session = ScriptSession(new_request_id, {}, lambda: False)
+    with use_session(session):
+        row = app.write()
+
+    async def piece():
+        due_s = elapsed_s()
+        with use_session(session.swept()):
+            app.note(await app.read(row), due_s)
+
+    await stream(piece, range(0, 1_200, 60))
+
+
 # Calls between services
 
 
@@ -213,15 +228,18 @@ async def call(app, *, timeout_s, queries=1, is_fresh=False, **options):
     await stream(piece)
 
 
-async def after_response(app):
-    """The service answers at once, and reads in a background task or in a streamed body."""
+async def after_response(app, *, responds_after_s=0):
+    """The service answers soon, and reads in a background task or in a streamed body."""
 
     async def piece():
         due_s, (row, headers) = elapsed_s(), call_after_write(app, timeout_s=1)
 
         async def handler(respond):
+            if responds_after_s:
+                reading = asyncio.ensure_future(app.read(row))
+                await advance(responds_after_s)
             await respond()
-            app.note(await app.read(row), due_s)
+            app.note(await (reading if responds_after_s else app.read(row)), due_s)
 
         await app.serve(handler, headers)
 
@@ -327,6 +345,7 @@ RARE_WORK = {
     "call with 3 queries": partial(call, timeout_s=5, queries=3),
     "fresh call with a timeout": partial(call, timeout_s=1, queries=3, is_fresh=True),
     "call that reads S3": partial(call, timeout_s=5, queries=3, has_markers=False),
+    "call that reads S3 in 1 s": partial(call, timeout_s=1, queries=3, has_markers=False),
     "read of an old row": _page(read_old_row),
     "read of a parallel write": parallel_write,
     "task each second": partial(queue, times_s=BUSY_S),
@@ -336,7 +355,11 @@ RARE_WORK = {
     "task with a fresh read": partial(queue, is_fresh=True),
     "starting server": partial(script, is_server=True),
     "script, a job each second": partial(script, times_s=BUSY_S),
+    "server without requests": partial(script, is_server=True, times_s=BUSY_S),
+    "scheduler": scheduler,
     "websocket": websocket,
+    "work during the response": partial(after_response, responds_after_s=0.1),
+    "page that writes again": partial(next_pages, after_s=0.05, writes=True),
     "page in its own transaction": _page(read_before_commit),
     "page with a snapshot": _page(read_in_snapshot, writes_between=False),
     "page with an old snapshot": _page(read_in_snapshot, writes_between=True),
