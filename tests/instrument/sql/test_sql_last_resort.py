@@ -184,10 +184,10 @@ def test_a_marker_that_the_primary_lacks_is_counted_once_and_leaves_the_cookie(
 
 
 @using([*BOTH, "psycopg2", "asyncpg"])
-def test_reads_stop_waiting_for_a_stuck_replica_but_not_after_a_lost_write(rig, costs, monkeypatch):
-    def pauses(message):
+def test_calls_stop_waiting_for_a_stuck_replica_but_not_after_a_lost_write(rig, costs, monkeypatch):
+    def pauses(headers, arrive=called):
         before = costs.pauses
-        with receiving(message):
+        with arrive(headers):
             assert reader.execute(READ) == []
         return costs.pauses - before
 
@@ -198,7 +198,8 @@ def test_reads_stop_waiting_for_a_stuck_replica_but_not_after_a_lost_write(rig, 
     _, message = post(rig.connect())
     assert pauses(message) > 0
     assert pauses(message) == 0
-    assert costs.counted == {"timeout": 3}
+    assert pauses(message, receiving) > 0, "a queue keeps waiting"
+    assert costs.counted == {"timeout": 4}
     rig.servers.replicate()
     with called():
         rig.connect().execute("DELETE FROM items")
