@@ -12,6 +12,7 @@ only forget one.
 from __future__ import annotations
 
 import json
+import math
 import mmap
 import zlib
 from collections.abc import Collection, Iterable
@@ -33,6 +34,8 @@ class Lag(NamedTuple):
 
     least_s: float = 0.0
     """The server lags by at least this time."""
+    most_s: float = math.inf
+    """The server has what a read missed this long ago."""
     is_moving: bool = False
     """Whether the server has applied a missed marker since it fell behind."""
 
@@ -91,10 +94,11 @@ class MissedMarkers:
         if not (lacking := _lacking(recent, found)):
             return Lag()
         since_s, applied = lacking[-1].since_s, recent[len(lacking) :]
-        least_s = clock.monotonic() - since_s
+        now_s = clock.monotonic()
+        least_s, most_s = now_s - since_s, now_s - applied[0].since_s if applied else math.inf
         # Reads that give up one after another leave markers that are about one lag apart. A much
         # older marker is left over from an earlier incident.
-        return Lag(least_s, bool(applied) and since_s - applied[0].since_s <= 1.5 * least_s)
+        return Lag(least_s, most_s, is_moving=most_s <= 2.5 * least_s)
 
     def share_with_jobs(self) -> None:
         """Takes over the markers of the worker's last job, and passes changes on to the next."""

@@ -67,6 +67,8 @@ class ReplicaProgress:
         self.missed = MissedMarkers(name, timeout_s)
         self.waiting = WaitingReads()
         self.primary = PrimaryAnswers()
+        self._overdue_s = -math.inf
+        """When the replica had last lacked a marker for a whole limit, as the primary confirmed."""
 
     async def ends_wait(
         self, checks: MarkerChecks, limit_s: float, should_end: Callable[[Lag], bool]
@@ -78,9 +80,9 @@ class ReplicaProgress:
 
         def is_due() -> bool:
             lag = self.missed.lag(checks.found)
-            return lag.least_s >= limit_s and lag.least_s > 0 and should_end(lag)
+            return self._is_overdue(lag, limit_s) and should_end(lag)
 
-        if self.missed.lag(checks.found).least_s < limit_s:
+        if not self._is_overdue(self.missed.lag(checks.found), limit_s):
             return False
         # A read that keeps waiting checks the missed markers once, and again before it gives up.
         if checks.has_checked_others and not is_due():
@@ -91,7 +93,11 @@ class ReplicaProgress:
         if not (await checks.check_others(self.missed.ids()) and is_due()):
             return False
         oldest = self.missed.oldest_lacking(checks.found)
-        return await self.is_on_primary(checks, [oldest]) is True
+        if await self.is_on_primary(checks, [oldest]) is not True:
+            return False
+        if self.missed.lag(checks.found).least_s >= limit_s:
+            self._overdue_s = clock.monotonic()
+        return True
 
     async def is_on_primary(self, checks: MarkerChecks, branch_ids: Collection[str]) -> bool | None:
         """Returns whether the primary has any of the markers, or None if that is not known.
@@ -103,6 +109,12 @@ class ReplicaProgress:
             if lost := await self.primary.ask(checks.source, checks.rule, asked):
                 self.missed.forget(lost)
         return self.primary.has_any(branch_ids)
+
+    def _is_overdue(self, lag: Lag, limit_s: float) -> bool:
+        # While all threads wait, no read adds a marker. A moving replica later reaches that gap,
+        # and seems to have recovered. So it stays overdue until it has what was missed back then.
+        was_overdue = lag.most_s >= limit_s and clock.monotonic() - lag.least_s <= self._overdue_s
+        return lag.least_s > 0 and (lag.least_s >= limit_s or was_overdue)
 
 
 class PrimaryAnswers:

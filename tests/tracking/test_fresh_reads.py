@@ -153,6 +153,7 @@ def test_only_one_request_waits_for_a_stuck_replica(replica, monkeypatch, caplog
     waits = [read(rule) for _ in range(3)]
     assert waits == pytest.approx([rule.timeout, *[checkpoints.GRACE_S] * 2], abs=0.02)
     replica.lag_s = 1
+    replica.sleep(1)  # It now has all that those requests have missed.
     assert read(rule) == pytest.approx(1, abs=0.02)
     assert costs.counted == {"timeout": 3}
 
