@@ -5,6 +5,10 @@ header. `tracking/call_deadlines.py` ends the waits of the called service in tim
 
 The header has a duration, and no point in time, so no two clocks are compared.
 
+A deadline binds only what its caller waits for. By itself, the header limits the time until the
+response begins. But most clients also time out within a streamed body, and say so in
+`SCOPE_HEADER`. Work after the end of the response is never bound.
+
 An application may set the header itself, for example because it abandons a call on purpose. A
 gateway that copies all headers of its request has not chosen the value, which is outdated or comes
 from a stranger. So a request remembers the values that it has received, and replaces only those.
@@ -21,8 +25,10 @@ from rendezvous_raft.system import clock
 
 TIMEOUT_HEADER = "rendezvous-timeout"
 """How many milliseconds the caller waits for the response."""
-TIMEOUT_HEADERS = (TIMEOUT_HEADER, "x-envoy-expected-rq-timeout-ms")
-"""The headers that a service reads. Envoy, and so Istio, sends the second one."""
+SCOPE_HEADER = "rendezvous-timeout-scope"
+"""`part`: the timeout starts again with each part of the response. `body`: it covers them all."""
+TIMEOUT_HEADERS = (TIMEOUT_HEADER, SCOPE_HEADER, "x-envoy-expected-rq-timeout-ms")
+"""The headers that a service reads. Envoy, and so Istio, sends the last one."""
 DIGITS_MAX = 9
 """A longer value means more than ten days, which limits no wait."""
 _NAMES = frozenset({*TIMEOUT_HEADERS, *map(str.encode, TIMEOUT_HEADERS)})
@@ -40,18 +46,30 @@ def read_timeout(session: Session, headers: Headers, *, is_trusted: bool = True)
 
     The timeout of a caller that is not trusted sets no deadline, and is not passed on either.
     """
+    progress, scope, own_s = session._progress, "", math.inf
     for name, value in header_pairs(headers):
         if name.lower() in _NAMES and isinstance(value, str | bytes):
-            digits = _text(value).strip()
-            if _text(name).lower() == TIMEOUT_HEADER:
-                session._progress.received_timeouts += _values_in(digits)
-            is_number = len(digits) <= DIGITS_MAX and digits.isascii() and digits.isdigit()
-            if is_trusted and is_number and int(digits):
-                note_timeout(session, int(digits) / 1_000)
+            header, text = _text(name).lower(), _text(value).strip()
+            if header == SCOPE_HEADER:
+                scope = text
+                continue
+            timeout_s = _seconds(text) if is_trusted else math.inf
+            note_timeout(session, timeout_s)
+            if header == TIMEOUT_HEADER:
+                progress.received_timeouts |= dict.fromkeys(_values_in(text), is_trusted)
+                own_s = min(own_s, timeout_s)
+    if scope in {"part", "body"}:
+        progress.part_timeout_s = own_s if scope == "part" else None
+
+
+def note_part(session: Session | None) -> None:
+    """Notes that the headers or a part of an HTTP response have left, and that more will follow."""
+    if session is not None and (timeout_s := session._progress.part_timeout_s) is not None:
+        session._progress.deadline_s = clock.monotonic() + timeout_s
 
 
 def end_deadline(session: Session | None) -> None:
-    """Notes that an HTTP response has begun, which is all that the caller's timeout covers.
+    """Notes that an HTTP response is complete, so that its caller waits for nothing more.
 
     The deadline of gRPC covers a whole stream of responses, so it ends only with its session.
     """
@@ -62,7 +80,7 @@ def end_deadline(session: Session | None) -> None:
 def seconds_to_deadline(session: Session) -> float:
     """Returns how long the caller still waits. The result is infinite if no caller is known to.
 
-    Work that outlasts its call, the start of its response or the deadline need not hurry.
+    Work that outlasts its call, its response or the deadline need not hurry.
     """
     progress = session._progress
     left_s = progress.deadline_s - clock.monotonic()
@@ -84,7 +102,11 @@ def charge_primary(session: Session, began_s: float) -> None:
 
 
 def timeout_headers(
-    session: Session, timeout_s: object = None, own: str | bytes | None = None
+    session: Session,
+    timeout_s: object = None,
+    own: str | bytes | None = None,
+    *,
+    has_own_context: bool = True,
 ) -> dict[str, str]:
     """Returns the header to set on a call whose client has this timeout, if it needs one.
 
@@ -93,15 +115,27 @@ def timeout_headers(
 
     `own` is the header that the application has given the call. It stays unless it is a copy of a
     received one. The value 0, which means no limit, replaces such a copy if nothing else does.
+
+    A gateway copies a received context too. Without `has_own_context`, the application has probably
+    chosen an equal value by chance, so only the request's deadline shortens that value.
     """
-    if own is not None and set(_values_in(own)).isdisjoint(session._progress.received_timeouts):
+    progress = session._progress
+    if own is not None and set(_values_in(own)).isdisjoint(progress.received_timeouts):
         return {}
+    if own is not None and not has_own_context and any(progress.received_timeouts.values()):
+        timeout_s = min(map(_seconds, _values_in(own)))
     left_s = seconds_to_deadline(session)
     if isinstance(timeout_s, int | float) and timeout_s > 0:
         left_s = min(left_s, timeout_s)
     if left_s * 1_000 < 10**DIGITS_MAX:
         return {TIMEOUT_HEADER: str(math.ceil(left_s * 1_000))}
     return {} if own is None else {TIMEOUT_HEADER: "0"}
+
+
+def _seconds(text: str) -> float:
+    """Returns the seconds in a header's value, or infinity if it is no positive number."""
+    is_number = len(text) <= DIGITS_MAX and text.isascii() and text.isdigit()
+    return int(text) / 1_000 if is_number and int(text) else math.inf
 
 
 def _values_in(header: str | bytes) -> tuple[str, ...]:

@@ -56,8 +56,8 @@ class Progress:
         "__weakref__", "_locks", "began_s", "begun", "callers_open", "changes", "cluster_identity",
         "deadline_s", "deferred", "earlier", "exports", "has_ended", "has_writes", "is_damaged",
         "is_down", "is_new", "is_on_event_loop", "is_private", "is_queued", "lost_s", "markers",
-        "min_revision", "open", "others_open", "others_revision", "own", "owner", "paths",
-        "primary_counted_s", "primary_spent_s", "proceeds", "process_id", "reads",
+        "min_revision", "open", "others_open", "others_revision", "own", "owner", "part_timeout_s",
+        "paths", "primary_counted_s", "primary_spent_s", "proceeds", "process_id", "reads",
         "received_timeouts", "registrations", "replaced", "summarise", "summarised", "summary",
         "task", "unnamed", "unneeded", "unsent", "weak_sessions",
     )  # fmt: skip
@@ -67,10 +67,13 @@ class Progress:
         self.process_id, self._locks = 0, _Locks()
 
         # The request in this process
-        self.is_new = is_new  # whether it begins here, so that the context names all of its writes
-        self.is_private = False  # whether nobody else can know the id of the request
+        # If it begins here (`is_new`), the context names all of its writes. `is_private` says that
+        # nobody else can know its id.
+        self.is_new, self.is_private = is_new, False
         self.began_s, self.deadline_s = clock.monotonic(), math.inf  # Its caller sets the deadline.
-        self.received_timeouts: tuple[str, ...] = ()  # what its header `rendezvous-timeout` says
+        # How long its caller waits for each further part of the response. None: until `deadline_s`.
+        self.part_timeout_s: float | None = math.inf
+        self.received_timeouts: dict[str, bool] = {}  # from its header, and whether each is trusted
         # How much of its caller's time it has spent on primaries, and up to which moment.
         self.primary_spent_s = self.primary_counted_s = 0.0
         # It ends when this process has answered it. `workload.py` explains the last two flags.

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator, MutableMapping
 from typing import Any
 
 from rendezvous_raft.context import serving, workload
-from rendezvous_raft.context.deadline import end_deadline
+from rendezvous_raft.context.deadline import end_deadline, note_part
 from rendezvous_raft.propagation.calls import CallDetails
 from rendezvous_raft.propagation.cookie import TOKEN_HEADER
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
@@ -31,6 +31,8 @@ _RESPONSE_STARTS = frozenset(
     {"http.response.start", "websocket.accept", "websocket.close", "websocket.http.response.start"}
 )
 """The messages with which an application begins its response."""
+_HINTS = frozenset({"http.response.early_hint", "http.response.push", "http.response.debug"})
+"""The messages that neither begin nor end a response."""
 
 
 class ContextMiddleware(NestableMiddleware[Application]):
@@ -65,12 +67,16 @@ class ContextMiddleware(NestableMiddleware[Application]):
         owner, key = CallOwner(call, scope), workload.begin_call(call.session, on_event_loop=True)
 
         async def send_with_context(message: Message) -> None:
-            if begins_response := message["type"] in _RESPONSE_STARTS:
+            if message["type"] in _RESPONSE_STARTS:
                 owner.note_response()
             if call.hold is not None and scope["type"] == "http":
                 await call.hold.wait_async()
-            if begins_response:  # only now, because the caller also waits during the hold
+            # The deadline changes only now, because the caller also waits during the hold.
+            if message["type"] == "http.response.start" or message.get("more_body"):
+                note_part(call.session)
+            elif message["type"] not in _HINTS:
                 end_deadline(call.session)
+            if message["type"] in _RESPONSE_STARTS:
                 workload.open_calls.discard(key)
             if message["type"] == "http.response.start":
                 headers = list(message.get("headers", ()))

@@ -27,7 +27,7 @@ from rendezvous_raft.context import (
     _detached,
     workload,
 )
-from rendezvous_raft.context.deadline import TIMEOUT_HEADERS, end_deadline
+from rendezvous_raft.context.deadline import TIMEOUT_HEADERS, end_deadline, note_part
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
 from rendezvous_raft.propagation.header_limits import RequestSize, combined, uwsgi_buffer_bytes
@@ -138,13 +138,13 @@ def _write(call: IncomingCall, write: Callable[[bytes], object], part: bytes) ->
 
 
 def _release_part(call: IncomingCall) -> None:
-    """Applies the hold before a part of the body leaves, and then ends the caller's deadline.
+    """Applies the hold before a part of the body leaves, and then renews the caller's deadline.
 
     A server sends the headers only with the first part, so the caller waits until then.
     """
     if call.hold is not None:
         call.hold.wait()
-    end_deadline(call.session)
+    note_part(call.session)
 
 
 def _end(session: Session | None) -> None:
@@ -237,6 +237,7 @@ class _Body:
             _release_part(self._call)
 
     def close(self) -> None:
+        end_deadline(self._call.session)
         try:
             if (close := getattr(self._parts, "close", None)) is not None:
                 self._request.run(close)

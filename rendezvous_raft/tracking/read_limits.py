@@ -51,8 +51,10 @@ class ReadLimits:
         """Whether the read fails open, by its rule or because all reads of its request do."""
         self.began_s: float = clock.monotonic()
         budget = self._shared.budget
-        self._end_s: float = budget.end_s(session, math.inf, self.began_s, proceeds=self.proceeds)
-        """When the read must stop waiting, so that its caller gets an answer in time."""
+        end_s = budget.end_s(session, math.inf, self.began_s, proceeds=self.proceeds)
+        reserve_s = self.began_s + seconds_to_deadline(session) - end_s
+        self._reserve_s = reserve_s if math.isfinite(reserve_s) else 0.0
+        """How long before the caller's deadline the read must stop waiting."""
 
     def is_cookie(self, required: RequiredWrites) -> bool:
         """Returns whether the writes come from the user's cookie."""
@@ -73,9 +75,9 @@ class ReadLimits:
 
     def left_s(self, required: RequiredWrites) -> float:
         """Returns how long the read may still wait for these writes. It may be negative."""
-        if seconds_to_deadline(self._session) == math.inf:  # The response may just have begun.
-            return self._left_of_limit_s(required)
-        return min(self._left_of_limit_s(required), self._end_s - clock.monotonic())
+        # The deadline moves or ends if another task sends a part of the response meanwhile.
+        allowed_s = seconds_to_deadline(self._session) - self._reserve_s
+        return min(self._left_of_limit_s(required), allowed_s)
 
     def describe_end(self, required: RequiredWrites) -> str:
         """Returns which limit has ended the wait, for a message."""

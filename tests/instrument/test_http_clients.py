@@ -358,3 +358,25 @@ def test_a_pool_keeps_its_headers_and_learns_from_each_attempt(server):
         pool.urlopen("GET", "/200")
     assert server.got() == [SENT, ["1;r=r1;v=10"], None]
     assert server.got("x")[0] == server.got("x")[2]
+
+
+@pytest.mark.parametrize(("copies_context", "sent"), [(False, "60000"), (True, "40000")])
+def test_a_timeout_header_that_equals_the_received_one_by_chance_still_wins(
+    server, time, copies_context, sent
+):
+    instrument()
+    received = {"rendezvous-timeout": "60000"} | CONTEXT.to_headers()
+    call = IncomingCall(CallDetails(received), on_dropped=None, start_request=None)
+    headers = received if copies_context else {"rendezvous-timeout": "60000"}
+    with use_session(call.session):
+        requests.get(f"{server.own}/200", headers=headers, timeout=40)
+    assert server.got("rendezvous-timeout") == [[sent]]
+
+
+async def test_a_client_says_how_its_timeout_applies_to_a_streamed_body(server):
+    instrument()
+    with use_context(CONTEXT):
+        WITH_TIMEOUT["requests"](f"{server.own}/200", 40)
+        async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=40)) as http:
+            (await http.get(f"{server.own}/200")).close()
+    assert server.got("rendezvous-timeout-scope") == [["part"], ["body"]]

@@ -10,6 +10,7 @@ import pytest
 from rendezvous_raft.context import RendezvousContext, current_session
 from rendezvous_raft.context.deadline import seconds_to_deadline, timeout_headers
 from rendezvous_raft.propagation import asgi, wsgi
+from rendezvous_raft.system import clock
 
 CONTEXT = RendezvousContext("r1").encode()
 
@@ -107,3 +108,45 @@ async def test_an_asgi_response_begins_with_its_headers(kind, first):
     await middleware({"type": kind, "headers": headers}, None, send)
     assert steps.pop("hold", False) == (kind == "http")
     assert steps == {"handler": True, "afterwards": False}
+
+
+@pytest.mark.parametrize(("scope", "left_s"), [("part", 900), ("body", 800), ("other", inf)])
+@pytest.mark.parametrize("protocol", ["wsgi", "asgi"])
+async def test_a_streamed_body_is_bound_while_its_caller_waits_for_it(
+    monkeypatch, protocol, scope, left_s
+):
+    now_s, seen = [0.0], []
+    monkeypatch.setattr(clock, "monotonic", lambda: now_s[0])
+
+    def note():
+        seen.append(seconds_to_deadline(current_session()))
+
+    class Body:
+        def __iter__(self):
+            now_s[0] += 100
+            yield b"1"
+            note()
+
+        def close(self):
+            note()
+
+    async def app(_scope, _receive, send):
+        await send({"type": "http.response.start"})
+        now_s[0] += 100
+        await send({"type": "http.response.body", "more_body": True})
+        note()
+        await send({"type": "http.response.body"})
+        note()
+
+    async def send(_message):
+        pass
+
+    headers = {"context": CONTEXT, "timeout": "900000", "timeout-scope": scope}
+    if protocol == "wsgi":
+        environ = {f"HTTP_RENDEZVOUS_{k.upper().replace('-', '_')}": v for k, v in headers.items()}
+        list(body := wsgi.ContextMiddleware(lambda *_: Body())(environ, None))
+        body.close()
+    else:
+        pairs = [(f"rendezvous-{name}".encode(), text.encode()) for name, text in headers.items()]
+        await asgi.ContextMiddleware(app)({"type": "http", "headers": pairs}, None, send)
+    assert seen == [left_s, inf]

@@ -33,7 +33,12 @@ from urllib.parse import urlsplit
 from weakref import WeakSet
 
 from rendezvous_raft.context import CONTEXT_HEADER, RendezvousContext, current_session
-from rendezvous_raft.context.deadline import TIMEOUT_HEADER, seconds_to_deadline, timeout_headers
+from rendezvous_raft.context.deadline import (
+    SCOPE_HEADER,
+    TIMEOUT_HEADER,
+    seconds_to_deadline,
+    timeout_headers,
+)
 from rendezvous_raft.instrument.patching.patcher import Hook, Hooks, Library
 from rendezvous_raft.instrument.request.holds import HeldPaths, Hold
 from rendezvous_raft.propagation import baggage, update_context
@@ -43,7 +48,7 @@ from rendezvous_raft.system import clock
 
 _SIGNATURES = ("authorization", "signature", "signature-input")
 """The headers in which AWS and HTTP message signatures list the headers that they cover."""
-_RELEVANT = frozenset({CONTEXT_HEADER, TIMEOUT_HEADER, "baggage", *_SIGNATURES})
+_RELEVANT = frozenset({CONTEXT_HEADER, TIMEOUT_HEADER, SCOPE_HEADER, "baggage", *_SIGNATURES})
 
 _is_handled = ContextVar("rendezvous_call_is_handled", default=False)
 """Whether the hook of a library above urllib3 handles this call, so urllib3's hooks must not."""
@@ -147,12 +152,15 @@ class _Call:
 
         def header() -> dict[str, str]:
             left_s = min(read_s, max(end_s - clock.monotonic(), 0.001))
-            return timeout_headers(session, left_s, self._own.get(TIMEOUT_HEADER))
+            own, has_context = self._own.get(TIMEOUT_HEADER), CONTEXT_HEADER in self._own
+            return timeout_headers(session, left_s, own, has_own_context=has_context)
 
-        headers = header()
-        if not headers or min(end_s, seconds_to_deadline(session)) == inf:
+        if not (headers := header()):
             return headers
-        return {TIMEOUT_HEADER: _Countdown(lambda: header().get(TIMEOUT_HEADER, "0"))}
+        total_s = min(end_s - clock.monotonic(), seconds_to_deadline(session))
+        if total_s < inf:
+            headers[TIMEOUT_HEADER] = _Countdown(lambda: header().get(TIMEOUT_HEADER, "0"))
+        return headers | {SCOPE_HEADER: "part" if read_s < total_s else "body"}
 
 
 class _Countdown(str):
@@ -415,7 +423,7 @@ def _changed(headers: Any, changes: Mapping[str, str]) -> Any:
 @contextmanager
 def _changing(headers: Any, changes: Mapping[str, str]) -> Generator[None]:
     """Changes headers during the block only, so that a redirect copies the original ones."""
-    names = (CONTEXT_HEADER, TIMEOUT_HEADER, "baggage")
+    names = (CONTEXT_HEADER, TIMEOUT_HEADER, SCOPE_HEADER, "baggage")
     own = [(name, value) for name, value in headers.items() if name.lower() in names]
     headers.update(changes)
     try:

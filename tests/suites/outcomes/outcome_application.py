@@ -125,14 +125,18 @@ class Application:
         return "counted" if is_counted else "silent" if is_stale else "fresh"
 
     async def serve(self, handler, headers=(), cookies=None):
-        """Serves an HTTP request. The handler gets a coroutine function that begins the response.
+        """Serves an HTTP request. The handler gets a coroutine function that responds.
 
         Returns when the response began, and updates the browser's `cookies`.
         """
         began_s = []
 
         async def application(_scope, _receive, send):
-            await handler(lambda: send({"type": "http.response.start", "status": 200}))
+            async def respond(*, is_complete=True):
+                await send({"type": "http.response.start", "status": 200})
+                await send({"type": "http.response.body", "more_body": not is_complete})
+
+            await handler(respond)
 
         async def send(message):
             began_s.append(elapsed_s())

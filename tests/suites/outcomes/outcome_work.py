@@ -174,6 +174,10 @@ async def read_freshly(app, **options):
         return worst([await app.read(row, **options) for _ in range(3)])
 
 
+async def read_freshly_in_snapshot(app):
+    return await read_freshly(app, snapshot=Snapshot())
+
+
 async def after_lost_response(app):
     """A called service has written, and a proxy has damaged the context in its response."""
     update_context({CONTEXT_HEADER: "damaged"})
@@ -211,7 +215,8 @@ async def scheduler(app):
 def call_after_write(app, timeout_s):
     """Writes in another service, and returns the row and the headers of that service's call."""
     with use_session(caller := new_request()):
-        return app.write(), context_headers() | timeout_headers(caller, timeout_s)
+        timeout = timeout_headers(caller, timeout_s) | {"rendezvous-timeout-scope": "part"}
+        return app.write(), context_headers() | timeout
 
 
 async def call(app, *, timeout_s, queries=1, is_fresh=False, **options):
@@ -229,7 +234,7 @@ async def call(app, *, timeout_s, queries=1, is_fresh=False, **options):
 
 
 async def after_response(app, *, responds_after_s=0):
-    """The service answers soon, and reads in a background task or in a streamed body."""
+    """The service answers soon, and reads in a background task."""
 
     async def piece():
         due_s, (row, headers) = elapsed_s(), call_after_write(app, timeout_s=1)
@@ -240,6 +245,23 @@ async def after_response(app, *, responds_after_s=0):
                 await advance(responds_after_s)
             await respond()
             app.note(await (reading if responds_after_s else app.read(row)), due_s)
+
+        await app.serve(handler, headers)
+
+    await stream(piece)
+
+
+async def streamed_response(app):
+    """The service reads between two parts of its body. The caller waits 1 s for each part."""
+
+    async def piece():
+        due_s, (row, headers) = elapsed_s(), call_after_write(app, timeout_s=1)
+
+        async def handler(respond):
+            await advance(0.7)
+            await respond(is_complete=False)
+            outcome = await app.read(row)
+            app.note("failed" if elapsed_s() - due_s > 1.7 else outcome, due_s + 0.7)
 
         await app.serve(handler, headers)
 
@@ -327,6 +349,7 @@ WORK = {
     "bystander, shares the pool": bystander,
     "call with a 1 s timeout": partial(call, timeout_s=1),
     "work after the response": after_response,
+    "streamed response": streamed_response,
     "task from a queue": queue,
     "task, up to 3 deliveries": partial(queue, attempts=3),
     "script": script,
@@ -363,6 +386,7 @@ RARE_WORK = {
     "page in its own transaction": _page(read_before_commit),
     "page with a snapshot": _page(read_in_snapshot, writes_between=False),
     "page with an old snapshot": _page(read_in_snapshot, writes_between=True),
+    "page with a fresh snapshot": _page(read_freshly_in_snapshot),
     "page with 3 fresh reads": _page(read_freshly),
     "fresh read of S3": _page(read_freshly, has_markers=False),
     "page after a lost response": _page(after_lost_response),
