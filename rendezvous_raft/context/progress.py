@@ -67,8 +67,7 @@ class Progress:
         self.process_id, self._locks = 0, _Locks()
 
         # The request in this process
-        # If it begins here (`is_new`), the context names all of its writes. `is_private` says that
-        # nobody else can know its id.
+        # A new request begins here, and knows all its writes. A private one has told nobody its id.
         self.is_new, self.is_private = is_new, False
         self.began_s, self.deadline_s = clock.monotonic(), math.inf  # Its caller sets the deadline.
         # How long its caller waits for each further part of the response. None: until `deadline_s`.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from outcome_servers import elapsed_s
+from outcome_servers import ANSWER_S, elapsed_s
 
 from chaos.benches.virtual_time import advance
 from rendezvous_raft.context import CONTEXT_HEADER, Session, current_session, use_session
@@ -171,6 +171,7 @@ async def read_freshly(app, **options):
     with use_session(new_request()):
         row = app.write()
     with use_session(current_session().fresh_from_now()):
+        await advance(ANSWER_S)  # A checkpoint serves only the blocks that began before it.
         return worst([await app.read(row, **options) for _ in range(3)])
 
 
