@@ -67,8 +67,8 @@ class ReplicaProgress:
         self.missed = MissedMarkers(name, timeout_s)
         self.waiting = WaitingReads()
         self.primary = PrimaryAnswers()
-        self._overdue_s = -math.inf
-        """When the replica had last lacked a marker for a whole limit, as the primary confirmed."""
+        self._overdue_s: dict[float, float] = {}
+        """For each time limit, when the replica had last lacked a marker for that long."""
 
     async def ends_wait(
         self, checks: MarkerChecks, limit_s: float, should_end: Callable[[Lag], bool]
@@ -96,7 +96,7 @@ class ReplicaProgress:
         if await self.is_on_primary(checks, [oldest]) is not True:
             return False
         if self.missed.lag(checks.found).least_s >= limit_s:
-            self._overdue_s = clock.monotonic()
+            self._overdue_s[limit_s] = clock.monotonic()
         return True
 
     async def is_on_primary(self, checks: MarkerChecks, branch_ids: Collection[str]) -> bool | None:
@@ -113,7 +113,11 @@ class ReplicaProgress:
     def _is_overdue(self, lag: Lag, limit_s: float) -> bool:
         # While all threads wait, no read adds a marker. A moving replica later reaches that gap,
         # and seems to have recovered. So it stays overdue until it has what was missed back then.
-        was_overdue = lag.most_s >= limit_s and clock.monotonic() - lag.least_s <= self._overdue_s
+        since_s, overdue_s = (
+            clock.monotonic() - lag.least_s,
+            self._overdue_s.get(limit_s, -math.inf),
+        )
+        was_overdue = lag.most_s >= limit_s and since_s <= overdue_s
         return lag.least_s > 0 and (lag.least_s >= limit_s or was_overdue)
 
 
