@@ -43,6 +43,8 @@ class Lag(NamedTuple):
 class _Missed(NamedTuple):
     since_s: float
     """When the read that gave up on the marker began to wait."""
+    written_s: float
+    """When its write began, by the writer's clock, and at the latest `since_s`."""
     branch_id: str
 
 
@@ -65,16 +67,21 @@ class MissedMarkers:
         self._slot: slice | None = None
         """The part of `memory_for_jobs` with a copy of the markers. None: they are not shared."""
 
-    def add(self, branch_id: str, since_s: float) -> None:
+    def add(self, branch_id: str, since_s: float, age_s: float) -> None:
         """Adds a committed marker that the replica has lacked from `since_s` until now.
 
         One marker for each second is enough, and fewer as they get older. That keeps about twenty.
         """
-        now_s, oldest_by_period = clock.monotonic(), {}
-        for one in sorted([*self._recent(), _Missed(since_s, branch_id)], reverse=True):
-            period_s = 1 << (int(now_s - one.since_s) // 4).bit_length()
-            oldest_by_period[period_s, one.since_s // period_s] = one
-        self._store(oldest_by_period.values())
+        now_s, latest_s = clock.monotonic(), -math.inf
+        new = _Missed(since_s, min(since_s, now_s - age_s), branch_id)
+        kept: dict[tuple[int, float], _Missed] = {}
+        for one in sorted([*self._recent(), new]):
+            # A late read of an old write is left out. That write arrives before the ones that were
+            # missed earlier, and the replica would then seem to have caught up.
+            if one.written_s >= latest_s:
+                period_s = 1 << (int(now_s - one.since_s) // 4).bit_length()
+                latest_s = kept.setdefault((period_s, one.since_s // period_s), one).written_s
+        self._store(reversed(kept.values()))
 
     def forget(self, branch_ids: Collection[str]) -> None:
         """Removes markers that no replica can get."""

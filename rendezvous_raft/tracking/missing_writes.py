@@ -117,7 +117,7 @@ class MissingWrites:
         # The marker of an open transaction is missing everywhere, and says nothing about a replica.
         is_committed = required.has_committed(lacking) or self._on_primary.get(required)
         if is_committed and (markers := _checked(lacking)):
-            self.progress.missed.add(min(markers), self._limits.began_s)
+            self.progress.missed.add(oldest := min(markers), self._limits.began_s, age_s([oldest]))
 
     def error(
         self, required: RequiredWrites, gap: EvidenceGap, lacking: Lacking
@@ -157,7 +157,7 @@ class MissingWrites:
             self,
             is_task=self._is_queued or is_script,
             is_on_event_loop=self._is_async and workload.is_on_event_loop(session),
-            newest_first=lag.is_moving,
+            newest_first=self.progress.is_moving,
         )
 
     def _is_late(self, required: RequiredWrites, lacking: Lacking) -> bool:

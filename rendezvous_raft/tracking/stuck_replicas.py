@@ -67,6 +67,8 @@ class ReplicaProgress:
         self.missed = MissedMarkers(name, timeout_s)
         self.waiting = WaitingReads()
         self.primary = PrimaryAnswers()
+        self.is_moving = False
+        """What the last check has shown. All reads must agree on it, to agree on who yields."""
         self._overdue_s: dict[float, float] = {}
         """For each time limit, when the replica had last lacked a marker for that long."""
 
@@ -90,7 +92,10 @@ class ReplicaProgress:
         # The marker check is only worth its cost if the primary can confirm a marker.
         if not (self.primary.may_ask() or self.primary.has_any(self.missed.ids())):
             return False
-        if not (await checks.check_others(self.missed.ids()) and is_due()):
+        if not await checks.check_others(self.missed.ids()):
+            return False
+        self.is_moving = self.missed.lag(checks.found).is_moving
+        if not is_due():
             return False
         oldest = self.missed.oldest_lacking(checks.found)
         if await self.is_on_primary(checks, [oldest]) is not True:
