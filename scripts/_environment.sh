@@ -29,18 +29,25 @@ find_python() {
   return 1
 }
 
+# Prints the system's build of the version of `python3`, if that build can install packages.
+# Debian optimizes its build, so it is faster than a default build of pyenv.
+system_python() {
+  local python
+  python=/usr/bin/python$(python3 -c 'import sys; print(*sys.version_info[:2], sep=".")') &&
+    "$python" -c 'import ensurepip' && printf '%s\n' "$python"
+} 2>/dev/null
+
 # new_venv DIRECTORY: creates a virtual environment with the pinned pip.
 new_venv() {
-  local python
-  # Debian has the module ensurepip in a package of its own. Without it, another pip can help.
-  if python=$(find_python venv ensurepip); then
+  local python PYTHON=${PYTHON:-$(system_python)}
+  # Debian has the modules pip and ensurepip in packages of their own. Either will do, but ensurepip
+  # first installs an old pip, which takes as long again.
+  if python=$(find_python venv ensurepip) || python=$(find_python venv pip); then
     say "creating $1 with $("$python" --version)"
-    "$python" -m venv --clear "$1" || return 1
-  elif python=$(find_python venv pip); then
-    say "creating $1 with $("$python" --version) and its pip"
     "$python" -m venv --clear --without-pip "$1" || return 1
-    "$python" -m pip --python "$1/bin/python" --quiet install --constraint constraints.txt pip \
-      || return 1
+    "$python" -m pip --python "$1/bin/python" --quiet install --no-compile \
+      --constraint constraints.txt pip 2>/dev/null && return
+    "$1/bin/python" -m ensurepip --default-pip >/dev/null || return 1
   elif python=$(find_python venv); then
     say "$("$python" --version) can install no packages: it has neither ensurepip nor pip"
     say "install one of them (Debian: apt-get install python3-venv) and run this again"
