@@ -34,9 +34,11 @@ settings.register_profile("long", _UNTIMED, max_examples=10_000)
 settings.load_profile("dev")
 
 pytest_plugins = [
+    "support.forked_starts",
     "support.isolation",
     "support.late_registrations",
     "support.parts",
+    "support.quick_limit",
     "support.released",
     "support.shared_compilation",
     "support.system_authorities",

@@ -139,6 +139,7 @@ MONITOR = (
 
 
 @pytest.mark.slow
+@pytest.mark.real_start
 @pytest.mark.parametrize("command", [SERVER, MONITOR], ids=["server", "monitor"])
 @pytest.mark.parametrize("pipe", [unread_pipe, closed_pipe, no_output])
 def test_a_process_serves_and_ends_although_nobody_reads_its_output(

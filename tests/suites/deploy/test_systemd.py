@@ -55,6 +55,7 @@ def write_settings(directory: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_start
 @pytest.mark.parametrize("unit", ["rendezvous", "rendezvous-monitor"])
 def test_a_unit_is_started_before_it_reaches_anything_else(
     unit: str, tmp_path: Path, systemd: socket.socket, monkeypatch: pytest.MonkeyPatch
