@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 from types import SimpleNamespace
 
 import structlog
@@ -93,8 +94,8 @@ class Stream:
     def codes(self):
         return {sequence: result.failure.code for sequence, result in self.results.items()}
 
-    def handled(self, method, code):
-        labels = {"grpc_service": "rendezvous.v1.MetadataService", "grpc_method": method}
-        name = "rendezvous_grpc_server_handled_total"
-        self.registry.render()  # a scrape brings the counters up to date
-        return self.registry._registry.get_sample_value(name, {**labels, "grpc_code": code})
+    def handled(self):
+        """Scrapes the metrics, and returns the number of calls for each method and code."""
+        sample = r'grpc_server_handled_total{grpc_code="(\w+)",grpc_method="(\w+)".* (.+)'
+        found = re.findall(sample, self.registry.render().decode())
+        return {(method, code): float(count) for code, method, count in found}

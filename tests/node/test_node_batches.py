@@ -58,7 +58,7 @@ async def test_a_message_is_one_proposal_and_each_item_is_counted(stream):
         (f"b{i}", i + 1) for i in range(40)
     ]
     assert stream.book.proposals == ["applied"] * 40
-    assert stream.handled("RegisterBranch", "OK") == 40
+    assert stream.handled()["RegisterBranch", "OK"] == 40
 
 
 async def test_a_bad_item_fails_none_of_its_neighbours(stream):
@@ -119,7 +119,7 @@ async def test_a_cancelled_item_is_left_out_and_the_others_keep_their_results(st
         3: "b3",
     }
     assert stream.book.proposals == ["cancelled", "cancelled", "applied", "applied"]
-    assert stream.handled("RegisterBranch", "CANCELLED") == 2
+    assert stream.handled()["RegisterBranch", "CANCELLED"] == 2
 
 
 async def test_only_the_items_that_nobody_waits_for_outlive_their_stream(stream):
@@ -158,7 +158,7 @@ async def test_waits_have_no_task_and_share_a_timer(stream):
     await advance(5)
     assert stream.results[12].wait_request.timed_out
     assert 13 not in stream.results
-    assert stream.handled("WaitRequest", "OK") == 2
+    assert stream.handled()["WaitRequest", "OK"] == 2
 
 
 async def test_a_wait_for_a_later_revision_catches_up_or_is_cancelled(stream):

@@ -109,8 +109,7 @@ async def play(form, seed):
         (b.branch_id, b.request_id, b.revision, b.service, b.tag, b.regions, b.locator, b.monitored)
         for b in stream.engine.machine.state.branches.values()
     ]
-    methods, codes = ("RegisterBranch", "RegisterBranches"), ("OK", "CANCELLED", "ALREADY_EXISTS")
-    counted = [stream.handled(method, code) for method in methods for code in codes]
+    counted = stream.handled()
     await stream.node.close()
     return answers(stream, calls), stored, counted, sorted(stream.book.proposals)
 
