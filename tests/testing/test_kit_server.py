@@ -140,6 +140,7 @@ def _register(address: str) -> str:
         return client.register_request("r1").request_id
 
 
+@pytest.mark.slow
 def test_another_process_uses_the_port(server: TestServer) -> None:
     with multiprocessing.get_context("spawn").Pool(1) as pool:
         assert pool.apply(_register, (server.address,)) == "r1"
@@ -283,13 +284,18 @@ def test_waits_time_out_in_their_order(server: TestServer) -> None:
         assert [round(wait.result()) for wait in waits] == [60, 30]
 
 
-def test_requests_expire(server: TestServer, client: Client) -> None:
-    client.register_branch("posts", request_id="r1", monitored=False)
-    server.clock.advance(3_500)
-    assert client.check_request("r1").status is Status.OPEN
-    server.clock.advance(200)
-    with pytest.raises(RequestExpired):
-        client.check_request("r1")
+def test_requests_expire(server: TestServer) -> None:
+    with server.client("us") as direct, Client(server.address, region="us") as by_port:
+        clients = {"r1": direct, "r2": by_port}
+        for request_id, client in clients.items():
+            client.register_branch("posts", request_id=request_id, monitored=False)
+        server.clock.advance(3_500)
+        for request_id, client in clients.items():
+            assert client.check_request(request_id).status is Status.OPEN
+        server.clock.advance(200)
+        for request_id, client in clients.items():
+            with pytest.raises(RequestExpired):
+                client.check_request(request_id)
 
 
 @pytest.mark.parametrize("seconds", [-1, float("nan"), 86_401])
@@ -342,6 +348,7 @@ def _output_of(program: str) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_a_process_ends_although_its_server_is_open() -> None:
     program = """
 import threading
@@ -359,6 +366,7 @@ print("end")
     assert _output_of(program) == "end\n"
 
 
+@pytest.mark.slow
 def test_a_forked_process_learns_what_to_use_instead() -> None:
     program = """
 import os
@@ -376,6 +384,7 @@ with TestServer() as server:
     assert "create a client for `server.address`" in _output_of(program)
 
 
+@pytest.mark.slow
 def test_the_error_names_the_missing_extra() -> None:
     program = """
 import sys

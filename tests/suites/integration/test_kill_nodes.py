@@ -21,7 +21,7 @@ from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
 from rendezvous_raft.errors import OutcomeUnknown, RendezvousError
 from rendezvous_raft.types import Status
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = pytest.mark.slow
 
 WRITERS = 16
 REGIONS = ("eu", "us", "ap")
