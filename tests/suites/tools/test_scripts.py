@@ -204,7 +204,7 @@ def test_the_arguments_choose_what_is_installed_and_tested(
         ("large.py", "auto"),
         ("small.py large.py", "auto"),
         ("scripts", "auto"),
-        ("--ignore small.py", "auto"),
+        ("--ignore small.py", "3"),
     ],
 )
 def test_one_small_file_starts_no_workers(checkout: Path, line: str, workers: str) -> None:
