@@ -117,6 +117,7 @@ async def test_a_disk_that_lies_is_caught(monkeypatch: pytest.MonkeyPatch) -> No
     assert all(failure.replay.startswith("--point ") for failure in judge.failures)
 
 
+@pytest.mark.usefixtures("small_reserve")
 async def test_nothing_is_built_on_names_that_may_be_lost(seed: int) -> None:
     """The first life ends while its first files are made; the second does too."""
     for first in range(12):

@@ -20,6 +20,7 @@ FIRST = DIRECTORY / "000000000001.log"
 
 
 @pytest.mark.timeout(1800)  # with the profile `long`
+@pytest.mark.usefixtures("small_reserve")
 async def test_damage_is_harmless_or_refused_and_named(seed: int, checks_coverage: bool) -> None:
     cases = CASES_LONG if settings.default.max_examples >= CASES_LONG else CASES
     judge = DamageJudge(seed)
@@ -42,6 +43,7 @@ async def test_damage_is_harmless_or_refused_and_named(seed: int, checks_coverag
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("small_reserve")
 async def test_a_recovery_that_believes_what_it_finds_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

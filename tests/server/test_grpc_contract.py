@@ -264,7 +264,8 @@ async def test_oversized_and_unknown_calls_reach_no_handler(rig):
     assert not rig.contexts
 
 
-async def test_the_limit_of_metadata_is_sharp(rig):
+async def test_the_limit_of_metadata_is_sharp(kind, stack):
+    rig = await Rig(kind, stack).start([("grpc.http.tarpit", 0)])  # It delays each refusal.
     rig.go.set()
     for size, code in ((19_500, Code.OK), (20_500, Code.RESOURCE_EXHAUSTED)):
         for _ in range(10):

@@ -105,6 +105,7 @@ def test_a_read_gives_up_on_the_checkpoint_of_another(server, monkeypatch):
         failures.append(take(queue, server, 0, proceeds=True).failure)
 
     monkeypatch.setattr(checkpoints, "ANSWER_S", 0)
+    monkeypatch.setattr(checkpoints, "EXTENSION_S_MAX", 0)
     queue, failures = CheckpointQueue(), []
     take(queue, SimpleNamespace(commit=commit), 0)
     assert [one.is_silent for one in failures] == [True]
@@ -116,6 +117,7 @@ async def test_a_task_gives_up_on_the_checkpoint_of_another_which_continues(worl
         return "shop-1"
 
     monkeypatch.setattr(checkpoints, "ANSWER_S", 0)
+    monkeypatch.setattr(checkpoints, "EXTENSION_S_MAX", 0)
     queue, failures = CheckpointQueue(), []
     own = await queue.take(SimpleNamespace(commit=commit), STRICT, 0, proceeds=False, is_async=True)
     assert own.branch_id == "shop-1"
