@@ -1,7 +1,7 @@
 """Keeps the quick tests quick, without letting a slow or busy host fail them.
 
-The summary names the tests that took a second or more. The run fails only for CPU time, which a
-pause does not add to, and only if a test is also far above the average, which a slow host raises.
+The summary names the tests that took a second or more. A run fails only if a test uses far more
+CPU time than the average test. A pause adds no CPU time, and a slow host also raises the average.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from collections.abc import Iterator
 import pytest
 
 QUICK_S = 1.0
-CPU_S_MAX = 5.0
-TIMES_THE_AVERAGE_MAX = 200
 LISTED_MAX = 5
+TIMES_THE_AVERAGE_MAX = 300
+TESTS_MIN = 5_000
+"""The average of a smaller run depends too much on the tests that it has chosen."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -58,8 +59,9 @@ class QuickLimit:
             terminalreporter.line(f"FAILED {test} {advice}", red=True)
 
     def _too_expensive(self) -> list[str]:
-        average_s = self._cpu_s.total() / max(len(self._cpu_s), 1)
-        limit_s = max(CPU_S_MAX, TIMES_THE_AVERAGE_MAX * average_s)
+        if len(self._cpu_s) < TESTS_MIN:
+            return []
+        limit_s = TIMES_THE_AVERAGE_MAX * self._cpu_s.total() / len(self._cpu_s)
         return [test for test, seconds in self._cpu_s.items() if seconds > limit_s]
 
 

@@ -9,18 +9,18 @@ from support.quick_limit import QuickLimit
 
 
 @pytest.mark.parametrize(
-    ("usual_s", "cpu_s", "wall_s", "fails"),
+    ("others", "usual_s", "cpu_s", "wall_s", "fails"),
     [
-        pytest.param(0.02, 0.9, 0.9, False, id="quick"),
-        pytest.param(0.02, 8, 8, True, id="expensive"),
-        pytest.param(0.02, 0.9, 60, False, id="paused"),
-        pytest.param(0.3, 14, 14, False, id="slow host"),
-        pytest.param(0.001, 3, 3, False, id="among tiny tests"),
+        pytest.param(9000, 0.02, 0.9, 0.9, False, id="quick"),
+        pytest.param(9000, 0.02, 8, 8, True, id="expensive"),
+        pytest.param(9000, 0.02, 0.9, 60, False, id="paused"),
+        pytest.param(9000, 0.3, 14, 14, False, id="slow host"),
+        pytest.param(400, 0.001, 3, 3, False, id="a few tiny tests"),
     ],
 )
-def test_only_a_test_that_is_expensive_on_every_host_fails_the_run(usual_s, cpu_s, wall_s, fails):
+def test_only_a_test_that_is_expensive_on_every_host_fails(others, usual_s, cpu_s, wall_s, fails):
     limit, session, lines = QuickLimit(), SimpleNamespace(exitstatus=pytest.ExitCode.OK), []
-    times = {f"usual {number}": (usual_s, usual_s) for number in range(1000)}
+    times = {f"usual {number}": (usual_s, usual_s) for number in range(others)}
     for name, (used_s, took_s) in (times | {"the test": (cpu_s, wall_s)}).items():
         limit.pytest_runtest_logreport(SimpleNamespace(nodeid=name, cpu_s=used_s, duration=took_s))
     limit.pytest_sessionfinish(session)
