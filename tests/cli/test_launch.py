@@ -153,7 +153,6 @@ def test_errors_are_the_same(line: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long
 def test_standalone_commands_print_the_same_without_extras() -> None:
     url = "redis://:Zq/Zq@127.0.0.1:1"
     lines = [f"init {url} --standalone", f"-o json doctor {url}", f"init --standalone {url} {url}"]

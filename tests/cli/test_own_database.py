@@ -447,7 +447,7 @@ async def as_application(store):
     return [f"{store.name}://shopper:Zq@{url.split('@')[1]}" for url in urls_of(store)]
 
 
-@pytest.mark.long
+@pytest.mark.long(reason="`doctor` starts a process for each pair of library and driver")
 @pytest.mark.parametrize("store", ["postgres", "mysql"], indirect=True)
 async def test_doctor_runs_all_steps_with_each_library(store, monkeypatch):
     monkeypatch.setattr(report, "MAPPERS", ("django", "sqlalchemy"))
@@ -545,7 +545,6 @@ async def test_doctor_fails_for_a_server_with_other_data(store):
     assert "the server has other data" in await faults(primary, other)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("store", ["mongodb"], indirect=True)
 async def test_doctor_tries_a_fallback_within_a_replica_set(store):
     primary, replica = urls_of(store)
@@ -585,7 +584,6 @@ async def test_doctor_demands_a_rule_for_each_host_of_a_multi_host_url(store):
     assert "which the driver can choose" in await command("doctor", *urls, status=1)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("store", ["postgres"], indirect=True)
 async def test_multi_host_urls_work_with_a_cluster(store, monkeypatch):
     monkeypatch.setattr(report, "MAPPERS", ("django",))
@@ -595,7 +593,6 @@ async def test_multi_host_urls_work_with_a_cluster(store, monkeypatch):
             assert "warning" not in await command("doctor", "--timeout", "60", *given)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("store", ["postgres"], indirect=True)
 async def test_doctor_does_not_claim_a_checkpoint_that_a_fresh_read_skips(store):
     await command(*STANDALONE, (urls := urls_of(store))[0])

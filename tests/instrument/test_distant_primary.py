@@ -33,7 +33,6 @@ from rendezvous_raft.tracking.sync_async import resolved
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.long,
     pytest.mark.xdist_group("distant-primary"),
     pytest.mark.asyncio(loop_scope="module"),
     pytest.mark.timeout(300),

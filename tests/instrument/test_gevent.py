@@ -176,7 +176,6 @@ sys.modules["eventlet.green.threading"] = types.SimpleNamespace()  # stands in f
 """
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "change", [WITHOUT_CACHE, WITHOUT_NAME.format(name=NO_EFFECT)], ids=["eventlet", "grpcio"]
 )

@@ -365,9 +365,8 @@ def test_a_standalone_process_counts_a_hold(world, monkeypatch, caplog):
     assert "needs a cluster" in caplog.text
 
 
-@pytest.mark.long
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("is_held", [False, True])
+@pytest.mark.parametrize("is_held", [pytest.param(False, marks=pytest.mark.long), True])
 async def test_a_revoked_key_is_refused_at_the_next_call_of_another_client(
     is_held, redis_server, tmp_path
 ):

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import pytest
 from redis import Redis
+from support.parts import one_in_ci
 
 from rendezvous_raft.lab.stores.redis import RedisServer
 
@@ -135,8 +136,7 @@ async def test_the_context_follows_every_task(queue, ports, tmp_path):
     assert await try_ways(queue, ports, tmp_path) == (WAYS[queue], {})
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("queue", WORKERS)
+@one_in_ci("queue", WORKERS, "huey")
 async def test_it_does_so_with_a_cluster(queue, ports, tmp_path, rendezvous_server):
     cluster = {
         "RENDEZVOUS_STANDALONE": "false",
@@ -146,8 +146,7 @@ async def test_it_does_so_with_a_cluster(queue, ports, tmp_path, rendezvous_serv
     assert await try_ways(queue, ports, tmp_path, timeout_s=1, **cluster) == (WAYS[queue], {})
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("queue", WORKERS)
+@one_in_ci("queue", WORKERS, "huey")
 async def test_a_worker_without_rendezvous_runs_the_tasks(queue, ports, tmp_path):
     count, unexpected = await try_ways(queue, ports, tmp_path, PLAIN_WORKER="true")
     assert count > 0

@@ -90,7 +90,6 @@ async def test_no_snapshot_has_the_state_of_an_empty_successor(tmp_path, gunicor
         assert only.state["snapshot_index"] == 0
 
 
-@pytest.mark.long
 @pytest.mark.timeout(180)
 async def test_a_request_at_which_every_worker_is_aborted_loses_nothing(tmp_path, gunicorn):
     async with running(tmp_path, 3, (*gunicorn, "--timeout", "8")) as replicas:
@@ -99,9 +98,8 @@ async def test_a_request_at_which_every_worker_is_aborted_loses_nothing(tmp_path
         assert [await count(one, "/memory", one.config.name) for one in replicas] == [2, 3, 4]
 
 
-@pytest.mark.long
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize("snapshots", [True, False])
+@pytest.mark.parametrize("snapshots", [True, pytest.param(False, marks=pytest.mark.long)])
 async def test_a_server_may_replace_its_workers_if_the_state_is_in_files(
     tmp_path, gunicorn, snapshots
 ):
@@ -114,7 +112,6 @@ async def test_a_server_may_replace_its_workers_if_the_state_is_in_files(
         assert await count(only, "/file", "after the replay") == 11
 
 
-@pytest.mark.long
 @pytest.mark.timeout(180)
 async def test_a_replaced_worker_never_hides_the_loss_of_writes_in_memory(tmp_path, gunicorn):
     async with running(tmp_path, 1, (*gunicorn, "--max-requests", "3")) as (only,):

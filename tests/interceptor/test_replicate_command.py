@@ -199,13 +199,16 @@ uvicorn.run(app, port=int(sys.argv[1]))
 """
 
 
-@pytest.mark.long
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize(
     ("scope", "texts"),
     [
         ("request", ["POST /notes: work after the answer", 'scope="function"', "did not behave"]),
-        ("function", ["Verdict: the application behaved deterministically in 1 request."]),
+        pytest.param(
+            "function",
+            ["Verdict: the application behaved deterministically in 1 request."],
+            marks=pytest.mark.long,
+        ),
     ],
 )
 async def test_the_verdict_names_work_after_the_answer_and_its_remedy_helps(scope, texts):

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from support.parts import one_in_ci
 
 from rendezvous_raft import RendezvousContext
 from rendezvous_raft.context import use_context
@@ -34,8 +35,7 @@ async def started(name: str, directory: Path) -> AsyncIterator[Channel]:
         await channel.stop()
 
 
-@pytest.mark.parametrize("name", CHANNELS)
-@pytest.mark.long
+@one_in_ci("name", CHANNELS, "queue")
 async def test_messages_arrive_with_their_context_even_after_a_cancelled_call(
     name: str, tmp_path: Path
 ) -> None:

@@ -30,7 +30,7 @@ def test_the_comparison_finds_each_fault(files, faults):
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-@pytest.mark.long
+@pytest.mark.long(reason="ten runs under load, half of them on three replicas")
 def test_the_command_measures_all_mixes_and_compares_the_files(tmp_path):
     flags = f"--clients 4 --duration 200ms --app-sleep 1ms -o json --output-dir {tmp_path}"
     command = [sys.executable, "-m", "rendezvous_raft", "bench", "replicate", *flags.split()]

@@ -16,7 +16,7 @@ async def test_a_request_stays_small(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.long(reason="measures a cluster under load at two sizes of its state")
 async def test_it_measures_the_machine_and_a_cluster(tmp_path, monkeypatch):
     monkeypatch.setattr(state, "ROUNDS", 1)
     monkeypatch.setattr(state, "SMALL_REQUESTS", 10)

@@ -24,7 +24,11 @@ from support.waiting import until_sync
 
 from rendezvous_raft.devcluster.topology import free_ports
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(240)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.long(reason="needs uWSGI, which .ci/run does not compile"),
+    pytest.mark.timeout(240),
+]
 
 RULES = """
 standalone = true

@@ -644,7 +644,6 @@ class InstrumentationContract:
         with suppress():
             until_sync(lambda: branch in members.markers(), timeout_s=None)
 
-    @pytest.mark.long
     @pytest.mark.parametrize("hello", [{}, {"arbiters": ["a:1"]}, {"maxWireVersion": 9}], ids=str)
     @synchronous
     @in_thread

@@ -4,8 +4,9 @@ The slow part has the tests with the mark `slow`, and those that use a Redis ser
 has all others. It runs with few packages, so it does not import a file that is slow as a whole.
 The packages that other commands have installed are hidden from it, so they change no verdict.
 
-`--share` keeps one of several equal shares of the `long` tests, and all other tests. The slow part
-begins with the tests that have the highest time limits, so that its workers finish together.
+`.ci/run` leaves out the slow tests with the mark `long`. `--share` keeps one of several equal
+shares of those, and all other tests. The slow part begins with the tests that have the highest time
+limits, so that its workers finish together.
 """
 
 from __future__ import annotations
@@ -38,6 +39,12 @@ def pytest_configure(config: pytest.Config) -> None:
         hide_others(*QUICK)
     if config.option.part == "slow":
         config.option.loadscopereorder = False  # pytest-xdist would begin with the largest groups
+
+
+def one_in_ci(name: str, values: Iterable[object], kept: object) -> pytest.MarkDecorator:
+    """Parametrizes a test, and makes all cases `long` but the one that is `kept`."""
+    cases = [pytest.param(one, marks=[pytest.mark.long] * (one != kept)) for one in values]
+    return pytest.mark.parametrize(name, cases)
 
 
 def parse_share(text: str) -> tuple[int, int]:
@@ -83,6 +90,20 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     if config.option.part == "quick" and collection_path.match("test_*.py"):
         return is_slow_file(collection_path) or None  # None lets other plugins decide
     return None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem(name: str) -> Iterator[None]:
+    """Refuses a function of which `.ci/run` takes no case, unless its mark says why."""
+    made = yield
+    cases = made if isinstance(made, list) else []
+    marks = [case.get_closest_marker("long") for case in cases]
+    if marks and all(marks) and not all(mark.kwargs.get("reason") for mark in marks):
+        raise pytest.Collector.CollectError(
+            f"every case of {name} is `long`, so .ci/run takes none. Make the cheapest one `slow`,"
+            ' or say why it costs too much: pytest.mark.long(reason="...")'
+        )
+    return made
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

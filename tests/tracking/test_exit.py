@@ -107,7 +107,6 @@ def test_a_destructor_that_cannot_reach_the_cluster_writes_and_says_so(program, 
     assert errors.endswith("written\n")
 
 
-@LONG
 def test_a_destructor_does_not_wait_for_a_silent_cluster():
     attempt = "with contextlib.suppress(Exception): client.register_request(timeout=0.1)"
     with socket.create_server(("127.0.0.1", 0)) as silent:

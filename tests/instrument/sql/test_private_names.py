@@ -91,7 +91,6 @@ for module in sys.argv[1:]:
 """
 
 
-@pytest.mark.long
 def test_each_adapter_stays_off_with_one_warning(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
     modules = [one for one in PRIVATE_NAMES if one not in {"MySQLdb", "psycopg_pool"}]
@@ -115,7 +114,6 @@ with use_context(RendezvousContext("r")), psycopg.connect(sys.argv[1]) as connec
 """
 
 
-@pytest.mark.long
 @using(["psycopg"])
 def test_an_application_commits_with_a_driver_that_has_renamed_an_attribute(rig, tmp_path):
     copy = shutil.copytree(Path(psycopg.__file__).parent, tmp_path / "psycopg")

@@ -195,7 +195,6 @@ def test_a_released_table_gets_no_horizon(rig):
     assert not horizon.latest(notes)
 
 
-@pytest.mark.long
 @using(["pymysql"])
 def test_each_of_many_tenants_learns_whether_its_table_allows_a_horizon(rig):
     tenants = [f"shop{number}" for number in range(101)]

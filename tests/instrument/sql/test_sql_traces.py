@@ -6,7 +6,11 @@ import pytest
 from sql_rig import using
 from traced_shop import AGENTS, TracedShop
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.long(reason="needs the monitoring agents, which .ci/run does not install"),
+    pytest.mark.timeout(300),
+]
 
 
 @using(["psycopg"])

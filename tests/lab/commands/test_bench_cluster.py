@@ -36,7 +36,7 @@ def bench(invoke: Invoke, tmp_path: Path) -> Bench:
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.long(reason="measures four systems, one of them with nine processes")
 def test_path(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(path.WARM_UP, "seconds", 0.1)
     answer = bench("path --rate 50 --duration 0.2s" + " --compare etcd" * HAS_ETCD)
@@ -54,7 +54,7 @@ def test_path(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.long(reason="a run of the benchmark with nine processes and TLS")
 def test_path_with_enforced_roles(bench, monkeypatch):
     monkeypatch.setitem(path.WARM_UP, "seconds", 0.1)
     answer = bench("path --tls --rate 50 --duration 0.2s")
@@ -64,7 +64,7 @@ def test_path_with_enforced_roles(bench, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.long
+@pytest.mark.long(reason="drives a shard, a gateway and a monitor to their limits")
 def test_ceilings_writes_the_file_of_the_scaler(bench, monkeypatch, tmp_path):
     monkeypatch.setattr(ceilings, "BACKLOG", 200)
     monkeypatch.setitem(capacity.LOADS, "workers", capacity.Load("blocking", 2, "varied"))
@@ -79,7 +79,6 @@ def test_ceilings_writes_the_file_of_the_scaler(bench, monkeypatch, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.long
 def test_gateway_measures_both_calls_on_both_routes(bench, monkeypatch):
     monkeypatch.setattr(ceilings, "WARM_UP_S", 0.01)
     answer = bench("gateway --outstanding 8 --duration 0.3s")
@@ -90,7 +89,6 @@ def test_gateway_measures_both_calls_on_both_routes(bench, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.long
 def test_markers_in_redis_do_not_grow_with_the_writes(bench):
     rows = bench("markers --case pool,connections-cluster --writes 200")["rows"]
     assert [row["writes"] for row in rows] == [40, 80, 120, 160, 200] * 2
@@ -99,7 +97,6 @@ def test_markers_in_redis_do_not_grow_with_the_writes(bench):
 
 
 @pytest.mark.slow
-@pytest.mark.long
 def test_markers_in_postgres_fail_if_the_run_is_too_short(invoke, tmp_path, monkeypatch):
     monkeypatch.setattr("rendezvous_raft.lab.markers.ROW_AGE_S_MAX", 3_600)
     outcome = invoke(f"bench markers --case postgres --writes 10 -o json --output-dir {tmp_path}")
@@ -110,13 +107,12 @@ def test_markers_in_postgres_fail_if_the_run_is_too_short(invoke, tmp_path, monk
 
 
 @pytest.mark.slow
-@pytest.mark.long
 def test_hooks_calls_each_hook(bench):
     assert [row["count"] for row in bench("hooks --calls 2")["rows"]] == [2] * 5
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.long(reason="measures three nodes under load, and with open requests")
 def test_sizing_reports_each_node(bench, monkeypatch):
     monkeypatch.setattr("rendezvous_raft.lab.sizing.MINUTE_S", 0.25)
     answer = bench("sizing --rate 20 --duration 0.5s --requests 50")
@@ -130,7 +126,7 @@ def test_sizing_reports_each_node(bench, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.long(reason="measures a distant cluster once for each leading region")
 def test_placement_lets_each_region_with_a_voter_lead(bench):
     rows = bench("placement --layout main-region --count 1")["rows"]
     assert [(row["leader"], row["client"]) for row in rows] == [
@@ -158,7 +154,6 @@ async def test_path_counts_a_stale_read() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long
 def test_unary_throughput(bench: Bench) -> None:
     answer = bench("throughput --unary --outstanding 4 --open-requests 250 --duration 0.1s")
     assert [row["system"] for row in answer["rows"]] == ["rendezvous", "empty handler"]
@@ -166,7 +161,7 @@ def test_unary_throughput(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.long(reason="a run at full load for each kind of caller, also on etcd")
 @pytest.mark.timeout(300)
 def test_each_kind_of_callers(bench, monkeypatch):
     monkeypatch.setitem(capacity.LOADS, "workers", capacity.Load("blocking", 2, "varied"))
@@ -198,7 +193,6 @@ def test_wait(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long
 def test_memory(bench: Bench) -> None:
     rows = bench("memory --requests 50")["rows"]
     assert [(row["requests"], row["count"]) for row in rows] == [("open", 50), ("settled", 50)]
@@ -206,14 +200,14 @@ def test_memory(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.long(reason="a run of the benchmark that waits for a real election")
 def test_failover(bench: Bench) -> None:
     (row,) = bench("failover --kills 1")["rows"]
     assert len(row["all_ms"]) == 1
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.long(reason="two failovers of a distant cluster, and two of etcd")
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("options", ["--rate 10", "--freeze"])
 def test_failover_between_regions(bench, options):
@@ -224,7 +218,7 @@ def test_failover_between_regions(bench, options):
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.long(reason="six loads on a distant cluster, and six on etcd")
 @pytest.mark.timeout(300)
 def test_no_call_between_regions_avoids_the_distance(bench):
     line = "throughput --rtt-ms eu-us=80 --outstanding 1 --duration 0.05s"
@@ -280,7 +274,7 @@ def test_a_missing_program_is_named_first(invoke: Invoke, tmp_path: Path) -> Non
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.long
+@pytest.mark.long(reason="three runs of a social network with RabbitMQ and a cluster")
 def test_social(bench):
     if not (shutil.which("rabbitmq-server") or Path("/usr/lib/rabbitmq/bin").exists()):
         pytest.skip("rabbitmq-server is not installed")

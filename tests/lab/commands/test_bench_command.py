@@ -68,7 +68,6 @@ def measured(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[BenchmarkS
 
 
 @pytest.mark.slow
-@pytest.mark.long
 def test_a_good_run_exits_0_with_table_plots_and_files(
     invoke: Invoke, measured: list[BenchmarkSettings], tmp_path: Path
 ) -> None:

@@ -156,7 +156,7 @@ class Load:
         await until(lambda: self.posts >= goal, PATIENCE_S)
 
 
-@pytest.mark.long
+@pytest.mark.long(reason="restarts each of three nodes several times under load")
 async def test_no_call_fails_on_the_way_from_off_to_enforce(secured, caplog):
     caplog.set_level(logging.INFO, logger="rendezvous_raft")
     async with AsyncExitStack() as stack:

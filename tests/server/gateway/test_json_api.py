@@ -74,7 +74,7 @@ def schemathesis(tmp_path):
     return target
 
 
-@pytest.mark.long
+@pytest.mark.long(reason="installs a fuzzer, which tries 50 examples on each route")
 @pytest.mark.timeout(900)
 async def test_schemathesis_finds_no_server_error(schemathesis, world, tmp_path, seed):
     node = await world.node(limits={"call_timeout_ms_max": 100, "wait_timeout_ms_max": 50})

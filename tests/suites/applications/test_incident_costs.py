@@ -40,7 +40,7 @@ async def test_lag_and_an_outage_have_a_bounded_price(postgres, tmp_path):
     assert 0 < costs["recovery"].calls <= CALLS_PER_WRITE_MAX * UPLOADS
 
 
-@pytest.mark.long
+@pytest.mark.long(reason="three runs of a real application with concurrent users")
 @pytest.mark.parametrize("application", APPLICATIONS, ids=lambda one: one.name)
 async def test_lag_has_a_bounded_price_standalone(application, postgres, tmp_path):
     crowd, costs, queries = Crowd(application, postgres, tmp_path, users=USERS), {}, {}

@@ -263,7 +263,7 @@ FLOAT = [{"PutRequest": {"Item": item}} for item in ({"id": "b"}, {"id": "c", "n
 @example(calls=[("typed", "update_item", COUNT)] * 20)
 @example(calls=[("typed", "update_item", REMOVE)])
 @example(calls=[("typed", "batch_write_item", {"RequestItems": {"posts": FLOAT}})])
-@pytest.mark.long
+@pytest.mark.long(reason="moto takes 30 s of CPU time for the generated calls")
 def test_dynamodb_behaves_the_same(tables, rendezvous_server, calls):
     compare(rendezvous_server, tables, calls)
 

@@ -134,8 +134,10 @@ async def test_every_acknowledgement_follows_an_fdatasync_that_covers_it(
         assert findings.votes >= 2  # the leader's vote for itself, and another one
 
 
-@pytest.mark.parametrize(("nodes", "fault"), [(3, CARELESS_OUTBOX), (1, CARELESS_LEADER)])
-@pytest.mark.long
+@pytest.mark.parametrize(
+    ("nodes", "fault"),
+    [pytest.param(3, CARELESS_OUTBOX, marks=pytest.mark.long), (1, CARELESS_LEADER)],
+)
 async def test_a_node_that_does_not_wait_for_its_disk_is_caught(
     nodes: int, fault: str, strace: str, tmp_path: Path
 ) -> None:

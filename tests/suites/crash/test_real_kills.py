@@ -102,7 +102,7 @@ async def check_next_life(directory: Path, model: Model) -> Life:
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="a matter of Linux's calls")
 @pytest.mark.timeout(3600 if EVERY_POINT else 120)
-@pytest.mark.long
+@pytest.mark.long(reason="kills a process under strace at 21 points")
 async def test_nothing_acknowledged_is_lost_by_a_real_kill(
     strace: str, tmp_path: Path, seed: int
 ) -> None:

@@ -37,7 +37,7 @@ def scraping(directory, targets):
     return json.dumps({"global": {"scrape_interval": "1s"}, "scrape_configs": [job]})
 
 
-@pytest.mark.long
+@pytest.mark.long(reason="waits until Prometheus has seen the load rise and fall")
 async def test_a_shard_comes_and_goes_with_the_load(tmp_path):
     store = StoreSettings(services=("posts",), replication_delay_s=0)
     settings = ClusterSettings(

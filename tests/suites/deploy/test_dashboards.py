@@ -85,7 +85,7 @@ async def empty_panels(server: Prometheus) -> dict[str, str]:
     }
 
 
-@pytest.mark.long
+@pytest.mark.long(reason="loads a cluster until Prometheus has data for every panel")
 async def test_panels_and_alerts_have_data(tmp_path: Path) -> None:
     async with observed_cluster(tmp_path) as (_, load, server):
         await load.watch_in_a_group()

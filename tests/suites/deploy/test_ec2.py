@@ -24,6 +24,7 @@ from botocore.exceptions import ClientError
 from click.testing import CliRunner, Result
 from ec2_account import REGIONS, resources
 from moto.server import ThreadedMotoServer
+from support.parts import one_in_ci
 
 from deploy.aws.__main__ import main
 from deploy.aws.account import Account
@@ -121,7 +122,6 @@ def crash(command: str, config: Path, place: float, *, executed: bool) -> None:
             run(command, config)
 
 
-@pytest.mark.long
 def test_a_second_up_changes_nothing_and_down_leaves_nothing(
     config: Path, session: boto3.Session
 ) -> None:
@@ -140,8 +140,7 @@ def test_a_second_up_changes_nothing_and_down_leaves_nothing(
     assert run("status", config).exit_code == 1
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("number", range(CRASHES))
+@one_in_ci("number", range(CRASHES), 0)
 def test_a_crash_at_any_call_leaves_nothing_behind(
     number: int, config: Path, session: boto3.Session, seed: int
 ) -> None:
@@ -171,7 +170,6 @@ def refuse(patch: pytest.MonkeyPatch, errors: dict[str, tuple[str, str]]) -> Non
     patch.setattr(BaseClient, "_make_api_call", refusing)
 
 
-@pytest.mark.long
 def test_a_step_is_repeated_until_aws_has_finished_the_one_before(
     config: Path, session: boto3.Session, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -194,7 +192,6 @@ def test_a_step_is_repeated_until_aws_has_finished_the_one_before(
     assert resources(session) == before
 
 
-@pytest.mark.long
 def test_up_waits_while_aws_verifies_a_new_region(
     config: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -252,7 +249,6 @@ def stand_in_for_refreshes(groups: Any, monkeypatch: pytest.MonkeyPatch) -> tupl
     return refreshes, outcome
 
 
-@pytest.mark.long
 def test_gateways_follow_the_file_and_leave_nothing_behind(
     config: Path, session: boto3.Session, monkeypatch: pytest.MonkeyPatch
 ) -> None:

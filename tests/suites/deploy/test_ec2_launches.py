@@ -70,7 +70,6 @@ def test_a_refused_machine_gets_its_previous_size_also_after_an_interruption(
     assert "Repeat the command" not in text
 
 
-@pytest.mark.long
 def test_every_refusal_names_its_remedy_and_a_later_update_succeeds(
     aws: Faults, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -101,7 +100,6 @@ def test_every_refusal_names_its_remedy_and_a_later_update_succeeds(
     assert not [one for one in stored if "previous" in one["Name"]]
 
 
-@pytest.mark.long
 def test_a_machine_that_aws_accepts_and_then_ends_gets_its_previous_size(aws: Faults) -> None:
     """This is how AWS enforces the quota of disks."""
 

@@ -38,7 +38,7 @@ from rendezvous_raft.tls.identity import ClientRole
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.long,
+    pytest.mark.long(reason="builds a wheel, and sets up each simulated machine from it"),
     pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"),
     pytest.mark.timeout(300),
 ]

@@ -451,7 +451,7 @@ def ways_in(aws: Faults, region: str) -> set[str]:
     return sources | {f"route {block}" for block in table}
 
 
-@pytest.mark.long
+@pytest.mark.long(reason="repeats `update` once for each of its steps")
 @pytest.mark.timeout(900)
 def test_a_region_comes_and_goes_although_every_step_is_interrupted(aws: Faults) -> None:
     def update(text: str) -> None:
@@ -476,8 +476,7 @@ def test_a_region_comes_and_goes_although_every_step_is_interrupted(aws: Faults)
     assert (aws.standings, state()) == ({"eu-1": "voter"}, before)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("last", ["update", "down"])
+@pytest.mark.parametrize("last", ["update", pytest.param("down", marks=pytest.mark.long)])
 def test_the_first_region_can_leave_while_it_is_down(aws: Faults, last: str) -> None:
     before = resources(boto3.Session(), (EU, US))
     aws.up(TOP + IN_EU + IN_US + "nodes = 3\n")
@@ -537,7 +536,7 @@ def test_every_key_of_the_file_has_a_changed_value_to_try() -> None:
     assert set(CHANGED_KEYS) == set(keys_of(Cluster))
 
 
-@pytest.mark.long
+@pytest.mark.long(reason="changes each key of the file in turn, on a simulated AWS")
 @pytest.mark.timeout(900)
 def test_no_changed_key_is_ignored_in_silence(aws: Faults) -> None:
     ec2 = aws.client("ec2", US)

@@ -178,7 +178,7 @@ def test_the_commands_succeed_despite_a_sample_of_temporary_errors(
     assert len(injected) == 4
 
 
-@pytest.mark.long
+@pytest.mark.long(reason="repeats all commands until over 100 calls have failed")
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("kind", KINDS_OF_ERROR)
 def test_the_commands_succeed_despite_a_temporary_error_at_each_call(

@@ -512,7 +512,7 @@ def check_the_life_of_a_shard(directory: Path) -> None:
     shutil.which("kube-apiserver") is None, reason="kube-apiserver is not installed"
 )
 @pytest.mark.usefixtures("api_server")
-@pytest.mark.long
+@pytest.mark.long(reason="starts etcd and an API server of Kubernetes")
 def test_kubernetes_accepts_all_objects_and_an_upgrade_keeps_the_roles(tmp_path: Path) -> None:
     plain = tmp_path / "plain"  # a chart only to hand the plain manifests to the API server
     shutil.copytree(HELM.parent / "kubernetes", plain / "templates")

@@ -110,7 +110,6 @@ def test_two_builds_are_equal_and_have_only_what_was_committed(
 
 
 @needs_tools
-@pytest.mark.long
 def test_the_bill_lists_packages_with_versions_and_licenses(checkout: Path, tmp_path: Path) -> None:
     venv.create(tmp_path / "installed", with_pip=False)
     (packages,) = tmp_path.glob("installed/lib/*/site-packages")
@@ -124,7 +123,7 @@ def test_the_bill_lists_packages_with_versions_and_licenses(checkout: Path, tmp_
     assert found["licenses"]
 
 
-@pytest.mark.long
+@pytest.mark.long(reason="downloads and installs the package into a new environment")
 @pytest.mark.timeout(600)
 def test_the_demo_runs_from_a_git_url_after_the_command_that_it_recommends(
     checkout: Path, tmp_path: Path

@@ -234,7 +234,6 @@ async def test_a_new_cluster_does_not_start(site: Site) -> None:
     await check_complete(site, "first")
 
 
-@pytest.mark.long
 async def test_non_voters_in_the_settings_serve_waits_and_count_for_nothing(site: Site) -> None:
     for name in NAMES:
         site.install(name, re.sub(r'(raft_address = "10.0.[23].*)', r"\1\nnon_voter = true", GUIDE))
@@ -295,8 +294,10 @@ async def test_the_wrong_member_was_removed(running: Site) -> None:
     await check_complete(running, "before", "meanwhile")
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(("first", "last", "kept"), [(1, 2, "later"), (2, 5, "forgotten")])
+@pytest.mark.parametrize(
+    ("first", "last", "kept"),
+    [(1, 2, "later"), pytest.param(2, 5, "forgotten", marks=pytest.mark.long)],
+)
 async def test_a_member_has_diverged(running: Site, first: int, last: int, kept: str) -> None:
     site, title, image = running, "A member has diverged", running.root / "image"
     await site.shell("rendezvous check health --wait 25s")
@@ -324,7 +325,6 @@ async def test_a_member_has_diverged(running: Site, first: int, last: int, kept:
     await check_complete(site, "before", kept)
 
 
-@pytest.mark.long
 async def test_a_majority_is_lost(running: Site) -> None:
     old = await running.status()
     await running.lose("ap-1")
@@ -334,7 +334,6 @@ async def test_a_majority_is_lost(running: Site) -> None:
     assert new.cluster_identity != old.cluster_identity
 
 
-@pytest.mark.long
 async def test_all_members_are_lost_or_their_data_is_wrong(running: Site) -> None:
     await running.follow("All members are lost", last=1)
     await running.write("wrong")

@@ -244,7 +244,7 @@ def test_a_client_does_not_repeat_a_call_that_a_proxy_refuses(
     assert len(lossy_node.registrations) == 2
 
 
-@pytest.mark.long
+@pytest.mark.long(reason="three restarts under load take 20 s of CPU time")
 async def test_a_rolling_restart_fails_no_call_of_the_client_in_node_js(tmp_path: Path) -> None:
     program, changes = install_node(tmp_path), []
     (program / "load.js").write_text(LOAD, encoding="utf-8")

@@ -64,7 +64,7 @@ def test_the_blog_misses_its_posts_only_without_rendezvous(visits, tmp_path, mon
     assert protected[0] in TUTORIAL
 
 
-@pytest.mark.long
+@pytest.mark.long(reason="following the tutorial once more takes a minute of CPU time")
 def test_observing_finds_as_many_stale_reads_as_the_visitor(tmp_path, monkeypatch):
     (_, missed), log = follow({1, 3, 4}, 2, tmp_path, monkeypatch, before_last_visit=pause_replica)
     places = dict(reversed(row) for row in re.findall(r"(\d+)  blog  (blog/\w+.py)", log))

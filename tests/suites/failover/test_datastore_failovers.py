@@ -24,7 +24,7 @@ from rendezvous_raft.admin.rehearsal import report
 from rendezvous_raft.instrument.warnings import unsupported_libraries
 from rendezvous_raft.monitor.primaries import DATABASES
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 RULES = Path("rendezvous-rules.toml")
 RECOVERY_S = 5
@@ -129,6 +129,7 @@ def fail_over(change, shops):
     until_sync(lambda: time.monotonic() >= recovered_s)
 
 
+@pytest.mark.long(reason="waits for two real failovers of Sentinel")
 def test_protection_returns_after_each_failover_of_sentinel(processes):
     group = SentinelGroup(processes)
     init(*group.urls[:2], "--server", "*/0")
@@ -172,6 +173,7 @@ def test_only_replica_reads_are_counted_in_a_sentinel_group_that_no_rule_covers(
     assert shop.counted == {"unwatched_server": 1}
 
 
+@pytest.mark.long(reason="needs Patroni, which .ci/run does not install")
 def test_protection_returns_after_each_failover_of_patroni(processes):
     group, shops = PatroniGroup(processes), []
     for urls in (group.urls, group.multi_host_urls):
@@ -187,6 +189,7 @@ def test_protection_returns_after_each_failover_of_patroni(processes):
             shop.assert_protected(group, falls_back=True)
 
 
+@pytest.mark.long(reason="needs Galera, which .ci/run does not install")
 def test_reads_of_a_galera_node_see_the_writes_on_another(processes):
     group = GaleraGroup(processes)
     init(*group.urls)
@@ -203,6 +206,7 @@ def test_reads_of_a_galera_node_see_the_writes_on_another(processes):
     Shop(processes, "sqlalchemy", *group.urls).assert_protected(group, falls_back=True)
 
 
+@pytest.mark.long(reason="needs Oracle's MySQL, which .ci/run does not install")
 def test_multi_primary_group_replication_is_reported_until_its_reads_wait(processes):
     group, remedy = MultiPrimaryGroup(processes), "group_replication_consistency = BEFORE"
     urls = group.urls[0], group.urls[0].replace("127.0.0.1", "localhost")
@@ -231,6 +235,7 @@ for number in range(3):
 """
 
 
+@pytest.mark.long(reason="needs Galera, which .ci/run does not install")
 def test_a_migration_on_galera_works_and_its_unprotected_reads_are_counted(processes):
     """After a write, the snapshot may be fixed, and may lack the commits of another node."""
     url = (group := GaleraGroup(processes)).urls[0]

@@ -15,6 +15,7 @@ from fault_sweep import side_by_side, sweep
 from pymongo import AsyncMongoClient
 from redis import Redis
 from support import ordinary_stores
+from support.parts import one_in_ci
 
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.lab.stores.sql import find_postgres
@@ -71,7 +72,7 @@ async def test_a_sample_of_the_fault_points(tmp_path_factory, seed):
     check(runs, reached_share_min=0)
 
 
-@pytest.mark.long
+@pytest.mark.long(reason="a run for each round trip; .ci/run takes a sample of them")
 @pytest.mark.timeout(1_800)
 @pytest.mark.xdist_group("fault-sweep")
 @pytest.mark.parametrize("scenario", [Reads, Neighbours, Probes])
@@ -84,8 +85,7 @@ async def test_every_fault_point(name, scenario, tmp_path, seed):
     check(runs, reached_share_min=0.7)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("name", STORES)
+@one_in_ci("name", STORES, "redis")
 async def test_a_slow_primary_does_not_outlast_the_caller(name, tmp_path, seed):
     require(name)
     async with lagging(name, tmp_path, is_stuck=True) as datastore:

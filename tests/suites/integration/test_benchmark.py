@@ -10,7 +10,11 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(240)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.long(reason="a whole run of the benchmark, with a cluster and a failure"),
+    pytest.mark.timeout(240),
+]
 
 
 @pytest.mark.parametrize("fault", ["store", "region"])

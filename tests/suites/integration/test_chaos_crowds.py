@@ -13,7 +13,6 @@ from chaos.crowds.sweep import Row, Sweep
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.long,
     pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"),
     pytest.mark.timeout(300),
 ]

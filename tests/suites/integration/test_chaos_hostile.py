@@ -11,7 +11,7 @@ from chaos.commands import hostile
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.long,
+    pytest.mark.long(reason="three nodes under load, and an attack of 1,200 calls"),
     pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"),
     pytest.mark.timeout(180),
 ]

@@ -26,7 +26,7 @@ main()
 """A node whose waits ignore global branches."""
 
 
-@pytest.mark.long
+@pytest.mark.long(reason="five kills under load take 30 s of CPU time")
 async def test_a_short_run_loses_nothing(tmp_path: Path, seed: int) -> None:
     plan = kill.KillPlan(seed=seed, data_dir=tmp_path, kills=2, all_kills=1)
     said: list[str] = []
@@ -45,7 +45,7 @@ async def test_a_short_run_loses_nothing(tmp_path: Path, seed: int) -> None:
     assert result.answers.timed_out > 0
 
 
-@pytest.mark.long
+@pytest.mark.long(reason="a cluster under load takes 30 s of CPU time")
 async def test_a_wait_that_ends_too_early_is_found(tmp_path: Path, seed: int) -> None:
     def broken(node: DevNode, config_path: Path) -> Sequence[str]:
         python, _, _, *arguments = node_command(node, config_path)

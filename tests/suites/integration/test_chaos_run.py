@@ -76,7 +76,7 @@ def plan(directory: Path, faults: list[str]) -> harness.Plan:
     )
 
 
-@pytest.mark.long
+@pytest.mark.long(reason="injects more than six faults in turn into a real cluster")
 async def test_a_fault_has_its_proof_or_is_void(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -104,7 +104,6 @@ async def test_a_node_that_ends_by_itself_breaks_the_run(tmp_path: Path) -> None
     assert any(run.broken in reason for reason in judged.reasons)
 
 
-@pytest.mark.long
 async def test_signals_end_all_processes_also_a_paused_one(tmp_path: Path) -> None:
     file, directory = tmp_path / "pause.toml", tmp_path / "run"
     file.write_text('faults = ["pause-follower"]\nhold_s = [600, 600]\npause_s = [0, 0]\n')

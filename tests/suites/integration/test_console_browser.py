@@ -352,7 +352,6 @@ async def test_names_stay_text_and_links_work_by_keyboard_behind_a_prefix(
 
 
 @pytest.mark.parametrize("http_tls", [False, True])
-@pytest.mark.long
 async def test_the_console_says_how_to_get_access(
     page: Page, stack: AsyncExitStack, tmp_path: Path, http_tls: bool
 ) -> None:

@@ -155,7 +155,6 @@ def test_with_tls_only_who_has_a_certificate_is_served(tmp_path: Path) -> None:
     assert "without_tls" not in logs
 
 
-@pytest.mark.long
 def test_clients_of_a_removed_node_are_served_by_another(tmp_path: Path) -> None:
     with dev(tmp_path) as (_, nodes):
         assert rendezvous("--endpoints", nodes[0]["grpc"], *HEALTH)[0] == 0

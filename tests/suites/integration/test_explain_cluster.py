@@ -135,7 +135,6 @@ def test_an_operator_finds_out_why_a_reader_hangs(tmp_path: Path) -> None:
             assert reader.wait(60) == 0
 
 
-@pytest.mark.long
 def test_waits_that_mask_each_other_are_seen_from_every_node(tmp_path: Path) -> None:
     # semantics: Q1, S5, R7
     with dev(tmp_path / "cluster") as (eu, us, ap):

@@ -117,7 +117,6 @@ async def test_one_survivor_of_three_serves_everything(tmp_path: Path) -> None:
         assert await branches_of(client) == set(acknowledged)
 
 
-@pytest.mark.long
 async def test_a_backup_under_load_starts_another_cluster(tmp_path: Path) -> None:
     backup = tmp_path / "cluster.backup"
     async with (

@@ -110,7 +110,7 @@ def test_each_break_still_applies_to_the_source():
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.long
+@pytest.mark.long(reason="compares a changed copy of the package with every release")
 def test_the_gate_fails_for_each_kind_of_break(tmp_path):
     for name in ("rendezvous_raft", "proto"):
         shutil.copytree(ROOT / name, tmp_path / name)

@@ -19,10 +19,11 @@ _LOG = logging.getLogger(__name__)
 
 
 @pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.timeout(300)  # it only computes, and other programs may use the processors too
 @pytest.mark.parametrize(
-    ("plant", "kind", "seeds"), ALL_PLANTS, ids=[plant.__name__ for plant, _, _ in ALL_PLANTS]
+    ("plant", "kind", "seeds"),
+    [ALL_PLANTS[0], *(pytest.param(*one, marks=pytest.mark.long) for one in ALL_PLANTS[1:])],
+    ids=[plant.__name__ for plant, _, _ in ALL_PLANTS],
 )
 def test_a_planted_bug_is_found(
     plant: Plant,

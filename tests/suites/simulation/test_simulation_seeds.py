@@ -67,7 +67,7 @@ def test_nothing_that_must_hold_breaks(first: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", DRAWN)
-@pytest.mark.long
+@pytest.mark.long(reason="ten more simulations take 20 s; .ci/run has 20 fixed seeds")
 def test_nothing_that_must_hold_breaks_for_other_seeds(number: int, seed: int) -> None:
     check_that_much_was_checked(run(seed + number * CHUNK))
 
@@ -81,7 +81,7 @@ print(json.dumps([run_seed(seed)[1].trace_hash for seed in seeds]))
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.long(reason="runs six simulations three times, in 15 s of CPU time")
 def test_a_seed_takes_one_course_whatever_the_hash_seed(seed: int) -> None:
     chosen = list(seeds_from(seed, 6, None, 15.0))
     hashes = {_hashes(chosen, hash_seed) for hash_seed in ("0", "1", "4711")}

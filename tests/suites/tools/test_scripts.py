@@ -116,7 +116,7 @@ def test_a_python_that_cannot_install_packages_is_named(checkout: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.long(reason="downloads the packages of a layer for AWS Lambda")
 def test_a_function_works_from_a_layer_without_the_tools(tmp_path: Path, rendezvous_server) -> None:
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
     machine = "arm64" if platform.machine() == "aarch64" else "x86_64"
@@ -228,13 +228,11 @@ def test_changed_code_selects_no_slow_tests(checkout: Path) -> None:
     ["", "test --seed", "test --slow", "-n 0", "check", "test_sdk", "dashboards", "--scenario ci"],
 )
 def test_ci_runs_every_stage_and_fails_if_one_does(checkout: Path, failing: str) -> None:
-    """The scripts and git are stand-ins."""
+    """The scripts are stand-ins."""
     shutil.copytree(ROOT / ".ci", checkout / ".ci")
     for script in filter(Path.is_file, (checkout / "scripts").rglob("*")):
         script.write_text('#!/bin/sh\ncase "${0##*/} $*" in *"$FAILING"*) exit 1 ;; esac\n')
     (checkout / "scripts" / "_environment.sh").write_text("environment() { :; }\n")
-    (checkout / "bin" / "git").write_text("#!/bin/sh\necho 2\n")
-    (checkout / "bin" / "git").chmod(0o755)
     path = f"{checkout / 'bin'}:{os.environ['PATH']}"
     done = run(checkout, ".ci/run", PATH=path, FAILING=failing or "nothing")
     stages = re.findall(r"== (\w+) +\d+ s  (.*)", done.stdout.partition(".ci/run took")[2])

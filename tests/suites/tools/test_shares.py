@@ -1,4 +1,4 @@
-"""The shares of the long tests, of which `.ci/run` takes one, and the order of the slow tests."""
+"""The reasons and shares of the long tests, and the order of the slow tests."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from support.parts import parse_share
 
+VARIABLES = {"PYTHONPATH": str(Path(__file__).parents[2]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 TESTS = """
 import pytest
 pytestmark = pytest.mark.slow
@@ -22,7 +23,7 @@ def test_short(): ...
 @pytest.mark.parametrize("number", range(2))
 def test_grouped(number): ...
 
-@pytest.mark.long
+@pytest.mark.long(reason="an example")
 @pytest.mark.parametrize(
     "limit", [pytest.param(one, marks=pytest.mark.timeout(one)) for one in (1000, 200, 2000, 300)]
 )
@@ -34,17 +35,40 @@ def test_long(limit): ...
 @pytest.mark.parametrize(("share", "limits"), [("1/2", (2000, 300)), ("2/2", (1000, 200))])
 def test_the_longest_tests_are_in_different_shares_and_start_first(share, limits, tmp_path):
     (tmp_path / "test_some.py").write_text(TESTS)
-    variables = {
-        "PYTHONPATH": str(Path(__file__).parents[2]),
-        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
-    }
     words = "-m pytest -v -p support.parts -p timeout -p xdist -n1 --dist=loadgroup --part=slow"
     command = [sys.executable, *words.split(), "--share", share]
-    said = subprocess.check_output(command, cwd=tmp_path, env=os.environ | variables, text=True)
+    said = subprocess.check_output(command, cwd=tmp_path, env=os.environ | VARIABLES, text=True)
     assert re.findall(r"PASSED test_some.py::test_([^@\s]+)", said) == [
         *(f"long[{limit}]" for limit in limits),
         *("grouped[0]", "grouped[1]", "short"),
     ]
+
+
+@pytest.mark.slow
+def test_a_function_needs_a_case_in_ci_or_a_reason(tmp_path):
+    long, cases = "pytest.mark.long", "@pytest.mark.parametrize('n', [{}])".format
+    heads = {
+        "bare": f"@{long}",
+        "module": f"pytestmark = {long}",
+        "all_cases": cases(f"pytest.param(1, marks={long})"),
+        "one_case": cases(f"pytest.param(1, marks={long}), 2"),
+        "reason": f"@{long}(reason='an hour')",
+    }
+    for name, head in heads.items():
+        function = f"def test_{name}({'n' * ('case' in name)}): ..."
+        (tmp_path / f"test_{name}.py").write_text(f"import pytest\n{head}\n{function}")
+    command = [sys.executable, "-m", "pytest", "-p", "support.parts", "-m", "not long"]
+    done = subprocess.run(
+        command,
+        cwd=tmp_path,
+        env=os.environ | VARIABLES,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    refused = set(re.findall(r"every case of test_(\w+) is `long`", done.stdout))
+    assert refused == {"bare", "module", "all_cases"}
+    assert done.returncode == pytest.ExitCode.INTERRUPTED
 
 
 @pytest.mark.parametrize("text", ["0/12", "13/12", "1/0", "3", "a/b"])

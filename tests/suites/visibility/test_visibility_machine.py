@@ -250,7 +250,7 @@ def test_a_wait_depends_on_the_data_and_not_on_the_age():
 @pytest.mark.parametrize(
     "wanted", ["a late write is missed", "a long lag is missed", "a late message is refused"]
 )
-@pytest.mark.long
+@pytest.mark.long(reason="searches up to 500 histories for each planted fault")
 def test_the_machine_finds_the_faults_of_final_expiry(wanted, monkeypatch):
     """With version 2 of the commands, and a reader that takes an absent request for settled."""
 
