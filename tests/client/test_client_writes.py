@@ -119,6 +119,7 @@ async def test_what_is_not_retryable_is_raised_at_once(
     assert len(node.received) == 1
 
 
+@pytest.mark.slow
 async def test_a_write_in_doubt_until_the_deadline_ends_in_doubt(
     node: FakeNode, open_client: OpenClient
 ) -> None:
@@ -131,6 +132,7 @@ async def test_a_write_in_doubt_until_the_deadline_ends_in_doubt(
     assert {sent.request_id for sent in node.received} == {"r"}
 
 
+@pytest.mark.slow
 async def test_a_registration_in_doubt_names_the_ids_for_a_retry(
     node: FakeNode, open_client: OpenClient
 ) -> None:
@@ -144,6 +146,7 @@ async def test_a_registration_in_doubt_names_the_ids_for_a_retry(
     assert note.endswith(f": {sent.branch.branch_id}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "error"), [("register_request", OutcomeUnknown), ("describe_request", Unavailable)]
 )

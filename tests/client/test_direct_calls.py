@@ -64,6 +64,7 @@ async def test_blocking_calls_share_the_connection_and_stream_of_background_writ
     assert (kinds, balancer.opened) == (["register_branch", "wait_request"], 1)
 
 
+@pytest.mark.slow
 async def test_a_unary_wait_leaves_a_silent_node_for_an_endpoint_that_answers(start_node):
     near, beside, far = nodes = [await start_node() for _ in range(3)]
     for node in (near, beside):

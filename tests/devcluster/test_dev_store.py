@@ -72,6 +72,7 @@ async def test_writes_arrive_in_their_order(regions: Regions) -> None:
     assert await us.get("last") == b"199"
 
 
+@pytest.mark.slow
 async def test_a_shim_can_write_and_a_monitor_learns_of_it_at_once(regions: Regions) -> None:
     eu, us = regions
     protocol = us.connection_pool.connection_kwargs["protocol"]

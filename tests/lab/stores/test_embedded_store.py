@@ -74,6 +74,7 @@ def test_impossible_lags_are_refused(median_ms: float, p99_ms: float) -> None:
         ReplicationLag(median_ms=median_ms, p99_ms=p99_ms)
 
 
+@pytest.mark.slow
 async def test_the_feed_of_a_region_reports_what_its_readers_see(tmp_path: Path) -> None:
     async with running(tmp_path) as store:
         probe = store.make_probe("us")

@@ -403,6 +403,7 @@ async def test_who_does_not_shake_hands_is_cut_off(
         assert await (await Stranger.connect(ports)).is_cut_off()
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_who_sends_no_handshake_is_cut_off(
     keyring: Keyring, ports: dict[str, int], monkeypatch: pytest.MonkeyPatch

@@ -281,6 +281,7 @@ async def test_subscriptions_have_monitored_branches_of_the_service(main: Origin
     stream.cancel()
 
 
+@pytest.mark.slow
 async def test_timeout_zero_is_no_limit(main: OriginalClient, server: Server) -> None:
     # semantics: 4.1
     branch = await a_branch(main, "eu")

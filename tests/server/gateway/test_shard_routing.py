@@ -308,6 +308,7 @@ async def test_a_subscription_merges_all_shards_and_ends_when_one_joins(world):
         assert (await anext(events)).branch_id == branch_id
 
 
+@pytest.mark.slow
 async def test_a_subscription_is_never_synced_without_a_shard(world, monkeypatch):
     monkeypatch.setattr("rendezvous_raft.server.api.routing.BROKEN_S", 1.0)
     home, s2 = await world.shards("s2")
