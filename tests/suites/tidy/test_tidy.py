@@ -81,6 +81,7 @@ def repository():
     gc.enable()
 
 
+@pytest.mark.slow  # It parses every file. scripts/check runs it.
 @pytest.mark.parametrize("rule", RULES)
 def test_repository(rule: str, repository: Tree) -> None:
     found = breaches(rule, repository)
