@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import socket
 from contextlib import ExitStack
 from pathlib import Path
@@ -11,6 +12,12 @@ import pytest
 from rendezvous_raft.interceptor.application import reserve_port
 
 RANGE_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
+
+
+@pytest.fixture(autouse=True)
+def _cheap_shuffle(monkeypatch):
+    """Each reservation shuffles all ports, which would take one system call for each port."""
+    monkeypatch.setattr(random, "SystemRandom", random.Random)
 
 
 def reserved(stack, count):

@@ -161,7 +161,7 @@ async def test_each_argument_of_a_wait_reaches_the_node(client, spy):
     values = {
         "timeout": 0,
         "required_branches": [TEXT],
-        "await_registration": 1,
+        "await_registration": 0.01,
         "min_revision": 1,
         "consistency": Consistency.LOCAL,
     }
