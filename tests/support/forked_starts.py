@@ -156,10 +156,11 @@ def _without_env(words, pairs) -> tuple[list[str], dict[str, str]]:
 
 
 def _is_ours(words: list[str]) -> bool:
+    from rendezvous_raft.devcluster import cluster  # loads slowly
+
     if words[:3] == [sys.executable, "-m", "rendezvous_raft"]:
         return _split(words[3:])[0] in _COMMANDS
-    # Such is the `monitor_command` of `DevCluster`.
-    return words[:2] == [sys.executable, "-c"] and words[4:6] == ["monitor", "run"]
+    return words[:3] == list(cluster.monitor_command(Path())[:3])
 
 
 def _conditions(variables: dict[str, str]) -> tuple[object, ...]:

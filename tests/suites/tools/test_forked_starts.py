@@ -11,6 +11,8 @@ import sys
 import pytest
 from support.forked_starts import TEMPLATES, Templates
 
+from rendezvous_raft.devcluster import cluster
+
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.real_start,
@@ -30,7 +32,6 @@ print(json.dumps({
 }))
 sys.exit("the end")
 """
-AS_A_MONITOR = ("1", "monitor", "run")
 
 
 @pytest.fixture(scope="module")
@@ -41,12 +42,13 @@ def templates():
 
 
 @pytest.fixture(autouse=True)
-def _without_a_hash_seed(monkeypatch):
+def _tell_stands_in_for_a_monitor(monkeypatch):
+    monkeypatch.setattr(cluster, "monitor_command", lambda _: (sys.executable, "-c", TELL))
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
 
 
-def told(*prefix, **options):
-    command = [*prefix, sys.executable, "-c", TELL, *AS_A_MONITOR]
+def told(*prefix, program=TELL, **options):
+    command = [*prefix, sys.executable, "-c", program, "an argument"]
     done = subprocess.run(
         command, input="hello", capture_output=True, text=True, check=False, **options
     )
@@ -69,8 +71,8 @@ def test_consecutive_children_order_their_sets_differently(templates):
 
 
 def test_a_signal_reaches_the_child(templates):
-    command = [sys.executable, "-c", "import signal; signal.pause()", *AS_A_MONITOR]
-    with templates.in_use(), subprocess.Popen(command) as child:
+    command = [sys.executable, "-c", TELL]
+    with templates.in_use(), subprocess.Popen(command, stdin=subprocess.PIPE) as child:
         child.terminate()
     assert child.returncode == -signal.SIGTERM
 
@@ -80,3 +82,4 @@ def test_what_a_fork_cannot_follow_gets_a_real_start(templates):
         assert not told(env=os.environ | {"PYTHONPATH": "elsewhere"})["is_forked"]
         assert not told(umask=0o077)["is_forked"]
         assert not told("nice")["is_forked"]
+        assert not told(program=TELL + "# another program")["is_forked"]
