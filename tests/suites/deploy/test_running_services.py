@@ -34,6 +34,7 @@ from rendezvous_raft.tls.authority import Authority, CertificateSpec
 pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"),
     pytest.mark.timeout(300),
+    pytest.mark.real_start,  # The health check reads the command line and variables in /proc.
 ]
 DAY = timedelta(days=1)
 
