@@ -483,10 +483,13 @@ def expecting(series: Series, results: dict[str, dict[str, float]], name: str = 
     }
 
 
-def check(directory: Path, *tests: object) -> None:
-    """Runs `promtool test rules`."""
-    file = directory / "test.yml"
-    content = {"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": tests}
+def check(directory: Path, *tests: object, only: str = "") -> None:
+    """Runs `promtool test rules`, with all alerts or `only` one, which takes far less time."""
+    file, rules = directory / "test.yml", RULES
+    if only:
+        rules = directory / "rules.yml"
+        rules.write_text(json.dumps({"groups": [{"name": only, "rules": [ALERTS[only]]}]}), "utf-8")
+    content = {"rule_files": [str(rules)], "evaluation_interval": "1m", "tests": tests}
     file.write_text(json.dumps(content), encoding="utf-8")
     run_promtool("test", "rules", file)
 
@@ -496,7 +499,7 @@ def check(directory: Path, *tests: object) -> None:
 def test_an_alert_fires_when_it_must_and_only_then(name: str, tmp_path: Path) -> None:
     firing, quiet = CASES[name]
     query = f'group(ALERTS{{alertname="Rendezvous{name}", alertstate="firing"}})'
-    check(tmp_path, expecting(firing, {query: {"{}": 1}}), expecting(quiet, {query: {}}))
+    check(tmp_path, expecting(firing, {query: {"{}": 1}}), expecting(quiet, {query: {}}), only=name)
 
 
 @pytest.mark.slow
