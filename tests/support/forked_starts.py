@@ -2,8 +2,9 @@
 
 Such a program spends most of its CPU time on imports. So with `--part=slow`, this plugin replaces
 the function with which `subprocess` and `asyncio` start a child. A *template*, which has imported
-the package, then forks the child (`fork_template.py`). The test cannot tell: the process is its own
-child, with the pipes, variables, directory and session that it asked for.
+the package, then forks the child (`fork_template.py`). The process is the test's own child,
+with the pipes, variables, directory and session that it asked for. But `/proc` shows the command
+line and the variables of the template.
 
 A program starts for real in all other cases:
 
