@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Coroutine, Generator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -31,7 +32,8 @@ from rendezvous_raft.settings.urls import hide_passwords
 _T = TypeVar("_T")
 _HEAD = """\
 # What the monitors watch. This file has the passwords of its URLs: keep it out of version control.
-# Only `rendezvous doctor` uses primary_url. Monitors need only the privilege to read markers.
+# Only `rendezvous doctor` uses primary_url. Through checkpoint_url, monitors insert the markers of
+# lost writes, so that readers stop waiting. Without that setting, monitors only read markers.
 
 """
 
@@ -96,8 +98,15 @@ def set_up_cluster(
 
 def finish(work: Coroutine[Any, Any, _T]) -> _T:
     """Runs a coroutine that calls a datastore. Raises `OperationFailed` if that fails."""
-    try:
+    with failing_cleanly():
         return asyncio.run(work)
+
+
+@contextmanager
+def failing_cleanly() -> Generator[None]:
+    """Turns the error of a datastore into an `OperationFailed`."""
+    try:
+        yield
     except ProbeError as error:
         is_unchanged = isinstance(error, ProbeMisconfigured)
         raise OperationFailed(
@@ -161,6 +170,8 @@ def _watches(service: str, servers: Sequence[Server]) -> list[dict[str, Any]]:
         checks_role = DATABASES[primary.kind].has_tables or primary.kind == "redis"
         more = {"primary": True} if has_primary and checks_role else {}
         watches.append({"service": service, "region": region, "probe": {**probe, **more}})
+        if checks_role:  # MongoDB cannot prove to a monitor that a write has ended.
+            watches[-1]["checkpoint_url"] = primary.url
     watches[0]["primary_url"] = primary.url
     return watches
 

@@ -1,16 +1,15 @@
-"""`rendezvous monitor schema|clean`: creates what datastores need for markers; deletes old ones.
-
-Both commands change the primary. Monitors only read.
-"""
+"""`rendezvous monitor schema|clean|release`: the commands that change the markers on a primary."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import click
 
-from rendezvous_raft.admin.monitors import finish
+from rendezvous_raft.admin.monitors import failing_cleanly, finish
 from rendezvous_raft.admin.trial import Trial
 from rendezvous_raft.cli.options import DurationType
 from rendezvous_raft.cli.output import Table
@@ -23,8 +22,16 @@ from rendezvous_raft.cli.session import (
     reported,
     session_of,
 )
-from rendezvous_raft.monitor.primaries import DATABASES, clean_table, definitions, prepare_aws
+from rendezvous_raft.monitor.primaries import (
+    DATABASES,
+    clean_table,
+    connected,
+    definitions,
+    prepare_aws,
+)
+from rendezvous_raft.protocol.call_limits import ID_ALPHABET, ID_BYTES_MAX
 from rendezvous_raft.protocol.markers import (
+    MARKER_PREFIX,
     MARKER_TABLE,
     MARKER_TTL_S,
     Layout,
@@ -160,6 +167,54 @@ def clean(ctx: click.Context, /, *, datastore: str, endpoint: str, older_than: f
     primary = Server(kind=datastore, url=_url(session, endpoint))
     with reported(session):
         _print(session, "deleted", finish(clean_table(primary, older_than)))
+
+
+@click.command(
+    epilog=examples(
+        "rendezvous monitor release shop-01KDE5R2AB007XK3M9QZ2WDH4T \\",
+        "    --datastore postgres --endpoint postgresql://app@10.0.1.20/shop",
+        more="For DynamoDB and S3, use `rendezvous branch close BRANCH --all-regions`.",
+    )
+)
+@click.argument("branch_ids", metavar="BRANCH…", nargs=-1, required=True)
+@_datastore(DATABASES)
+@click.option("--endpoint", metavar="URL", required=True, help="The primary.")
+@click.option("--schema", default="", metavar="NAME", help="The rule's `schema`, if it has one.")
+@click.option(
+    "--prefix", default=MARKER_PREFIX, metavar="TEXT", help="The `prefix` of a Redis rule."
+)
+@output_options
+@click.pass_context
+def release(
+    ctx: click.Context,
+    /,
+    *,
+    branch_ids: tuple[str, ...],
+    datastore: str,
+    endpoint: str,
+    **rule: str,
+) -> None:
+    """End all waits for writes that will never arrive, with or without a cluster.
+
+    The command commits the marker of each write on the primary, without data. Readers and monitors
+    then find that marker. First make sure that the write's transaction has ended: if it commits
+    later, its readers may miss the data.
+    """
+    session = session_of(ctx)
+    for branch_id in branch_ids:
+        if not re.fullmatch(f"{ID_ALPHABET}{{1,{ID_BYTES_MAX}}}", branch_id):
+            raise click.UsageError(f"{branch_id!r:.200} is not the id of a branch")
+    primary = Server(kind=datastore, url=_url(session, endpoint))
+    with (
+        reported(session),
+        failing_cleanly(),
+        connected(primary, SimpleNamespace(**rule)) as server,
+    ):
+        server.refuse_replica(also_logical=True)
+        added = {one: server.release(one) for one in dict.fromkeys(branch_ids)}
+    rows = tuple((one, "added" if added[one] else "already there") for one in added)
+    answer = {"released": [one for one in added if added[one]]}
+    session.print_answer(answer, Table(("branch", "marker"), rows))
 
 
 def _print(session: Session, name: str, value: str | int) -> None:

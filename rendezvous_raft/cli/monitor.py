@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import click
 
 from rendezvous_raft.admin.probing import audit_markers, find_branch
-from rendezvous_raft.cli.marker_table import clean, schema
+from rendezvous_raft.cli.marker_table import clean, release, schema
 from rendezvous_raft.cli.options import CALL_TIMEOUT_S, DURATION, timeout_option
 from rendezvous_raft.cli.output import Table, duration_text, lines_with_problems, table_lines
 from rendezvous_raft.cli.session import (
@@ -48,6 +48,7 @@ def monitor() -> None:
 
 monitor.add_command(schema)
 monitor.add_command(clean)
+monitor.add_command(release)
 
 RUN_EPILOG = examples(
     "rendezvous monitor run --service post-storage --region us \\",

@@ -59,10 +59,10 @@ class Progress:
         "min_revision", "open", "others_open", "others_revision", "own", "owner", "part_timeout_s",
         "paths", "primary_counted_s", "primary_spent_s", "proceeds", "process_id", "reads",
         "received_timeouts", "registrations", "replaced", "summarise", "summarised", "summary",
-        "task", "unnamed", "unneeded", "unsent", "weak_sessions",
+        "task", "unnamed", "unneeded", "unsent", "unsure", "weak_sessions",
     )  # fmt: skip
 
-    def __init__(self, *, is_new: bool) -> None:
+    def __init__(self, *, is_new: bool) -> None:  # noqa: PLR0915 - one for each field
         # Only a script session sets `process_id`, the process that its open transactions belong to.
         self.process_id, self._locks = 0, _Locks()
 
@@ -109,6 +109,8 @@ class Progress:
         """The markers of the request's open transactions in this process."""
         self.callers_open: tuple[str, ...] = ()  # markers that a waiting caller has not committed
         self.others_open = False  # whether a received marker may be uncommitted
+        self.unsure: tuple[str, ...] = ()
+        """The request's markers whose statement or commit may still be running on the server."""
 
         # Branches
         self.registrations: dict[str, int] = {}
@@ -169,6 +171,11 @@ class Progress:
                     if branch_id in self.own:
                         del self.own[branch_id]
                         self.unneeded[branch_id] = None
+
+    @property
+    def may_have_uncommitted(self) -> bool:
+        """Whether a marker outside of `open` may belong to a write that has not ended."""
+        return self.others_open or any(one in self.markers for one in self.unsure)
 
     def learn_markers(self, context: RendezvousContext) -> None:
         """Adds the markers of a received context, and notes the writes that it does not name."""

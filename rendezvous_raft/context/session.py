@@ -69,8 +69,6 @@ class EarlierRequests:
     """Whether the missing writes are so recent that their jobs may still be running."""
     passed_on: tuple[str, ...] | None = None
     """The caller's `Lineage.earlier_requests`. None: the cookie has arrived at this service."""
-    with_lost_markers: set[str] = field(default_factory=set)
-    """The ids of the requests for which a node would list a lost marker again."""
 
 
 @dataclass(eq=False, slots=True)
@@ -328,11 +326,19 @@ class Session:
                 # With a revision, the reader's own node can answer. Otherwise it asks the leader.
                 progress.min_revision = FIRST_REVISION
 
-    def note_end_of_write(self, branch_id: str) -> None:
-        """Notes that the transaction of a marker is over, so that reads need the marker."""
-        with self._progress.lock:
-            self._progress.changes += 1
-            self._progress.open.pop(branch_id, None)
+    def note_end_of_write(self, branch_id: str, *, is_sure: bool = True) -> None:
+        """Notes that the transaction of a marker is over, so that reads need the marker.
+
+        Unless that `is_sure`, contexts say that the write may still commit.
+        """
+        progress = self._progress
+        with progress.lock:
+            progress.changes += 1
+            progress.open.pop(branch_id, None)
+            if progress.unsure or not is_sure:
+                others = (one for one in progress.unsure if one in progress.markers)
+                kept = tuple(one for one in others if one != branch_id)
+                progress.unsure = kept if is_sure else (*kept, branch_id)
 
     def drop_markers(self, branch_ids: Iterable[str], *, keeps_branches: bool = False) -> None:
         """Forgets markers that a later one covers, or whose write was rolled back.
@@ -359,8 +365,8 @@ class Session:
 
     @property
     def others_open(self) -> bool:
-        """Whether a received context has said that some of its markers may be uncommitted."""
-        return self._progress.others_open
+        """Whether markers may be uncommitted, apart from this process's open transactions."""
+        return self._progress.may_have_uncommitted
 
     # Branches: writes that a cluster knows
 
@@ -679,9 +685,9 @@ class Session:
         progress, earlier = self._progress, self._progress.earlier
         # Only the requests of a cookie, a token or a polled task result have a `patience_s`.
         if earlier is None or earlier.patience_s is None:
-            return progress.lineage((), (), others_open=progress.others_open)
+            return progress.lineage((), (), others_open=self.others_open)
         markers = [marker for one in reversed(earlier.sessions) for marker in one.markers.items()]
-        others_open = progress.others_open or any(one.others_open for one in earlier.sessions)
+        others_open = self.others_open or any(one.others_open for one in earlier.sessions)
         return progress.lineage(markers, self._list_requests(earlier), others_open=others_open)
 
     @staticmethod

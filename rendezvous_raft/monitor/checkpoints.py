@@ -17,7 +17,7 @@ import secrets
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import structlog
 
@@ -50,6 +50,7 @@ ROLE_VALID_S = 5.0
 """How long the server of the checkpoints counts as a primary before it is asked again."""
 DELETED_AT_ONCE = 100
 
+_T = TypeVar("_T")
 _log = structlog.get_logger(__name__)
 
 
@@ -80,6 +81,11 @@ class CheckpointWriter:
         await self._call(self._database.write_marker, marker)
         self._has_written = True
 
+    async def release(self, pending: Sequence[PendingBranch]) -> list[str]:
+        """Commits the markers of the writes that have ended, and returns their ids."""
+        await self.check_role()
+        return await self._call(self._database.release_ended, pending)
+
     async def delete(self, unneeded: Sequence[str]) -> None:
         """Deletes markers."""
         await self._call(self._database.delete_markers, unneeded)
@@ -89,8 +95,8 @@ class CheckpointWriter:
         await self._call(self._stack.close)
         self._thread.shutdown()
 
-    async def _call(self, function: Callable[..., None], *arguments: object) -> None:
-        await asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
+    async def _call(self, function: Callable[..., _T], *arguments: object) -> _T:
+        return await asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
 
 
 @dataclass(slots=True, eq=False)
@@ -106,7 +112,7 @@ class Checkpoints:
     """The checkpoints of one `watch` entry. They own the writer and the probe."""
 
     def __init__(self, writer: CheckpointWriter, probe: Probe) -> None:
-        self._writer = writer
+        self.writer = writer
         self._probe = probe
         self._next = _Checkpoint()
         """The one that has not begun."""
@@ -161,7 +167,7 @@ class Checkpoints:
         """Deletes the remaining checkpoints, and closes the connections. Call it after `run`."""
         self._unneeded += self._written
         await self._delete()
-        await self._writer.close()
+        await self.writer.close()
         await self._probe.close()
 
     async def _keep_writing(self) -> None:
@@ -189,9 +195,9 @@ class Checkpoints:
         try:
             async with asyncio.timeout(ANSWER_S):
                 if _now() > self._role_known_s + ROLE_VALID_S:
-                    await self._writer.check_role()
+                    await self.writer.check_role()
                     self._role_known_s = _now()
-                await self._writer.write(marker)
+                await self.writer.write(marker)
         except Exception as error:  # noqa: BLE001 - each driver has its own errors
             self._role_known_s = -math.inf
             return _explain(error)
@@ -203,7 +209,7 @@ class Checkpoints:
         markers, self._unneeded = self._unneeded, []
         try:
             if markers:
-                await asyncio.wait_for(self._writer.delete(markers), ANSWER_S)
+                await asyncio.wait_for(self.writer.delete(markers), ANSWER_S)
         except Exception as error:  # noqa: BLE001 - they remain like any old marker
             self._report("checkpoints_not_deleted", _explain(error))
 

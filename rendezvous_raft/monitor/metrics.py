@@ -81,6 +81,9 @@ class MonitorMetrics:
             "Closed branches that probes found and the change feeds did not report.",
             ("datastore", "service"),
         )
+        self.lost_writes = registry.counter(
+            "monitor_lost_writes", "Writes that never arrived, and were released.", ("service",)
+        )
         self.fresh_calls = registry.counter(
             "monitor_fresh_calls", "Calls of /v1/fresh: `visible`, or why not.", ("result",)
         )

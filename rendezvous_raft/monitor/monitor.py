@@ -360,6 +360,13 @@ class Monitor:
         known = sorted(self._pending.values(), key=lambda branch: branch.since)[:limit]
         return tuple(self._view(branch, now) for branch in known)
 
+    def absent_for(self, age_s: float) -> list[PendingBranch]:
+        """Returns the pending branches of at least this age whose writes are not visible."""
+        latest = _now() - age_s
+        return self.branches(
+            [BranchId(one) for one, known in self._pending.items() if known.since <= latest]
+        )
+
     # Called by the subscriber (`DeliveryTarget`).
 
     def list_began(self, shard: str = ALL) -> None:

@@ -1,8 +1,9 @@
 """The administrative driver of each datastore: it prepares a primary, and writes bare markers.
 
-`init`, `doctor`, `monitor schema`, `monitor clean` and the checkpoints of `/v1/fresh` use it.
-Standalone, they run in the environment of the application, without any extra. So each class
-imports a library only when it is created, and takes the first one that is there.
+`init`, `doctor`, the commands `monitor schema`, `clean` and `release`, and a monitor with a
+`checkpoint_url` use it. Standalone, the commands run in the environment of the application, without
+any extra. So each class imports a library only when it is created, and takes the first one that is
+there.
 """
 # ruff: noqa: S608 - statements have only constants, quoted names and ids of our own
 
@@ -13,7 +14,7 @@ import json
 import re
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterable, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime
 from importlib import import_module
@@ -22,8 +23,8 @@ from typing import Any, ClassVar
 
 from rendezvous_raft.monitor import publications, standbys
 from rendezvous_raft.monitor.driver_options import connect_arguments, redis_tls_arguments
-from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
-from rendezvous_raft.protocol import markers
+from rendezvous_raft.monitor.ports import PendingBranch, ProbeError, ProbeMisconfigured
+from rendezvous_raft.protocol import counters, horizon, lost_writes, markers
 from rendezvous_raft.protocol.markers import MARKER_TABLE, Layout
 from rendezvous_raft.settings.datastores import DATASTORES
 from rendezvous_raft.settings.servers import Server
@@ -148,6 +149,16 @@ class Database(ABC):
     def delete_markers(self, branch_ids: Sequence[str]) -> None:
         """Deletes markers."""
 
+    def release(self, branch_id: str) -> bool:
+        """Commits the marker of a write that will never arrive. Returns False if it is there."""
+        if is_lacking := not self.has_marker(branch_id):
+            self.write_marker(branch_id)
+        return is_lacking
+
+    def release_ended(self, _pending: Sequence[PendingBranch], /) -> list[str]:
+        """Releases the lacking writes whose end the server can prove, and returns their ids."""
+        return []
+
     def try_writing(self, _service: str, branch_id: str, /) -> None:
         """Writes a marker, and announces it to the monitors as an application does."""
         self.write_marker(branch_id)
@@ -219,6 +230,24 @@ class _Sql(Database):
     def delete_markers(self, branch_ids: Sequence[str]) -> None:
         listed = ", ".join(f"'{one}'" for one in branch_ids)
         self._run(f"DELETE FROM {self._table()} WHERE branch_id IN ({listed})")
+
+    def release_ended(self, pending: Sequence[PendingBranch], /) -> list[str]:
+        table, is_mysql = self._table(), self._server.kind == "mysql"
+
+        async def run(statement: str) -> Rows:
+            return self._run(statement)
+
+        async def release() -> list[str]:
+            ids = await lost_writes.lacking_in_sql(run, table, (one.branch_id for one in pending))
+            name = self._name_for_sessions() if ids else ""
+            ids = await lost_writes.with_ended_session(run, ids, name, is_mysql=is_mysql)
+            return await lost_writes.release_in_sql(run, table, ids, is_mysql=is_mysql)
+
+        return _result_of(release())
+
+    @abstractmethod
+    def _name_for_sessions(self) -> str:
+        """Returns the name of the data in ids that name a session. Empty: release nothing here."""
 
     def _table(self) -> str:
         return marker_table(self._server.kind, self._rule)
@@ -292,6 +321,13 @@ class _Postgres(_Sql):
     def real_name(self) -> str:
         return str(self._run("SELECT current_database()::text")[0][0])
 
+    def _name_for_sessions(self) -> str:
+        rows = self._run(
+            "SELECT system_identifier || '/' || current_database() FROM pg_control_system()"
+            " WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_replication_origin)"
+        )
+        return str(rows[0][0]) if rows else ""
+
     def _oid(self) -> str:
         return f"to_regclass(convert_from(decode('{self._table().encode().hex()}', 'hex'), 'UTF8'))"
 
@@ -317,6 +353,16 @@ class _Mysql(_Sql):
     def accepts_writes(self) -> bool:
         (flags,) = self._run("SELECT @@global.read_only, @@global.innodb_read_only")
         return all(str(flag) in {"0", "OFF"} for flag in flags)
+
+    def _name_for_sessions(self) -> str:
+        # A replica may be writable. Only MariaDB shows its role to every user.
+        if any(count != "0" for _, count in self._run("SHOW GLOBAL STATUS LIKE 'Slaves_running'")):
+            return ""
+        ((name, note),) = self._run(
+            f"SELECT DATABASE(), MIN(branch_id) FROM {self._table()}"
+            f" WHERE branch_id BETWEEN '{horizon.ORIGIN}' AND '{horizon.ORIGIN}~'"
+        )
+        return lost_writes.name_in_mysql(_schema(self._rule) or name, note or "")
 
     def allows_horizon(self) -> bool:
         name = _schema(self._rule).encode().hex()
@@ -394,6 +440,34 @@ class _Redis(Database):
     def write_marker(self, branch_id: str) -> None:
         now_ms = time.time_ns() // 1_000_000
         self._client.set(self._key(branch_id), now_ms, ex=markers.MARKER_TTL_S_MIN)
+
+    def release(self, branch_id: str) -> bool:
+        return bool(self._release([branch_id]))
+
+    def release_ended(self, pending: Sequence[PendingBranch], /) -> list[str]:
+        replication_id = str(self._client.info("replication").get("master_replid", ""))
+        (stored_id,) = self._client.mget([self._key(counters.ORIGIN)])
+        here = replication_id, (stored_id or b"").decode("latin-1")
+        origins = {one.branch_id: one.locator.partition(b":")[2] for one in pending}
+        return self._release(
+            [
+                branch_id
+                for branch_id, origin in origins.items()
+                if lost_writes.is_from_earlier_primary(origin.decode("latin-1"), *here)
+            ]
+        )
+
+    def _release(self, branch_ids: Sequence[str]) -> list[str]:
+        prefix, now_ms = self._key(""), time.time_ns() // 1_000_000
+        keys = counters.keys_to_read(branch_ids, prefix)
+        values = dict(zip(keys, self._client.mget(keys), strict=True))
+        found = counters.visible(branch_ids, prefix, values)
+        return [
+            one
+            for one in branch_ids
+            if one not in found
+            and self._client.set(self._key(one), now_ms, ex=markers.MARKER_TTL_S, nx=True)
+        ]
 
     def try_writing(self, service: str, branch_id: str, /) -> None:
         self.write_marker(branch_id)
@@ -550,6 +624,15 @@ async def clean_table(server: Server, older_than_s: float) -> int:
         return await sql.delete_old_markers(connection, older_than_s)
     finally:
         await connection.close()
+
+
+def _result_of(steps: Coroutine[Any, Any, list[str]]) -> list[str]:
+    """Runs a coroutine that never suspends. The connection has an event loop of its own."""
+    try:
+        steps.send(None)
+    except StopIteration as end:
+        return list(end.value)
+    raise AssertionError("the coroutine has suspended")
 
 
 def _schema(rule: object) -> str:

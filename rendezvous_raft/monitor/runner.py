@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -19,6 +19,7 @@ import structlog
 from rendezvous_raft import AsyncClient
 from rendezvous_raft.monitor.certificate import MonitorCertificates
 from rendezvous_raft.monitor.checkpoints import Checkpoints, CheckpointWriter
+from rendezvous_raft.monitor.lost_writes import LostWrites
 from rendezvous_raft.monitor.metrics import MonitorMetrics
 from rendezvous_raft.monitor.monitor import Monitor
 from rendezvous_raft.monitor.ports import Probe, ProbeError, ProbeMisconfigured, Selection
@@ -171,6 +172,10 @@ class MonitorProcess:
                     tasks.create_task(self._refuse_useless_configuration()),
                     tasks.create_task(certificates.keep_logging()),
                     *(tasks.create_task(one.run()) for one in checkpoints.values()),
+                    *(
+                        tasks.create_task(one.run())
+                        for one in self._releasing(checkpoints, metrics)
+                    ),
                 ]
                 self._started.set()
                 await asyncio.wait(running)
@@ -207,6 +212,19 @@ class MonitorProcess:
                 )
             )
         return monitors
+
+    def _releasing(
+        self, checkpoints: Mapping[Selection, Checkpoints], metrics: MonitorMetrics
+    ) -> list[LostWrites]:
+        return [
+            LostWrites(
+                one.absent_for,
+                checkpoints[one.selection].writer.release,
+                metrics.lost_writes.labels(one.selection.service).inc,
+            )
+            for one in self._monitors
+            if one.selection in checkpoints
+        ]
 
     def _build_checkpoints(self, stack: AsyncExitStack) -> dict[Selection, Checkpoints]:
         found = {}

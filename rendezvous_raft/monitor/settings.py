@@ -316,7 +316,7 @@ class WatchConfig(SettingsTable):
     primary_url: Annotated[str, AfterValidator(normalize_url), Field(repr=False)] = ""
     """Where `rendezvous doctor` writes its marker. Monitors never connect to it."""
     checkpoint_url: Annotated[str, AfterValidator(normalize_url), Field(repr=False)] = ""
-    """The primary, to which `/v1/fresh` writes its markers. Empty: the monitor only reads."""
+    """The primary, for lost writes and `/v1/fresh`. Empty: the monitor only reads."""
 
     @model_validator(mode="after")
     def _check_checkpoints(self) -> Self:

@@ -365,10 +365,8 @@ class IncomingCall:
         if not context.fits:
             # A summary branch needs the cluster, and `session.context` starts the registrations.
             context = _fitting(session, session.context)
-        # A read that meets a lost marker finishes its request. See `tracking/lost_markers.py`.
-        finished = session.earlier.with_lost_markers if session.earlier else set()
         cookie = self._cookie.extend(
-            self._cookies, context, is_secure=is_secure, is_finished=is_finished, finished=finished
+            self._cookies, context, is_secure=is_secure, is_finished=is_finished
         )
         return self._cookie.headers(
             cookie, method, own, self._cookies, has_token=bool(self._tokens), request=self._size

@@ -30,7 +30,7 @@ from __future__ import annotations
 
 import hmac
 import re
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from math import ceil
@@ -175,7 +175,6 @@ class BrowserCookie:
         *,
         is_secure: bool,
         is_finished: bool = False,
-        finished: Collection[str] = (),
     ) -> str:
         """Returns the `Set-Cookie` header that adds a request to those in a `Cookie` header.
 
@@ -185,7 +184,6 @@ class BrowserCookie:
             is_secure: Whether the request came with HTTPS.
             is_finished: Whether no other service knows the request, so that the context lists all
                 of its writes.
-            finished: The ids of earlier requests about which later reads must not ask a node.
         """
         # The lineage is the context's list of markers. The new line keeps only this request's own
         # markers. Older lines lose the markers that a newer marker has `replaced`.
@@ -197,12 +195,6 @@ class BrowserCookie:
             context = replace(context, lineage=own)
         newest = f"{ceil(time() + self.max_age_s)} {context.encode()}{FINISHED * is_finished}"
         older, cut_until_s, _ = self._read(header)
-        if ended := [
-            one for one in older if one.context.request_id in finished and not one.is_finished
-        ]:
-            # Only a node knew the other writes of those requests, so fresh reads must cover them.
-            cut_until_s = max(cut_until_s, ceil(time()) + CUT_S)
-            older = tuple(one.as_finished() if one in ended else one for one in older)
         lines = [newest, *filter(None, (line.without(replaced) for line in older))]
         value = self._signed(lines, cut_until_s)
         return (

@@ -53,10 +53,6 @@ class Line:
         """Whether the line still has markers. Without any, only a node can know its writes."""
         return not self.text.endswith(";m=")
 
-    def as_finished(self) -> Line:
-        """Returns the line with the claim that it lists all writes of its request."""
-        return replace(self, text=self.text + FINISHED, is_finished=True)
-
     def shorter_texts(self) -> Iterator[str]:
         """Yields the line with only the markers of open transactions, and then without markers.
 

@@ -19,11 +19,11 @@ The exception does not apply to a reader's database that may be a logical replic
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.lost_writes import checksum
 from rendezvous_raft.tracking.read_source import AbsenceReason
 
 ID_LENGTH = 10
@@ -53,7 +53,7 @@ class DatabaseIdentity:
     def text(self) -> str:
         """The origin of a write to this server: `<kind>.<server>.<database>.<stored id>`."""
         server, stored = next(iter(self.servers), ""), next(iter(self.ids), "")
-        return f"{self.kind}.{_short(server)}.{_short(self.database)}.{stored[-ID_LENGTH:]}"
+        return f"{self.kind}.{checksum(server)}.{checksum(self.database)}.{stored[-ID_LENGTH:]}"
 
     def explain(self, missing: Mapping[str, str], latest_horizon: str) -> dict[str, AbsenceReason]:
         """Returns why each marker is missing on this server.
@@ -82,13 +82,13 @@ class DatabaseIdentity:
 
     def _names(self) -> set[str]:
         """Returns the server's names in the form that an origin has."""
-        return {_short(one) for one in self.servers if one}
+        return {checksum(one) for one in self.servers if one}
 
     def _compare(self, kind: str, server: str, database: str, stored: str) -> AbsenceReason:
         """Returns why this server lacks a marker, given the four parts of the marker's origin."""
         if kind != self.kind:
             return AbsenceReason.FOREIGN
-        is_same_database, names = database == _short(self.database), self._names()
+        is_same_database, names = database == checksum(self.database), self._names()
         if server in names and is_same_database:
             return AbsenceReason.LAGGING
         if server in names and not self.is_copy:  # This is the exception in the module's docstring.
@@ -107,8 +107,3 @@ class DatabaseIdentity:
 def _has_known_format(origin: str) -> bool:
     """Returns False for an origin in another format than `text`, such as `servers/database`."""
     return "/" not in origin and origin.count(".") == 3
-
-
-def _short(name: str) -> str:
-    """Returns a checksum of 8 hexadecimal digits for a name. An empty name stays empty."""
-    return name and f"{zlib.crc32(name.encode(errors='replace')):08x}"

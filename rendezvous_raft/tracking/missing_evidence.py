@@ -28,8 +28,8 @@ _NO_PRIMARY = (
 )
 REMEDIES = {
     EvidenceGap.LOST: (
-        "Its marker will not arrive. A switchover can refuse a marker and keep its data, but a"
-        " failover or a restore may have lost both"
+        "Its marker will probably not arrive, and its data may be gone. If this goes on, end the"
+        " waits with `rendezvous monitor release`"
     ),
     EvidenceGap.DETACHED: (
         "The database was copied or restored from that of the write. If both stay in use, give each"

@@ -2,7 +2,8 @@
 
 `read_wait.py` creates one `MissingWrites` when a marker check has blocked a read. `gap` names the
 cause from what the read's own server says. Most often that cause is lag, and the read falls back to
-the primary. If the read stays, `examine_lag` also considers an overdue replica and a lost marker.
+the primary. If the read stays, `examine_lag` also considers an overdue replica and a lost marker,
+and `release` ends the wait for a write that will never arrive.
 
 A cause is only a guess, and never proves that the server has a write. It can shorten the wait of a
 read that *fails open*, which would go ahead at the end of its time limit anyway.
@@ -13,7 +14,7 @@ that the last check has not found.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
 
 from rendezvous_raft.client.evidence import Reason
@@ -21,10 +22,11 @@ from rendezvous_raft.context import UNCONFIRMED, Session, workload
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.tracking import missing_evidence
 from rendezvous_raft.tracking.decision import RECENT_S, EvidenceGap
+from rendezvous_raft.tracking.lost_writes import OVERDUE_S_MAX, OVERDUE_S_MIN, PATIENCE_S
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.missed_markers import Lag
 from rendezvous_raft.tracking.read_limits import FREE_S, ReadLimits, age_s
-from rendezvous_raft.tracking.read_source import AbsenceReason, MissingTable
+from rendezvous_raft.tracking.read_source import AbsenceReason, MissingTable, MissingWrite
 from rendezvous_raft.tracking.required_writes import CheckpointWrites, RequiredWrites
 from rendezvous_raft.tracking.script_session import ScriptSession
 from rendezvous_raft.tracking.stuck_replicas import ReplicaProgress, is_hopeless
@@ -53,6 +55,8 @@ class MissingWrites:
             progress.missed.share_with_jobs()
         self._on_primary: dict[RequiredWrites, bool | None] = {}
         """Whether the primary has any of a request's missing markers. None: it has not answered."""
+        self._not_lost: set[str] = set()
+        """The markers that the primary has shown to this read."""
 
     async def gap(self, required: RequiredWrites, lacking: Lacking) -> EvidenceGap:
         """Returns why these branches block the read."""
@@ -94,7 +98,7 @@ class MissingWrites:
         if isinstance(required, CheckpointWrites) or not self._is_late(required, lacking):
             return EvidenceGap.LAGGING
         if self._on_primary.get(required) is None:
-            self._on_primary[required] = await progress.is_on_primary(self._checks, lacking)
+            self._on_primary[required] = await self._is_on_primary(lacking)
         if self._on_primary[required] is False and required.has_committed(lacking):
             return EvidenceGap.LOST
         # Without the primary, nothing proves that the replica is stuck. But once a read has timed
@@ -103,6 +107,34 @@ class MissingWrites:
         if is_unprovable and progress.missed.lag(self._checks.found).least_s >= limit_s:
             return EvidenceGap.OVERDUE
         return EvidenceGap.LAGGING
+
+    async def release(self, required: RequiredWrites, lacking: Lacking, *, gives_up: bool) -> bool:
+        """Commits the markers of lost writes on the primary. Returns whether there was one.
+
+        `gives_up` says that the read would otherwise wait no longer.
+        """
+        limits, checks, progress = self._limits, self._checks, self.progress
+        overdue_s = min(max(limits.limit_s(required), OVERDUE_S_MIN), OVERDUE_S_MAX)
+        waited_s = limits.waited_s()
+        if isinstance(required, CheckpointWrites) or not (gives_up or waited_s >= PATIENCE_S):
+            return False
+        # With another reason than lag, the write may have gone to another database.
+        lagging = (one for one in lacking if lacking[one] is AbsenceReason.LAGGING)
+        suspects = progress.releases.due(one for one in lagging if one not in self._not_lost)
+        # A backlog of old messages asks the primary once a second, and not once for each message.
+        is_cheap = progress.primary.has_just_answered(suspects) or not progress.primary.is_current
+        if not (
+            suspects and (waited_s >= overdue_s or (is_cheap and age_s(suspects) >= overdue_s))
+        ):
+            return False
+        await self._is_on_primary(suspects)
+        origins = required.wanted(in_snapshot=False)
+        writes = [
+            MissingWrite(one, origins.get(one) or "", required.has_ended(one))
+            for one in suspects
+            if progress.primary.has_any([one]) is False
+        ]
+        return await progress.releases.release(checks.source, checks.rule, writes)
 
     def end(self) -> None:
         """Notes that the read waits no longer."""
@@ -141,6 +173,12 @@ class MissingWrites:
         if gap is EvidenceGap.LAGGING and (failure := self.progress.primary.failure):
             detail += f". {missing_evidence.NOT_PROVEN_STUCK}: {failure}"
         return missing_evidence.missing(server, first, detail)
+
+    async def _is_on_primary(self, branch_ids: Collection[str]) -> bool | None:
+        """Returns whether the primary has any of the markers, and remembers those that it has."""
+        answer = await self.progress.is_on_primary(self._checks, branch_ids)
+        self._not_lost.update(one for one in branch_ids if self.progress.primary.has_any([one]))
+        return answer
 
     def _should_skip(self, required: RequiredWrites, lacking: Lacking, lag: Lag) -> bool:
         """Returns whether a wait for an overdue replica is hopeless, or harms a bystander."""

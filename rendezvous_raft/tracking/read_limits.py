@@ -79,6 +79,15 @@ class ReadLimits:
         allowed_s = seconds_to_deadline(self._session) - self._reserve_s
         return min(self._left_of_limit_s(required), allowed_s)
 
+    def grace_s(self, required: RequiredWrites) -> float:
+        """Returns how long the read may wait for a marker with which it has released a write.
+
+        A read that would fail gets its whole limit again, because its wait so far was in vain.
+        """
+        may_go_ahead = self.proceeds or self.is_cookie(required)
+        allowed_s = seconds_to_deadline(self._session) - self._reserve_s
+        return min(FREE_S if may_go_ahead else max(self.limit_s(required), FREE_S), allowed_s)
+
     def describe_end(self, required: RequiredWrites) -> str:
         """Returns which limit has ended the wait, for a message."""
         if self._left_of_limit_s(required) > 0:

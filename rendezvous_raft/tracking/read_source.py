@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from rendezvous_raft.context import Session
 from rendezvous_raft.errors import DeadlineExceeded
@@ -113,6 +113,15 @@ class NoCheckpoint(Exception):
         return cls(causes, is_silent=any(one.is_silent for one in failures))
 
 
+class MissingWrite(NamedTuple):
+    """A write whose marker the primary lacks."""
+
+    branch_id: str
+    origin: str
+    has_ended: bool
+    """Whether the context or the cluster says that the write's transaction is over."""
+
+
 class CheckpointWriter(Protocol):
     """Finds the primary of a read's server, and commits checkpoints there for `checkpoints.py`."""
 
@@ -137,6 +146,14 @@ class CheckpointWriter(Protocol):
         """Returns the branches whose markers the primary has. Raises `NoCheckpoint`.
 
         It finds the primary and gives up as `commit` does, but writes nothing.
+        """
+
+    async def release(
+        self, rule: Any, writes: Sequence[MissingWrite], timeout_s: float, /
+    ) -> Collection[str]:
+        """Commits the markers of those writes that can no longer arrive. Raises as `commit` does.
+
+        Returns the branches whose markers it has added. `protocol/lost_writes.py` has the rule.
         """
 
 

@@ -22,7 +22,7 @@ from rendezvous_raft.context import Session
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.system import clock, once
 from rendezvous_raft.system.callers import place_in_application
-from rendezvous_raft.tracking import lost_markers, missing_evidence, startup_reads, unprotected
+from rendezvous_raft.tracking import missing_evidence, startup_reads, unprotected
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.checkpoints import GRACE_S, CheckpointQueue
 from rendezvous_raft.tracking.decision import Action, Evidence, EvidenceGap, Policy, Timing, decide
@@ -372,7 +372,7 @@ class ReadWait:
             else:
                 self._note_unclear_server(required, lacking)
         for required in list(blocked):
-            # A new checkpoint gets `GRACE_S` to arrive, unless the marker check itself has failed.
+            # A marker of this read gets time to arrive, unless the marker check itself has failed.
             is_in_grace = _grace_s(required) > 0 and self._checks.failure is None
             if not (is_in_grace or await self._keeps_waiting(required, blocked[required])):
                 del blocked[required]
@@ -389,12 +389,17 @@ class ReadWait:
             gap = await self._missing.examine_lag(required, lacking)
             if gap is not EvidenceGap.LAGGING:
                 action = await self._decide(required, gap, lacking)
-        if action is Action.WAIT:
+        # A call that goes ahead of its caller's commit has no reason to suspect a loss.
+        may_be_lost = gap in {EvidenceGap.LAGGING, EvidenceGap.LOST} or (
+            gap is EvidenceGap.UNCOMMITTED and action is not Action.PROCEED
+        )
+        gives_up = action is not Action.WAIT
+        if may_be_lost and await self._missing.release(required, lacking, gives_up=gives_up):
+            required.grace_until_s = clock.monotonic() + self._limits.grace_s(required)
             return True
-        self._give_up(required, gap, lacking)
-        if gap is EvidenceGap.LOST and self._limits.is_cookie(required):
-            await self._replace_lost(required, lacking)
-        return False
+        if gives_up:
+            self._give_up(required, gap, lacking)
+        return not gives_up
 
     @property
     def _missing(self) -> MissingWrites:
@@ -483,20 +488,6 @@ class ReadWait:
                 gap = EvidenceGap.OVERDUE
         self.problems.append(_Problem(required, gap, error))
 
-    async def _replace_lost(self, required: RequiredWrites, lacking: Lacking) -> None:
-        """Replaces a cookie's lost markers by a checkpoint, so that only this page is counted."""
-        session, upstream = self._session, self._source.upstream
-        # A checkpoint cannot stand for a write that may have gone to another database.
-        lost = [one for one in lacking if lacking[one] is AbsenceReason.LAGGING]
-        if upstream is None or not (lost and self._decides) or session.has_ended:
-            return
-        writer, now_s = upstream(), clock.monotonic()
-        checkpoint = await self._memory.queue_of(writer, self._rule).take(
-            writer, self._rule, now_s, proceeds=True, is_async=self._is_async
-        )
-        if checkpoint.failure is None:
-            lost_markers.replace_in_cookie(session, required, lost, checkpoint.branch_id)
-
     def _note_unclear_server(self, required: RequiredWrites, lacking: Lacking) -> None:
         """Reports a server that lacks a write, but may hold other data."""
         server = self._source.server
@@ -533,10 +524,8 @@ class _FellBack(Exception):
 
 
 def _grace_s(required: RequiredWrites) -> float:
-    """Returns how much longer a read waits for a new checkpoint before it may fall back."""
-    if isinstance(required, CheckpointWrites):
-        return required.checkpoint.ended_s + GRACE_S - clock.monotonic()
-    return 0.0
+    """Returns how much longer a read waits for its new marker before it decides anything."""
+    return required.grace_until_s - clock.monotonic()
 
 
 def _count_fallback(service: str) -> None:

@@ -24,6 +24,7 @@ Further terms:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field
@@ -50,7 +51,7 @@ from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import end_of_wait_s, within_deadline
-from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
+from rendezvous_raft.tracking.checkpoints import GRACE_S, Checkpoint, CheckpointQueue
 from rendezvous_raft.tracking.cluster_outages import ANSWER_S, NO_ANSWER, ClusterOutages
 from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.primary_liveness import run_until
@@ -89,6 +90,9 @@ class NodeAnswer:
     others: dict[str, bool] = field(default_factory=dict)
     """For each other branch, such as one from an SDK call, whether a monitor closes the branch."""
     closed: set[str] = field(default_factory=set)
+    """The branches that block no wait."""
+    ended: set[str] = field(default_factory=set)
+    """Those of them that somebody has closed in this region, so that their writes are over."""
     withdrawn: set[str] = field(default_factory=set)
     """The branches whose writes were rolled back."""
     needs_wait: bool = False
@@ -129,6 +133,9 @@ class RequiredWrites:
         cluster: The access to the cluster, or None in a standalone process.
         node_answers: What nodes have told the current request.
     """
+
+    grace_until_s = -math.inf
+    """Until then, the read waits for a marker that it has just committed, whatever its limit."""
 
     def __init__(
         self,
@@ -287,6 +294,11 @@ class RequiredWrites:
     def has_committed(self, branch_ids: Iterable[str]) -> bool:
         """Returns whether the context names all these markers, and reports no open transaction."""
         return self.names(branch_ids) and not self.session.others_open
+
+    def has_ended(self, branch_id: str) -> bool:
+        """Returns whether the context or the cluster says that a write's transaction is over."""
+        is_closed = self._answer is not None and branch_id in self._answer.ended
+        return is_closed or self.has_committed([branch_id])
 
     @property
     def is_refused(self) -> bool:
@@ -471,6 +483,7 @@ class CheckpointWrites(RequiredWrites):
     def use(self, checkpoint: Checkpoint, queue: CheckpointQueue) -> None:
         """Sets the checkpoint, which may have failed, and the queue that it came from."""
         self.checkpoint, self.queue = checkpoint, queue
+        self.grace_until_s = checkpoint.ended_s + GRACE_S
         self._named = {checkpoint.branch_id: ""} if checkpoint.branch_id else {}
 
     def has_committed(self, branch_ids: Iterable[str]) -> bool:
@@ -514,3 +527,5 @@ def _add_branches(branches: Sequence[BranchDescription], region: str, answer: No
         # is not taken as closed: its region may be mistyped, which only a wait reports.
         if is_for_region and branch.verdict not in (Verdict.HOLDS, None):
             answer.closed.add(branch.branch_id)
+        if is_for_region and branch.verdict in (Verdict.CLOSED, Verdict.OTHER_REGION):
+            answer.ended.add(branch.branch_id)

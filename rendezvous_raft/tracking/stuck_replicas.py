@@ -33,6 +33,7 @@ from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.bystanders import WaitingReads
 from rendezvous_raft.tracking.call_deadlines import asking_primary
 from rendezvous_raft.tracking.decision import RECENT_S, Timing
+from rendezvous_raft.tracking.lost_writes import Releases
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.missed_markers import Lag, MissedMarkers
 from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX, RuleSettings, Source
@@ -67,6 +68,7 @@ class ReplicaProgress:
         self.missed = MissedMarkers(name, timeout_s)
         self.waiting = WaitingReads()
         self.primary = PrimaryAnswers()
+        self.releases = Releases()
         self.is_moving = False
         """What the last check has shown. All reads must agree on it, to agree on who yields."""
         self._overdue_s: dict[float, float] = {}
@@ -118,11 +120,8 @@ class ReplicaProgress:
     def _is_overdue(self, lag: Lag, limit_s: float) -> bool:
         # While all threads wait, no read adds a marker. A moving replica later reaches that gap,
         # and seems to have recovered. So it stays overdue until it has what was missed back then.
-        since_s, overdue_s = (
-            clock.monotonic() - lag.least_s,
-            self._overdue_s.get(limit_s, -math.inf),
-        )
-        was_overdue = lag.most_s >= limit_s and since_s <= overdue_s
+        since_s = clock.monotonic() - lag.least_s
+        was_overdue = lag.most_s >= limit_s and since_s <= self._overdue_s.get(limit_s, -math.inf)
         return lag.least_s > 0 and (lag.least_s >= limit_s or was_overdue)
 
 
@@ -150,8 +149,12 @@ class PrimaryAnswers:
 
     def has_just_answered(self, branch_ids: Collection[str]) -> bool:
         """Returns whether the last answer covers all these markers, and needs no renewal yet."""
-        is_current = clock.monotonic() < self._answered_s + REFRESH_S
-        return is_current and all(one in self._has_marker for one in branch_ids)
+        return self.is_current and all(one in self._has_marker for one in branch_ids)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the last answer needs no renewal yet."""
+        return clock.monotonic() < self._answered_s + REFRESH_S
 
     def may_ask(self) -> bool:
         """Returns False while another read asks, and for a moment after a failure."""

@@ -9,7 +9,7 @@ branch. `Session.defer` postpones its registration until somebody may ask the cl
 |---|---|---|
 | `committed` | replaces those that its server already had | monitors close it |
 | `rolled_back` | leaves the context; is still written if a sent context names it | is closed |
-| `in_doubt` | stays in the context | stays open until a monitor finds the marker |
+| `in_doubt` | stays in the context | stays open until the marker is found or released |
 | `marker_failed` | is written again in the background | stays open until a monitor finds it |
 
 A new marker replaces an earlier one in the context only if the server was known to have the earlier
@@ -249,7 +249,7 @@ class Write:
             recent_writes.end(
                 branch_id, self._identity if is_committed else _NOWHERE, is_marked=False
             )
-            self.session.note_end_of_write(branch_id)
+            self.session.note_end_of_write(branch_id, is_sure=False)
         self.session.note_change()
 
     def rolled_back(self) -> None:
@@ -266,7 +266,7 @@ class Write:
     def in_doubt(self) -> None:
         """Notes that the outcome is unknown, as after a connection was lost during the commit."""
         self._replaces = []
-        self._end(_NOWHERE, is_marked=False)
+        self._end(_NOWHERE, is_marked=False, is_sure=False)
 
     def marker_failed(
         self,
@@ -350,7 +350,7 @@ class Write:
         is_found = branch_id in seen.found and origin == self._origin
         return is_found or recent_writes.is_committed(branch_id, seen.identity)
 
-    def _end(self, identity: str, *, is_marked: bool) -> bool:
+    def _end(self, identity: str, *, is_marked: bool, is_sure: bool = True) -> bool:
         """Records the outcome, and drops the replaced markers. Returns False if called again."""
         if self._has_ended:
             return False
@@ -365,7 +365,7 @@ class Write:
             session.drop_markers([branch_id], keeps_branches=bool(rule.tag and self._client))
         self._replaces = []
         for _, branch_id in self.markers:
-            self.session.note_end_of_write(branch_id)
+            self.session.note_end_of_write(branch_id, is_sure=is_sure)
         return True
 
 

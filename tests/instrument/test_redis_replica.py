@@ -55,7 +55,10 @@ from rendezvous_raft.instrument.redis import (
 from rendezvous_raft.instrument.redis import markers as redis_markers
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.stores.redis import RedisServer
+from rendezvous_raft.monitor.ports import PendingBranch
+from rendezvous_raft.monitor.primaries import connected
 from rendezvous_raft.protocol import counters, horizon
+from rendezvous_raft.settings.servers import Server
 from rendezvous_raft.tracking import checkpoints, startup_reads
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 from rendezvous_raft.tracking.script_session import ScriptSession
@@ -796,12 +799,33 @@ def test_an_evicted_counter_costs_one_warning(servers, connect, request, monkeyp
     servers.resume()
     costs = Costs(monkeypatch, caplog)
     costs.age_writes(5)
+    monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
     for index in (0, 1):
         with use_context(context):
             assert servers.finish(connect(index).get("order")) == b"book"
-    assert (costs.pauses, costs.counted) == (0, {"timeout": 2})
+        servers.resume()
+    assert not costs.counted
     (warning,) = costs.warnings
-    assert "noeviction" in warning
+    assert "eviction" in warning
+
+
+def test_a_monitor_releases_only_a_write_to_an_earlier_primary_of_the_same_data(
+    servers, instrument
+):
+    def released(origin):
+        server = Server(kind="redis", url=f"redis://writer:any@{HOST}:{servers.ports[0]}")
+        with connected(server, for_cluster=True) as primary:
+            return primary.release_ended([PendingBranch(marker, b"counted:" + origin.encode())])
+
+    primary_history._histories().cache_clear()  # The fixture has flushed the id of the data.
+    with instrument().request():
+        servers.primary.set("order", "book")
+        ((marker, origin),) = current_context().lineage.markers
+    servers.primary.delete(*servers.primary.keys("rendezvous:counter:*"))
+    assert released(origin) == [], "the write may still be on its way"
+    servers.promote_again()
+    assert released(origin[:-3] + "___") == [], "that is another shard"
+    assert [released(origin) for _ in range(2)] == [[marker], []]
 
 
 def test_reads_outside_of_a_request_are_counted_and_can_wait(servers, instrument, connect, request):

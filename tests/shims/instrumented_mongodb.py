@@ -64,9 +64,10 @@ from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BRANCHES_PER_ITEM_MAX, MARKER_TABLE
 from rendezvous_raft.shims.mongodb import MongoDbShim
 from rendezvous_raft.shims.tracking import WRITTEN
-from rendezvous_raft.tracking import checkpoints
+from rendezvous_raft.tracking import checkpoints, lost_writes
 from rendezvous_raft.tracking.marker_retries import MarkerRetries
 from rendezvous_raft.tracking.sync_async import resolved
+from rendezvous_raft.tracking.writes import recent_writes
 
 POSTS = Rule(service="posts", patterns=["blog.items"], regions=["eu", "us"], timeout=0.02)
 IGNORING_CASE = {"locale": "en", "strength": 2}
@@ -254,6 +255,30 @@ class InstrumentationContract:
             members.run(members.primary.insert_one(document(7)))
             assert members.run(members.secondary.find_one({"_id": 7})) is None
             assert reads_without_evidence()["timeout"] == before.get("timeout", 0) + 1
+
+    @in_thread
+    def test_a_lost_write_is_released_and_an_open_one_is_not(
+        self, members, client, monkeypatch, caplog
+    ):
+        def read(message):
+            with use_context(message):
+                return members.run(outcome(partial(members.primary.find_one, {"_id": 7})))
+
+        monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
+        with use_session(new_request()):
+            members.run(members.primary.insert_one(document(7)))
+            message = current_context()
+        ((marker, _),) = message.lineage.markers
+        members.reset()  # as a restore does
+        members.run(members.primary.database[MARKER_TABLE].delete_one({"_id": marker}))
+        recent_writes.__init__()  # The reader is in another process.
+        (costs := Costs(monkeypatch, caplog)).age_writes(5)
+        lineage = Lineage(message.lineage.markers, uncommitted=(marker,))
+        with pytest.raises(DeadlineExceeded):
+            read(RendezvousContext("open", lineage=lineage))
+        monkeypatch.setattr(lost_writes, "AGAIN_S", 0.0)
+        assert [read(RendezvousContext("r", lineage=message.lineage)) for _ in "12"] == ["None"] * 2
+        assert sum("Its data may be gone" in one for one in costs.warnings) == 1
 
     @in_thread
     def test_no_read_of_a_paused_secondary_is_stale(self, members, client):

@@ -467,7 +467,7 @@ def test_the_queries_of_a_wait_do_not_wait_themselves(server):
             {},
             "lacks the write {}, and the request has used up its 1 s for the writes of shop",
         ),
-        (FALLBACK, {"has_lost": YES}, "lacks the write {}. Its marker will not arrive"),
+        (FALLBACK, {"has_lost": YES}, "lacks the write {}. Its marker will probably not arrive"),
         (LENIENT, {"hold": answering(OSError("gone"))}, "cannot show the write {}: gone"),
     ],
 )

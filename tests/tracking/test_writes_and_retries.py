@@ -87,7 +87,7 @@ def test_the_end_of_a_write_decides_what_the_context_names(
     assert recent_writes.server_of(new) == "primary"
     end(write)
     assert " ".join({old: "old", new: "new"}[one] for one in session.markers) == named
-    assert session.context.lineage.uncommitted is None
+    assert not session.context.lineage.uncommitted
     assert session.context.lineage.replaced == (() if "old" in named else (old,))
     assert recent_writes.is_needed(new, session) == ("new" in named)
     assert (recent_writes.is_committed(new, "primary"), write.is_marked) == (

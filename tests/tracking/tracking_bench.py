@@ -143,7 +143,9 @@ class Server:
         self.world, self.reader, self.seen = world, reads.Reader(*clients), SeenMarkers("replica")
         self.arrivals_s, self.checks, self.errors, self.checkpoints = {}, [], [], []
         self.lag_s, self.is_primary, self.error = 0, answering(False), None
-        self.on_primary, self.questions = set(), []
+        self.on_primary, self.abandoned, self.questions = set(), set(), []
+        self.releases = False
+        """Whether the primary releases lost writes. Otherwise `new_id` never arrives."""
 
     def write(self, lag_s=0, age_s=0):
         """Returns a marker that arrives after this time."""
@@ -155,6 +157,13 @@ class Server:
         """Answers for the primary."""
         self.questions.append(list(markers))
         return self.on_primary.intersection(markers)
+
+    async def release(self, rule, writes, timeout_s):
+        ended = {x.branch_id for x in writes if x.has_ended or x.branch_id in self.abandoned}
+        added = ended - self.on_primary if self.releases else set()
+        self.arrivals_s |= dict.fromkeys(added, self.world.now_s + self.lag_s)
+        self.on_primary |= added
+        return added
 
     def check(self, rule, markers):
         self.checks.append(list(markers))

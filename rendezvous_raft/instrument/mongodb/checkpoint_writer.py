@@ -41,7 +41,7 @@ from rendezvous_raft.tracking.primary_liveness import (
     start_work,
     wait_for_login,
 )
-from rendezvous_raft.tracking.read_source import NoCheckpoint
+from rendezvous_raft.tracking.read_source import AbsenceReason, MissingWrite, NoCheckpoint
 from rendezvous_raft.tracking.sync_async import resolved
 
 ROUND_TRIPS_MAX = 16
@@ -85,6 +85,22 @@ class MongoDbCheckpointWriter:
     ) -> set[str]:
         """Returns the branches whose markers the primary has, or raises `NoCheckpoint`."""
         return await self._in_time(rule, lambda one: one.find_markers(rule, branch_ids), timeout_s)
+
+    async def release(
+        self, rule: Rule, writes: Sequence[MissingWrite], timeout_s: float
+    ) -> list[str]:
+        """Inserts the markers of the writes that have ended, or raises `NoCheckpoint`.
+
+        The server cannot prove such an end, because it lists open transactions only inexactly.
+        """
+
+        async def release(markers: MarkerCollection) -> list[str]:
+            reasons = await markers.explain(rule, origins)
+            lacking = [one for one in reasons if reasons[one] is AbsenceReason.LAGGING]
+            return await markers.insert(lacking) if lacking else []
+
+        origins = {one.branch_id: one.origin for one in writes if one.has_ended}
+        return await self._in_time(rule, release, timeout_s) if origins else []
 
     async def _in_time(
         self, rule: Rule, step: Callable[[MarkerCollection], Awaitable[ResultT]], timeout_s: float

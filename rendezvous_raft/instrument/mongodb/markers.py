@@ -130,8 +130,8 @@ class MarkerCollection:
         notes = await self._notes()
         return self.origin(notes).explain(missing, horizon.latest(notes))
 
-    async def insert(self, ids: Sequence[str], connection: Any = None) -> None:
-        """Writes markers or notes.
+    async def insert(self, ids: Sequence[str], connection: Any = None) -> list[str]:
+        """Writes markers or notes, and returns those that the collection did not have.
 
         Only markers store when they were written. `tidy` and the collection's TTL index, if it has
         one, use that date to delete old markers.
@@ -142,7 +142,8 @@ class MarkerCollection:
             else {"_id": one, MONGODB_WRITTEN_AT: _date(horizon.time_ms(one))}
             for one in ids
         ]
-        await self._write({"insert": MARKER_TABLE, "documents": documents}, connection)
+        present = await self._write({"insert": MARKER_TABLE, "documents": documents}, connection)
+        return [one for index, one in enumerate(ids) if index not in present]
 
     async def ping(self) -> None:
         """Waits for an answer of the member, and logs in if its pool has no idle connection."""
@@ -218,7 +219,8 @@ class MarkerCollection:
             command["readConcern"] = {"level": self.level}
         return (await self._command(command))["cursor"]["firstBatch"]
 
-    async def _write(self, command: dict[str, Any], connection: Any = None) -> None:
+    async def _write(self, command: dict[str, Any], connection: Any = None) -> list[int]:
+        """Runs a command, and returns the indexes of the documents that existed already."""
         # The writer must not wait for the secondaries.
         concern = {"w": 1, "j": True} if self.journals else {"w": 1}
         options = {"ordered": False, "writeConcern": concern}
@@ -228,11 +230,11 @@ class MarkerCollection:
             if not (self.journals and failure.code == _BAD_VALUE):
                 raise
             # A storage engine without a journal refuses the option.
-            await replace(self, journals=False)._write(command, connection)  # noqa: SLF001
-            return
+            return await replace(self, journals=False)._write(command, connection)  # noqa: SLF001
         for error in answer.get("writeErrors", ()):
             if error["code"] != _DUPLICATE_KEY:
                 raise OperationFailure(error["errmsg"], error["code"])
+        return [error["index"] for error in answer.get("writeErrors", ())]
 
     async def _command(self, command: dict[str, Any], connection: Any = None) -> Any:
         """Sends a command to the member. The public methods of pymongo could select another one."""

@@ -31,18 +31,21 @@ from weakref import WeakValueDictionary
 import redis
 
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
-from rendezvous_raft.instrument.redis.markers import find_markers
+from rendezvous_raft.instrument.redis.commands import text
+from rendezvous_raft.instrument.redis.markers import find_markers, lone_marker
 from rendezvous_raft.instrument.redis.primary_history import history_of
 from rendezvous_raft.instrument.redis.server_role import Role
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.rule_types.redis import MarkerPlace
+from rendezvous_raft.protocol import counters
 from rendezvous_raft.protocol.ids import branch_prefix
+from rendezvous_raft.protocol.lost_writes import is_from_earlier_primary
 from rendezvous_raft.protocol.markers import NO_CLUSTER
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.call_deadlines import primary_end_s
 from rendezvous_raft.tracking.checkpoints import note_answer
 from rendezvous_raft.tracking.primary_liveness import run_until
-from rendezvous_raft.tracking.read_source import NoCheckpoint
+from rendezvous_raft.tracking.read_source import MissingWrite, NoCheckpoint
 from rendezvous_raft.tracking.sync_async import run_now
 
 CHOICE_S = 5.0
@@ -98,6 +101,25 @@ class _PrimaryConnection:
         """Returns the branches whose markers this server has."""
         return await find_markers(BorrowedConnection(self.connection), rule, branch_ids)
 
+    async def release(self, rule: Rule, writes: Sequence[MissingWrite]) -> list[str]:
+        """Stores a marker for each lacking write that has ended, and returns their ids."""
+        borrowed, place = BorrowedConnection(self.connection), MarkerPlace.of(rule)
+        if not (role := Role.of(await borrowed.ask(("INFO", "replication")))).is_primary:
+            raise NoCheckpoint("it is no longer the primary")
+        read_id = borrowed.addressed(("MGET", place.prefix + counters.ORIGIN), place.database)
+        here = role.replication_ids[0], text((await borrowed.ask(read_id))[0] or "")
+        ended = [
+            one.branch_id
+            for one in writes
+            if one.has_ended or is_from_earlier_primary(one.origin, *here)
+        ]
+        found, released = await self.find_markers(rule, ended), []
+        for branch_id in (one for one in ended if one not in found):
+            add = borrowed.addressed((*lone_marker(branch_id, place), "NX"), place.database)
+            if await borrowed.ask(add):
+                released.append(branch_id)
+        return released
+
 
 @dataclass(slots=True)
 class RedisPrimaries:
@@ -151,6 +173,12 @@ class RedisCheckpointWriter:
         return await self._on_primary(
             rule, lambda one: one.find_markers(rule, branch_ids), timeout_s
         )
+
+    async def release(
+        self, rule: Rule, writes: Sequence[MissingWrite], timeout_s: float
+    ) -> list[str]:
+        """Stores the markers of the writes that have ended, or raises `NoCheckpoint`."""
+        return await self._on_primary(rule, lambda one: one.release(rule, writes), timeout_s)
 
     async def _on_primary(self, rule: Rule, step: _Step[ResultT], timeout_s: float) -> ResultT:
         """Runs a step on the primary of the read's server, or raises `NoCheckpoint`.

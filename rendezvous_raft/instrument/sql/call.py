@@ -30,11 +30,15 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from contextlib import suppress as ignore
 from dataclasses import replace
-from functools import partial
 
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql.connection import database_aliases, marker_table, two_phase
+from rendezvous_raft.instrument.sql.connection import (
+    database_aliases,
+    lost_writes,
+    marker_table,
+    two_phase,
+)
 from rendezvous_raft.instrument.sql.connection.driver_interface import Link, PeerState, Status
 from rendezvous_raft.instrument.sql.connection.internal_statements import ALREADY_FAILED
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
@@ -409,13 +413,18 @@ class Call:
             await find_earlier_markers(
                 self._session, rule, origin, seen, self._marker_check.find_markers
             )
+        # Behind a pooler, and in an XA transaction, a write can outlive its session.
+        is_tied = bool(seen.identity) and not (seen.is_pooled or self._state.is_xa)
+        ulid = await lost_writes.ulid_maker(
+            self._internal, self._link, rules[0], self._session.request_id, is_tied=is_tied
+        )
         return self._owner.begin_write(
             (),
             self.tracked.address.server,
             origin=origin,
             is_async=self._link.is_async,
             witness=seen,  # The markers that this connection has seen.
-            ulid=partial(facts.clock.ulid, self._session.request_id),
+            ulid=ulid,
             locator=BESIDE + facts.origin.encode(),  # Readers of older versions expect this form.
         )
 

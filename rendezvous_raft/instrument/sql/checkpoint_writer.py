@@ -39,7 +39,11 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql.connection import login_factories, replication_proof
+from rendezvous_raft.instrument.sql.connection import (
+    login_factories,
+    lost_writes,
+    replication_proof,
+)
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link, Status
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.known_primaries import NamedPrimary
@@ -54,13 +58,19 @@ from rendezvous_raft.instrument.sql.pool.primary_connection import CHECKPOINTS, 
 from rendezvous_raft.instrument.sql.pool.primary_pool import Wanted, shared_pool
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
+from rendezvous_raft.protocol.lost_writes import release_in_sql
 from rendezvous_raft.protocol.markers import MARKER_TABLE
 from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
 from rendezvous_raft.system import Logger, clock, process
 from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open, primary_end_s
 from rendezvous_raft.tracking.primary_liveness import run_until
-from rendezvous_raft.tracking.read_source import AbsenceReason, NoCheckpoint, SeenMarkers
+from rendezvous_raft.tracking.read_source import (
+    AbsenceReason,
+    MissingWrite,
+    NoCheckpoint,
+    SeenMarkers,
+)
 from rendezvous_raft.tracking.sync_async import run_now
 
 CHOICE_S = 5.0
@@ -292,6 +302,30 @@ class SqlCheckpointWriter:
             rule, lambda one: one.internal.find_markers(rule, branch_ids), timeout_s
         )
         return [row[0] for row in rows]
+
+    async def release(
+        self, rule: Rule, writes: Sequence[MissingWrite], timeout_s: float
+    ) -> list[str]:
+        """Commits the markers of the writes that have ended, or raises `NoCheckpoint`."""
+
+        async def release(one: _Candidate) -> list[str]:
+            # A MySQL replica can be writable and hide its role. A marker that arrives there a
+            # second time would stop its replication.
+            if one.internal.dialect.is_mysql and not self._is_known_primary(rule, one.primary):
+                raise NoCheckpoint("it may be a replica. Name the primary in the rule's `primary`")
+            return await one.release(rule, writes)
+
+        return await self._on_primary(rule, release, timeout_s)
+
+    def _is_known_primary(self, rule: Rule, server: PrimaryConnection) -> bool:
+        """Returns whether the rule, the reader or a write shows that a server is the primary."""
+        address, facts = server.address, self._internal.catalog.known_facts
+        return (
+            bool(facts and facts.is_read_only)  # Then the application's replicas are not writable.
+            or rule.primary_address == (address.host, address.port)
+            or replication_proof.is_named_as_primary(rule, address)
+            or bool(self._known.markers(server.identity, rule.service))
+        )
 
     async def _on_primary(self, rule: Rule, step: _Step[ResultT], timeout_s: float) -> ResultT:
         """Runs a step on the most likely primary on which it succeeds, or raises `NoCheckpoint`."""
@@ -607,6 +641,17 @@ class _Candidate(NamedTuple):
             async with _writing(link):
                 await tidy(internal, rule)
         return self.primary.identity, branch_id
+
+    async def release(self, rule: Rule, writes: Sequence[MissingWrite]) -> list[str]:
+        """Commits the markers of the writes that have ended, and returns their ids."""
+        link, internal = self.primary.link, self.internal
+        await self.require_primary(rule)  # The choice of this server may be some seconds old.
+        is_pooled = self.primary.is_pooled
+        if not (ids := await lost_writes.ended(internal, link, rule, writes, is_pooled=is_pooled)):
+            return []
+        table = link.dialect.table((await internal.facts()).schema(rule))
+        async with _writing(link):
+            return await release_in_sql(link.run, table, ids, is_mysql=link.dialect.is_mysql)
 
     async def _commit_shared(self, rule: Rule, facts: DatabaseFacts) -> str:
         """Returns a checkpoint of PostgreSQL, which is new only if something else has committed."""

@@ -139,7 +139,8 @@ def lose_write(rig):
 
 
 @using(["psycopg", "postgresql+psycopg", "mysql+pymysql"])
-def test_nobody_waits_for_a_write_that_the_primary_has_lost(rig, costs):
+def test_nobody_waits_for_a_write_that_the_primary_has_lost(rig, costs, monkeypatch):
+    monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
     rig.instrument(
         standalone=True, is_in_driver=True, pairs=rig.servers.needed_pairs, **generated()
     )
@@ -149,13 +150,13 @@ def test_nobody_waits_for_a_write_that_the_primary_has_lost(rig, costs):
     for block in (receiving(message), called(cookies=cookie), receiving(message)):
         with block:
             assert reader.execute(READ) == []
-    assert (costs.pauses, costs.counted) == (0, {"timeout": 2, "cookie": 1})
+    assert (costs.pauses, costs.counted) == (1, {}), "one pause precedes the new marker"
     (warning,) = costs.warnings
     assert "restore" in warning
 
 
 @using([*BOTH, "asyncpg", "postgresql+psycopg", "mysql+pymysql"])
-def test_a_marker_that_the_primary_lacks_is_counted_once_and_leaves_the_cookie(
+def test_a_marker_that_a_switchover_has_refused_costs_one_page_its_evidence(
     rig, costs, monkeypatch
 ):
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
@@ -170,17 +171,15 @@ def test_a_marker_that_the_primary_lacks_is_counted_once_and_leaves_the_cookie(
     costs.age_writes(5)
     reader = rig.connect("us")
     rig.servers.replicate()
-    with called(cookies=cookie) as call:
+    with called(cookies=cookie):
         assert reader.execute(READ) == ROWS
-        cookie = http_headers(call, is_secure=False)[0][1].partition(";")[0]
     rig.servers.replicate()
     for _ in range(2):
         with called(cookies=cookie):
             assert reader.execute(READ) == ROWS
-    assert costs.counted == {"cookie": 1}
-    (warning,) = costs.warnings
-    assert "switchover" in warning
-    assert "maxmemory" not in warning
+    # The replica gets the new marker only after the first page, which may fall back instead.
+    assert costs.counted == ({} if "+" in rig.driver else {"cookie": 1})
+    assert sum("Its data may be gone" in one for one in costs.warnings) == 1
 
 
 @using([*BOTH, "psycopg2", "asyncpg"])

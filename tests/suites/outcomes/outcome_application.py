@@ -108,6 +108,8 @@ class Application:
                 self.database.commit(row, marker)
             if accident != "killed":
                 write.committed()
+            elif self.database.incident.is_provable:
+                self.database.abandoned.add(marker)
 
         return row, commit
 
@@ -250,6 +252,15 @@ class _Primary:
     async def find_markers(self, _rule, markers, timeout_s):
         await self._ask(timeout_s)
         return self._database.on_primary(markers)
+
+    async def release(self, _rule, writes, timeout_s):
+        database = self._database
+        await self._ask(timeout_s)
+        ended = [x.branch_id for x in writes if x.has_ended or x.branch_id in database.abandoned]
+        if ended and database.incident.refuses_checkpoints:
+            raise NoCheckpoint("permission denied")
+        database.commit(*(added := set(ended).difference(database.on_primary(ended))))
+        return added
 
     async def _check(self, _rule, markers):
         self._database.primary_statements += 1

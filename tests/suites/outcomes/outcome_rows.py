@@ -81,8 +81,11 @@ def failing(error):
     return lambda now_s: error("the check has failed") if now_s < END_S else None
 
 
+OPEN = "task of an open transaction"
+
+
 def rare(*beginnings):
-    return [one for one in RARE_WORK if one.startswith(beginnings)]
+    return [one for one in RARE_WORK if one.startswith(beginnings) and one != OPEN]
 
 
 NONE, SHORT_LAG, STEADY_LAG, _, STUCK, SLOW, SILENT, LOST, _, NO_CLUSTER = INCIDENTS.values()
@@ -97,7 +100,8 @@ NEVER = stall((0, math.inf))
 RARE_ROWS = [
     *rows(NONE, [GENERATED, FALLBACK], ["read of a parallel write", "page in its own transaction"]),
     *rows(NONE, [GENERATED], [*UNNAMED, "server without requests"]),
-    *rows(NONE, [RAISE], rare("websocket", "fresh read of")),
+    *rows(NONE, [RAISE], [*rare("websocket", "fresh read of"), OPEN]),
+    *rows(NONE, [RAISE_FALLBACK], [OPEN]),
     *rows(SHORT_LAG, [GENERATED], rare("task after", "starting", "script", "page with a")),
     *rows(SHORT_LAG, [GENERATED], ["websocket", "work during the response"]),
     *rows(SHORT_LAG, [FALLBACK], [*rare("page with 10", "call that"), *UNNAMED]),
@@ -141,6 +145,20 @@ RARE_INCIDENTS = [
         Incident("the replica lags by 1.2 s, and some writes are lost", lag(1.2), accident="lost"),
         [GENERATED],
         [PAGE, "task from a queue"],
+    ),
+    (
+        Incident("every tenth writer dies behind a pooler", accident="killed", is_provable=False),
+        [GENERATED, RAISE],
+        ["task from a queue"],
+    ),
+    (
+        Incident(
+            "writes are lost, and the user may not write markers",
+            accident="lost",
+            refuses_checkpoints=True,
+        ),
+        [GENERATED, FALLBACK, RAISE],
+        ["4 pages, 1 s apart", "task from a queue"],
     ),
     (
         Incident("the user may not write checkpoints", refuses_checkpoints=True),

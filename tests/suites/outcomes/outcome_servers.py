@@ -49,6 +49,8 @@ class Incident:
     """How long the primary takes for each answer to Rendezvous."""
     node_s: Callable[[float], float] = lambda _: ANSWER_S
     """How long a node takes for each answer."""
+    is_provable: bool = True
+    """Whether the primary can tell that a writer's session is gone. Behind a pooler, it cannot."""
     accident: str = ""
     """What happens to every tenth write: "lost" after its commit, or "killed" before it."""
     check_error: Callable[[float], Exception | None] = lambda _: None
@@ -77,6 +79,8 @@ class Database:
         self.incident, self.name = incident, f"replica-{next(_numbers)}:5432/shop"
         self.arrivals_s = {}
         """The keys on the primary, each with the time at which the replica gets it."""
+        self.abandoned = set()
+        """The markers of writers whose sessions are gone."""
         self.primary_statements = self.replica_statements = 0
 
     def commit(self, *keys):

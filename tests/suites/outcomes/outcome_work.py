@@ -308,6 +308,26 @@ async def queue(app, *, attempts=1, forks=False, is_fresh=False, transaction_s=0
     await in_turn(send, **queueing)
 
 
+async def task_before_commit(app):
+    """A task is sent five minutes before its sender commits, and is retried each minute."""
+
+    async def piece():
+        due_s = elapsed_s() + 300
+        with use_session(new_request()):
+            (row, commit), fields = app.begin(), jobs.fields_to_send()
+        for minute in range(6):
+            if minute == 5:
+                commit()
+            with jobs.running(app.incoming, fields, name="mail"):
+                outcome = await app.read(row)
+            if outcome != "failed":
+                break
+            await advance(due_s - 240 + 60 * minute - elapsed_s())
+        app.note(outcome if minute == 5 else "silent", due_s)
+
+    await stream(piece)
+
+
 async def bystander_of_tasks(app):
     """A web process also consumes messages, any number at once, and shares its pool with them."""
 
@@ -376,6 +396,7 @@ RARE_WORK = {
     "task each second, forking": partial(queue, times_s=BUSY_S, forks=True),
     "task, 4 threads": partial(queue, workers=4),
     "task after a long import": partial(queue, transaction_s=100, forks=True),
+    "task of an open transaction": task_before_commit,
     "task with a fresh read": partial(queue, is_fresh=True),
     "starting server": partial(script, is_server=True),
     "script, a job each second": partial(script, times_s=BUSY_S),

@@ -25,12 +25,17 @@ calls `explain` and `detached` when a marker is missing. All statements run thro
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress as ignore
 
 from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.sql.connection.driver_interface import Link
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
+from rendezvous_raft.instrument.sql.connection.login_factories import reopener
+from rendezvous_raft.instrument.sql.language.catalog import Catalog
 from rendezvous_raft.instrument.sql.language.dialects import batches, is_plain
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import Logger
+from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 from rendezvous_raft.tracking.read_source import AbsenceReason
 from rendezvous_raft.tracking.writes import CLOCK_ERROR_MS_MAX
@@ -58,6 +63,21 @@ async def origin_of_write(internal: InternalStatements, rule: Rule) -> str:
         facts.clock.stay_after(horizon.latest(notes))
         await _remember(internal, schema, notes)
     return catalog.origins[schema]
+
+
+async def stored_id(internal: InternalStatements, link: Link, rule: Rule) -> str:
+    """Returns the id in the origin note, or "". Call it after `origin_of_write`.
+
+    If that function could not read the notes, another connection does, once for each process.
+    """
+    catalog, schema = internal.catalog, (await internal.facts()).schema(rule)
+    if schema not in catalog.stored_ids:
+        catalog.stored_ids[schema] = ""
+        with ignore(Exception), suppress():  # tidy: allow swallowing: `tidy` reads them again
+            async with reopener(link)() as other:
+                notes = await _read_notes(InternalStatements.apart(other), schema)
+                _remember_id(catalog, schema, notes)
+    return catalog.stored_ids[schema]
 
 
 async def explain(
@@ -108,6 +128,7 @@ async def tidy(internal: InternalStatements, rule: Rule) -> None:
             await internal.change(internal.dialect.add_note(schema, origin))
             notes = await _read_notes(internal, schema)
             await _remember(internal, schema, notes)
+        _remember_id(internal.catalog, schema, notes)
         if facts.allows_horizon(schema) and await _delete_some(internal, schema, notes):
             catalog.tidy.discard(schema)  # Old markers may be left, so the next write continues.
     except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
@@ -152,9 +173,14 @@ async def _read_notes(internal: InternalStatements, schema: str) -> list[str]:
 async def _remember(internal: InternalStatements, schema: str, notes: Sequence[str]) -> None:
     """Caches the origin of a marker table, and the note that contains it."""
     internal.catalog.origins[schema] = (await _origin(internal, schema, notes)).text
+    _remember_id(internal.catalog, schema, notes)
     for note in notes:
         if note.startswith(horizon.ORIGIN) and is_plain(note):
             internal.catalog.permanent_notes[schema] = note
+
+
+def _remember_id(catalog: Catalog, schema: str, notes: Sequence[str]) -> None:
+    catalog.stored_ids[schema] = next(iter(horizon.origin_ids(notes)), "")
 
 
 async def _origin(

@@ -232,9 +232,9 @@ class OwningInstrumentor(OrderedInstrumentor):
         if catalog is None or catalog.expires_s < clock.monotonic():
             if len(self._catalogs) >= CATALOGS_MAX:
                 self._catalogs = {}
-            refused = catalog.refused if catalog else set()
+            kept = (catalog.refused, catalog.stored_ids) if catalog else (set(), {})
             catalog = self._catalogs[address] = Catalog(dialect, address.database)
-            catalog.refused = refused
+            catalog.refused, catalog.stored_ids = kept
         return catalog
 
     def _forget(self, key: int, pid: int) -> None:

@@ -82,6 +82,8 @@ class TransactionState:
         the object also identifies the transaction."""
         self.is_pristine = False
         """Whether BEGIN is all that the transaction has seen."""
+        self.is_xa = False
+        """Whether XA START has begun the transaction."""
         self.isolation = ""
         """The isolation level that a statement has set for this transaction."""
         self.may_have_committed = False
@@ -237,6 +239,7 @@ class TransactionState:
         begin_is_first = self._is_mysql or len(kinds) == 1 or kinds[-2] in _ENDS
         has_only_begun = kinds[-1] is Kind.BEGIN and begin_is_first and "xa" not in statement.words
         self.is_pristine = self.is_open and is_new and has_only_begun
+        self.is_xa = self.is_open and ("xa" in statement.words or (self.is_xa and not is_new))
         if self.is_open and self.takes_snapshot(statement):
             self.note_snapshot()
         elif self.is_open and "snapshot" in statement.words:

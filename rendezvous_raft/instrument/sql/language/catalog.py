@@ -120,6 +120,8 @@ class Catalog:
         self.known_facts: DatabaseFacts | None = None
         self._dialect = dialect
         self.database = database
+        self.stored_ids: dict[str, str] = {}
+        """By schema, the id in the origin note. It outlasts the catalog, like `refused`."""
         self.origins: dict[str, str] = {}
         """By the marker table's schema, the text that identifies the data that a primary shares
         with its replicas. Contexts store this origin with each write."""

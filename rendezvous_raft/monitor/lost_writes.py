@@ -1,0 +1,83 @@
+"""Releases the writes that will never arrive, so that their branches close.
+
+`protocol/lost_writes.py` has the rule. For example, a writer is killed within a transaction, and
+its branch stays pending. The monitor asks the primary, which has neither the marker nor the
+writer's session, and commits the marker there. The monitors of all regions then find the marker,
+and close the branch as usual.
+
+This needs `checkpoint_url`. A monitor without old pending branches never connects to the primary.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import Awaitable, Callable, Sequence
+
+import structlog
+
+from rendezvous_raft.monitor.pacing import raise_if_cancelled
+from rendezvous_raft.monitor.ports import PendingBranch
+from rendezvous_raft.protocol.lost_writes import RELEASED, RELEASED_AT_ONCE_MAX
+from rendezvous_raft.protocol.markers import BESIDE, COUNTED
+from rendezvous_raft.settings.urls import hide_passwords
+
+ROUND_S = 5.0
+"""The pause between two rounds, and the age at which a pending branch may be lost."""
+
+_log = structlog.get_logger(__name__)
+
+
+class LostWrites:
+    """Asks the primary about the old pending branches of one monitor, a batch in each round.
+
+    Args:
+        absent_for: Returns the branches that have been pending for so many seconds.
+        release: Commits the markers of the writes that have ended, and returns their ids.
+        count: Counts one released write.
+    """
+
+    def __init__(
+        self,
+        absent_for: Callable[[float], Sequence[PendingBranch]],
+        release: Callable[[Sequence[PendingBranch]], Awaitable[Sequence[str]]],
+        count: Callable[[], None],
+    ) -> None:
+        self._absent_for, self._release, self._count = absent_for, release, count
+        self._last_id = self._failure = ""
+
+    async def run(self) -> None:
+        """Runs until it is cancelled."""
+        while True:
+            raise_if_cancelled()
+            await asyncio.sleep(ROUND_S)
+            # A failover can lose many writes. While the batches have some, the next one follows.
+            while await self._release_next():
+                raise_if_cancelled()
+
+    async def _release_next(self) -> bool:
+        """Returns whether a write was released, and further branches are waiting for their turn."""
+        # Other locators belong to writes whose marker is a part of their data.
+        old = [
+            one for one in self._absent_for(ROUND_S) if one.locator.startswith((BESIDE, COUNTED))
+        ]
+        # The branches take turns, so that a backlog or open transactions hide no lost write.
+        due = [one for one in old if one.branch_id > self._last_id] or old
+        if not (batch := heapq.nsmallest(RELEASED_AT_ONCE_MAX, due, key=_id_of)):
+            return False
+        self._last_id = batch[-1].branch_id
+        try:
+            released, self._failure = await self._release(batch), ""
+        except Exception as error:  # noqa: BLE001 - each driver has its own errors
+            if (failure := hide_passwords(repr(error))) != self._failure:
+                _log.warning("lost_writes_not_checked", error=failure)
+            self._failure = failure
+            return False
+        for branch_id in released:
+            _log.error("write_lost", problem=RELEASED.format(branch_id=branch_id))
+            self._count()
+        return bool(released) and len(due) > len(batch)
+
+
+def _id_of(branch: PendingBranch) -> str:
+    return branch.branch_id

@@ -1,0 +1,189 @@
+"""Readers and monitors release a SQL write once it has ended without its marker, and never earlier.
+
+An ordinary user writes and reads. An administrator's KILL stands in for the death of a writer,
+whose hooks do not learn of it. The tests move the readers' clock, so that a write is old at once.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress as ignore
+
+import pytest
+from sql_rig import BOTH, BUMP, INSERT, READ, ROWS, is_held, using
+from support.command_line import invoke
+from support.generated_rules import Costs
+from support.waiting import until_sync
+
+from rendezvous_raft import RendezvousContext, current_context, use_context
+from rendezvous_raft.context import use_session
+from rendezvous_raft.context.lineage import Lineage
+from rendezvous_raft.instrument import suppress
+from rendezvous_raft.instrument.request.incoming import new_request
+from rendezvous_raft.monitor.ports import PendingBranch
+from rendezvous_raft.monitor.primaries import connected
+from rendezvous_raft.settings.servers import Server
+from rendezvous_raft.tracking import checkpoints, lost_writes, stuck_replicas
+from rendezvous_raft.tracking.writes import recent_writes
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+
+
+class Writer:
+    """Begins a transaction, and sends a message from within it."""
+
+    def __init__(self, rig, *first):
+        with pytest.MonkeyPatch.context() as patch:  # asyncpg would notice the end of its session.
+            patch.setattr(rig, "driver", rig.driver.replace("asyncpg", "psycopg"))
+            self.rig, self.connection = rig, rig.connect(autocommit=False)
+        self.session = new_request()
+        with use_session(self.session):
+            for statement in (*first, INSERT):
+                self.connection.execute(statement)
+            self.message = current_context()
+        ((self.marker, _),) = self.message.lineage.markers
+        ask = "SELECT CONNECTION_ID()" if rig.servers.is_mysql else "SELECT pg_backend_pid()"
+        ((self.number,),) = self.connection.execute(ask)
+        recent_writes.__init__()  # Readers are in another process.
+
+    def kill(self):
+        is_mysql, number = self.rig.servers.is_mysql, self.number
+        self.rig.sql(f"KILL {number}" if is_mysql else f"SELECT pg_terminate_backend({number})")
+        sessions = (
+            "information_schema.processlist WHERE id" if is_mysql else "pg_stat_activity WHERE pid"
+        )
+        until_sync(lambda: not self.rig.sql(f"SELECT 1 FROM {sessions} = {number}"))  # noqa: S608
+
+    def is_awaited(self, message=None, region="eu"):
+        reader = self.rig.connect(region)
+        with use_context(message or self.message):
+            return is_held(reader)
+
+
+@pytest.fixture
+def costs(rig, monkeypatch, caplog):
+    monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
+    monkeypatch.setattr(stuck_replicas, "REFRESH_S", 0.0)
+    monkeypatch.setattr(lost_writes, "AGAIN_S", 0.0)
+    primary = rig.servers.pair[0]
+    rig.instrument(standalone=True, is_in_driver=True, primary=primary)
+    if rig.servers.is_mysql:  # `monitor schema` stores this id.
+        rig.sql("INSERT INTO rendezvous_branches (branch_id) VALUES ('=origin:001234567890')")
+    (costs := Costs(monkeypatch, caplog)).age_writes(5)
+    return costs
+
+
+def losses(costs):
+    return sum("Its data may be gone" in one for one in costs.warnings)
+
+
+def kind_of(rig):
+    return "mysql" if rig.servers.is_mysql else "postgres"
+
+
+def as_monitor(rig, marker, url=""):
+    server = Server(kind=kind_of(rig), url=url or rig.servers.urls["eu"])
+    with suppress(), connected(server, for_cluster=True) as primary:
+        return primary.release_ended([PendingBranch(marker)])
+
+
+@using([*BOTH, "psycopg2", "asyncpg", "postgresql+psycopg"])
+def test_readers_wait_for_an_open_transaction_until_its_writer_has_died(rig, costs):
+    writer = Writer(rig)
+    assert writer.is_awaited()
+    assert as_monitor(rig, writer.marker) == []
+    writer.kill()
+    assert writer.is_awaited(region="us"), "the replica has yet to get the new marker"
+    assert not writer.is_awaited()
+    rig.servers.replicate()
+    assert not writer.is_awaited(region="us")
+    assert (losses(costs), as_monitor(rig, writer.marker)) == (1, [])
+    with ignore(Exception):
+        writer.connection.close()
+
+
+@using(BOTH)
+def test_a_monitor_with_another_user_sees_when_the_session_is_gone(rig, costs):
+    rig.sql("CREATE USER watcher", "GRANT SELECT, INSERT ON rendezvous_branches TO watcher")
+    if not rig.servers.is_mysql:
+        rig.callback(rig.sql, "DROP OWNED BY watcher", "DROP USER watcher")
+    writer, url = Writer(rig), rig.servers.urls["eu"].replace("app@", "watcher@")
+    assert as_monitor(rig, writer.marker, url) == []
+    writer.kill()
+    assert [as_monitor(rig, writer.marker, url) for _ in range(2)] == [[writer.marker], []]
+    assert not writer.is_awaited()
+
+
+@using(BOTH)
+def test_no_other_shard_takes_the_session_for_its_own(rig, costs):
+    (writer := Writer(rig)).kill()
+    if rig.servers.is_mysql:
+        rig.sql("UPDATE rendezvous_branches SET branch_id = '=origin:000987654321'")
+        assert as_monitor(rig, writer.marker) == []
+    else:
+        rig.sql("CREATE DATABASE other")
+        rig.callback(rig.sql, "DROP DATABASE other")
+        url = rig.servers.admin_urls["eu"].rpartition("/")[0] + "/other"
+        with suppress():
+            invoke("monitor schema --datastore postgres --apply --endpoint", url)
+        assert as_monitor(rig, writer.marker, url) == []
+
+
+@using(BOTH)
+def test_a_prepared_transaction_outlives_its_session(rig, costs):
+    is_mysql = rig.servers.is_mysql
+    writer = Writer(rig, *["XA START 'x'"] * is_mysql)
+    with suppress():  # Without hooks, it has no marker whose lock would protect it.
+        for step in ["XA END 'x'", "XA PREPARE 'x'"] if is_mysql else ["PREPARE TRANSACTION 'x'"]:
+            writer.connection.execute(step)
+    writer.kill()
+    try:
+        assert writer.is_awaited()
+        assert as_monitor(rig, writer.marker) == []
+    finally:
+        rig.sql("XA ROLLBACK 'x'" if is_mysql else "ROLLBACK PREPARED 'x'")
+
+
+@using(BOTH)
+def test_a_restore_releases_readers_although_the_session_lives_on(rig, costs):
+    with use_session(new_request()):
+        rig.connect().execute(INSERT)
+        message = current_context()
+    rig.sql("DELETE FROM items", "DELETE FROM rendezvous_branches WHERE branch_id LIKE 'shop%'")
+    recent_writes.__init__()
+    for _ in range(2):
+        with use_context(message):
+            assert rig.connect().execute(READ) == []
+    assert (losses(costs), costs.counted) == (1, {})
+
+
+@using(["psycopg"])
+def test_a_context_that_hides_an_open_transaction_releases_nobody(rig, costs):
+    """Release 0.4.0 sends such contexts."""
+    writer = Writer(rig)
+    lineage = Lineage(writer.message.lineage.markers)
+    assert writer.is_awaited(RendezvousContext("old", lineage=lineage))
+    with use_session(writer.session):
+        writer.connection.end("commit")
+    with use_context(writer.message):
+        assert rig.connect().execute(READ) == ROWS
+
+
+@using(BOTH)
+def test_behind_a_pooler_only_the_command_releases_readers(rig, costs, monkeypatch):
+    """A wrong number in the handshake stands in for the pooler."""
+    from rendezvous_raft.instrument.sql.adapters import libpq, mysql
+
+    with monkeypatch.context() as patch:
+        for link in libpq.LibpqLink, mysql.MysqlLink:
+            patch.setattr(link, "backend", lambda _: 2**31 - 1)
+        with use_session(new_request()):
+            rig.connect().execute(BUMP)
+        (writer := Writer(rig)).kill()
+    assert writer.is_awaited()
+    assert as_monitor(rig, writer.marker) == []
+    command = f"monitor release {writer.marker} --datastore {kind_of(rig)} --endpoint"
+    with suppress():
+        refused, first, again = (invoke(command, rig.servers.urls[x]) for x in ("us", "eu", "eu"))
+    assert (refused.exit_code, "is a replica" in refused.output) == (1, True)
+    assert ("added" in first.output, "already there" in again.output) == (True, True)
+    assert not writer.is_awaited()
