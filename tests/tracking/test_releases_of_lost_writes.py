@@ -53,6 +53,7 @@ def losses(caplog):
 @pytest.mark.parametrize("age_s", [0, 120])
 @pytest.mark.parametrize("reader", [request, page_after])
 def test_a_lost_write_costs_one_wait_and_one_line_in_the_log(server, caplog, rule, age_s, reader):
+    # semantics: E1, E3
     marker, server.lag_s = new_id(age_s), 0.05
     if reader is page_after:  # This page waits for less time than a suspicion takes.
         server.world.sleep(2)

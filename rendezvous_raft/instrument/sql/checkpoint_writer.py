@@ -322,6 +322,7 @@ class SqlCheckpointWriter:
         address, facts = server.address, self._internal.catalog.known_facts
         return (
             bool(facts and facts.is_read_only)  # Then the application's replicas are not writable.
+            or (self._tracked.peer.seen.is_primary and address.server == self.key.server)
             or rule.primary_address == (address.host, address.port)
             or replication_proof.is_named_as_primary(rule, address)
             or bool(self._known.markers(server.identity, rule.service))

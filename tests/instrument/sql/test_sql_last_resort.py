@@ -144,6 +144,8 @@ def test_nobody_waits_for_a_write_that_the_primary_has_lost(rig, costs, monkeypa
     rig.instrument(
         standalone=True, is_in_driver=True, pairs=rig.servers.needed_pairs, **generated()
     )
+    with called():  # The first write gives the database the id that later origins name.
+        rig.connect().execute(BUMP)
     cookie, message = lose_write(rig)
     costs.age_writes(5)
     reader = rig.connect("us" if "+" in rig.driver else "eu")

@@ -88,6 +88,7 @@ def as_monitor(rig, marker, url=""):
 
 @using([*BOTH, "psycopg2", "asyncpg", "postgresql+psycopg"])
 def test_readers_wait_for_an_open_transaction_until_its_writer_has_died(rig, costs):
+    # semantics: E1, E2, E3
     writer = Writer(rig)
     assert writer.is_awaited()
     assert as_monitor(rig, writer.marker) == []
@@ -117,7 +118,7 @@ def test_a_monitor_with_another_user_sees_when_the_session_is_gone(rig, costs):
 def test_no_other_shard_takes_the_session_for_its_own(rig, costs):
     (writer := Writer(rig)).kill()
     if rig.servers.is_mysql:
-        rig.sql("UPDATE rendezvous_branches SET branch_id = '=origin:000987654321'")
+        rig.sql("UPDATE rendezvous_branches SET branch_id = CONCAT(branch_id, 'Z')")
         assert as_monitor(rig, writer.marker) == []
     else:
         rig.sql("CREATE DATABASE other")
@@ -130,6 +131,7 @@ def test_no_other_shard_takes_the_session_for_its_own(rig, costs):
 
 @using(BOTH)
 def test_a_prepared_transaction_outlives_its_session(rig, costs):
+    # semantics: E2.1
     is_mysql = rig.servers.is_mysql
     writer = Writer(rig, *["XA START 'x'"] * is_mysql)
     with suppress():  # Without hooks, it has no marker whose lock would protect it.

@@ -12,7 +12,8 @@ each piece of work, and compares that with the data of the server.
 
 A write is *lost* if a failover has dropped it. The judge excuses a read that lacks a write in two
 cases: old markers were deleted while the write was lost or still open, an hour after it began
-(`is_in_gap`); or the write is lost, and a context had no space for it.
+(`is_in_gap`); or the write is lost, and a context had no space for it. No read needs a write
+that a reader has *released* after the end of its transaction.
 
 A *released* SDK is one of an earlier release, which drops the fields of a context that it does not
 know. A *stranger* is a program that writes without a marker.
@@ -234,6 +235,31 @@ class Markers(RuleBasedStateMachine):
             self.end(0, "commit")
         self.step(pick).past.is_vague = True
 
+    @rule(
+        shard=shards,
+        host=hosts,
+        how=st.sampled_from(["kill", "give up", "stay open", "fail over"]),
+        is_overtaken=st.booleans(),
+    )
+    def deliver_late(self, shard, host, how, is_overtaken):
+        """A message is old enough for a release, and its write has had an accident or is slow."""
+        self.open_page(host)
+        self.begin(0, shard, "shop")
+        if is_overtaken or how in {"kill", "stay open"}:
+            self.send(0, is_released=False)
+        if how != "stay open":
+            self.end(0, "commit" if how == "fail over" else how)
+        if how == "fail over":
+            self.fail_over(shard)
+        if not (is_overtaken or how in {"kill", "stay open"}):
+            self.send(0, is_released=False)
+        if how in {"kill", "give up"}:  # The page cannot go on, but the user opens another.
+            self.steps.pop()
+            self.open_page(host)
+        self.run(advance, 4)
+        self.consume(0, (host + 1) % 3)
+        self.read(0, shard, "shop", "primary")
+
     # The datastore and the cluster
 
     @rule(shard=shards, count=st.sampled_from([None, 1]))
@@ -294,6 +320,8 @@ class Markers(RuleBasedStateMachine):
         if arrival:
             arrival.cancel()
         lacking = [one for one in needed if one not in server.data and one.state != "rolled back"]
+        JUDGED["released"] += result == "read" and any(one.is_released for one in lacking)
+        lacking = [one for one in lacking if not one.is_released]
         # A read counts under its result, and also as "guarded" if it needed a write.
         JUDGED.update([result.partition("(")[0]] + ["guarded"] * bool(needed))
         # The context may have been full, which excuses a lost write.
@@ -443,11 +471,12 @@ def _quiet():
 
 
 def test_no_read_precedes_its_data_and_visible_data_is_read(checks_coverage):
+    # semantics: E1, E2
     JUDGED.clear()
     examples = max(50, settings().max_examples // 4)
     search = settings(max_examples=examples, stateful_step_count=30, phases=[Phase.generate])
     run_state_machine_as_test(WithLosses, settings=search)
-    kinds = "guarded", "fresh", "repaired", "read", "DeadlineExceeded"
+    kinds = "guarded", "fresh", "repaired", "released", "read", "DeadlineExceeded"
     if checks_coverage:
         assert min(JUDGED[one] for one in kinds) > 0
 
@@ -470,6 +499,10 @@ FAULTS = {
         STALE, required_writes.RequiredWrites, "wanted", "elif self._has_unnamed", "elif False"),
     "a read that gives up is not counted": (
         STALE, read_wait.ReadWait, "_give_up", "self.problems.append(", "list("),
+    "an open transaction is released": (
+        STALE, required_writes.RequiredWrites, "has_ended", "is_closed or", "True or"),
+    "a statement counts as ended when its writer gives up": (
+        STALE, writes.Write, "in_doubt", "is_sure=False", "is_sure=True"),
     "a response is ignored": (
         STALE, Session, "learn", "!= self.request_id", "== self.request_id"),
     "a request shares a checkpoint that began before it": (
@@ -483,7 +516,11 @@ FAULTS = {
 }  # fmt: skip
 """For each fault: the failure that the judge must report, the class or module, its function, a
 piece of that function's source, and the wrong text that replaces the piece."""
-RARE = {"a write replaces markers that its server lacks", "a reader ignores the horizon"}
+RARE = {
+    "a write replaces markers that its server lacks",
+    "a reader ignores the horizon",
+    "a statement counts as ended when its writer gives up",
+}
 """These take the longest to show."""
 
 

@@ -32,6 +32,7 @@ from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.tracking import (
     checkpoints,
     cluster_outages,
+    lost_writes,
     marker_checks,
     read_limits,
     read_wait,
@@ -51,7 +52,7 @@ EDGE = incoming.IncomingPolicy(start_requests=True, cookie=COOKIE)
 CHECKPOINT_S = 0.004
 VIRTUAL_TIME = (
     *(reads, read_wait, read_limits, stuck_replicas, marker_checks, required_writes),
-    *(cluster_outages, writes, checkpoints, session, progress),
+    *(cluster_outages, writes, checkpoints, lost_writes, session, progress),
 )
 """The modules that get the deployment's clock. A module that compares times with them needs it."""
 _numbers = itertools.count()
@@ -65,9 +66,12 @@ class Transaction:
     service: str
     began_s: float
     state: str = "open"
-    """Or `committed`, or `rolled back`."""
+    """Or `committed`, or `rolled back`, or `killed`: its writer has died."""
     branch_id: str = ""
     is_lost: bool = False
+    is_given_up: bool = False
+    is_released: bool = False
+    """Whether a reader has committed its marker, after the write had ended."""
     is_in_gap: bool = False
     """Whether markers were deleted while it was lost or open, an hour after it began."""
 
@@ -179,6 +183,24 @@ class CheckpointWriter:
         self.key.shard.commit(added=[branch_id])
         await self.world.sleep_async(CHECKPOINT_S)
         return branch_id
+
+    async def find_markers(self, rule, branch_ids, timeout_s):
+        return self.key.shard.primary.find_markers(rule, branch_ids)
+
+    async def release(self, rule, missing, timeout_s):
+        """Believes the reader, or else the sessions of the primary, as the SQL driver does."""
+        shard, released = self.key.shard, []
+        open_writes = self.world.open_writes
+        sessions = {one.branch_id for one in open_writes if open_writes[one][2] is shard.primary}
+        written = {one.branch_id: one for one in self.world.transactions if one.shard is shard}
+        for branch_id, _, has_ended in missing if self.world.takes_checkpoints else ():
+            is_gone = branch_id in written and branch_id not in sessions
+            if (has_ended or is_gone) and branch_id not in shard.primary.rows:
+                shard.commit(added=[branch_id])
+                released.append(branch_id)
+                if is_gone:
+                    written[branch_id].is_released = True
+        return released
 
 
 class Outage(Transport):
@@ -332,11 +354,24 @@ class Deployment(World):
         return transaction
 
     def end(self, transaction, how="commit"):
-        """Ends with `commit`, `roll back`, or `doubt`: a commit whose answer gets lost."""
-        work, write, server = self.open_writes.pop(transaction)
+        """Ends with `commit`, `roll back`, or `doubt`: a commit whose answer gets lost.
+
+        With `kill`, the writer's session ends unnoticed. With `give up`, the writer loses its
+        connection during a statement, which keeps running.
+        """
+        work, write, server = self.open_writes[transaction]
+        if how == "give up":
+            transaction.is_given_up = True
+            with self.within(work):
+                write.in_doubt()
+            return
+        del self.open_writes[transaction]
         shard = transaction.shard
+        if how == "kill" or (transaction.is_given_up and server is not shard.primary):
+            transaction.state, transaction.is_lost = "killed", True
+            return
         with self.within(work):
-            if how == "roll back" or server is not shard.primary:
+            if (how == "roll back" and not transaction.is_given_up) or server is not shard.primary:
                 transaction.state = "rolled back"
                 write.rolled_back()
                 if write.is_awaited:
