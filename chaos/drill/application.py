@@ -33,6 +33,7 @@ class Application:
     """The shop with its primary and replica. Closing `stack` stops all three."""
 
     address: str
+    _primary: RedisServer
     _replica: RedisServer
 
     def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
@@ -41,7 +42,9 @@ class Application:
 
     async def start(self, endpoints: str) -> None:
         """Blocks until the shop answers. Without the endpoints of a cluster, it is standalone."""
-        primary = await self._start_redis("primary", "--repl-diskless-sync-delay", "0")
+        self._primary = primary = await self._start_redis(
+            "primary", "--repl-diskless-sync-delay", "0"
+        )
         self._replica = await self._start_redis(
             "replica", "--replicaof", LOOPBACK, str(primary.port)
         )
@@ -88,6 +91,15 @@ class Application:
         async with Redis.from_url(self._replica.url) as client:
             await client.config_set("masterauth", "rotated")
             await client.client_kill_filter(_type="master")
+
+    async def fail_over_and_back(self) -> None:
+        """Promotes the stalled replica, which loses the writes that it lacks, and switches back."""
+        for promoted, demoted in (self._replica, self._primary), (self._primary, self._replica):
+            async with Redis.from_url(promoted.url) as new, Redis.from_url(demoted.url) as old:
+                await new.config_set("masterauth", "")
+                await new.replicaof("no", "one")
+                await old.replicaof(LOOPBACK, promoted.port)
+            await demoted.wait_info("replication", "master_link_status", "up")
 
     async def _start_redis(self, name: str, *options: str) -> RedisServer:
         (self._directory / name).mkdir()

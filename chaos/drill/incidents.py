@@ -224,6 +224,20 @@ async def _stall_shop(site: Site) -> Sequence[str]:
     return (f"reads of {JOB}",)
 
 
+async def _lose_writes(site: Site) -> Sequence[str]:
+    """No reader meets these writes, so only the monitor can end the alert."""
+    async with site.application.browser() as browser:
+        await (await browser.post("/announced/first")).read()
+        await asyncio.sleep(SCRAPE_S)
+        await site.application.stall_replica()
+        for number in range(5):
+            await (await browser.post(f"/announced/{number}")).read()
+    await _await_alert(site, "OldestPendingHigh")
+    await site.application.fail_over_and_back()
+    await _await_alert(site, "OldestPendingHigh", fires=False)
+    return (f"writes of {JOB}",)
+
+
 async def _start_slow_job(site: Site) -> Sequence[str]:
     async def reload_page() -> None:
         async with site.application.browser() as browser:
@@ -646,6 +660,14 @@ _ALL = (
         layout=SHOP,
         load=loads.order,
         longer_s=RANGE_S - 60,
+    ),
+    Incident(
+        "lost-writes",
+        "a failover of Redis loses writes, and the monitor releases them",
+        _lose_writes,
+        layout=SHOP,
+        load=None,
+        is_repaired=True,
     ),
     _STALE_READS,
     replace(

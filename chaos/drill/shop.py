@@ -13,6 +13,7 @@ import redis
 from flask.typing import ResponseReturnValue
 
 from rendezvous_raft.instrument import Work
+from rendezvous_raft.propagation import context_headers
 
 
 def main(address: str, primary_url: str, replica_url: str) -> None:
@@ -27,6 +28,10 @@ def main(address: str, primary_url: str, replica_url: str) -> None:
     def show_order(key: str) -> ResponseReturnValue:
         return ("found", 200) if replica.get(key) else ("no such order", 404)
 
+    def announce_order(key: str) -> ResponseReturnValue:
+        primary.set(key, 1)
+        return context_headers()  # A message would carry them, so the write gets a branch.
+
     def export() -> ResponseReturnValue:
         exporting = Work("export", timeout=1, on_timeout="proceed")
         if flask.request.method == "POST":
@@ -40,6 +45,7 @@ def main(address: str, primary_url: str, replica_url: str) -> None:
 
     app.post("/orders/<key>")(place_order)
     app.get("/orders/<key>")(show_order)
+    app.post("/announced/<key>")(announce_order)
     app.route("/export", methods=["GET", "POST"])(export)
     app.get("/metrics")(metrics)
     host, port = address.split(":")
