@@ -235,7 +235,7 @@ async def _lose_writes(site: Site) -> Sequence[str]:
     await _await_alert(site, "OldestPendingHigh")
     await site.application.fail_over_and_back()
     await _await_alert(site, "OldestPendingHigh", fires=False)
-    return (f"writes of {JOB}",)
+    return ("writes of redis to local",)
 
 
 async def _start_slow_job(site: Site) -> Sequence[str]:

@@ -133,8 +133,11 @@ class _ThreadSession:
         if isinstance(session, ScriptSession):
             return session.swept()
         if session.has_ended or self._is_over() or clock.monotonic() >= self._until_s:
-            markers = committed_markers(_requests_behind(session))
-            self._session = ScriptSession(incoming.new_request_id, markers, lambda: True)
+            requests = list(_requests_behind(session))
+            markers = committed_markers(requests)
+            self._session = script = ScriptSession(incoming.new_request_id, markers, lambda: True)
+            if any(one.others_open for one in requests):
+                script.note_uncommitted()
             # `bool()` returns False. Dropping the old function frees the request that it refers to.
             self._is_over = bool
         return self._session
@@ -182,13 +185,16 @@ def _encoded(*others: Session | None) -> str:
     has dropped some. `CUT_OFF` in `earlier_requests` means that a response may have omitted some.
     """
     sessions = [one for one in (*others, current_session()) if one is not None]
-    markers = tuple(committed_markers(chain(*map(_requests_behind, sessions))).items())
+    requests = list(chain(*map(_requests_behind, sessions)))
+    markers = tuple(committed_markers(requests).items())
     scripts = [one for one in sessions if isinstance(one, ScriptSession)]
     lost = (CUT_OFF,) if any(one.lacks_response for one in scripts) else ()
     if not (markers or lost):
         return ""
     unnamed = (CUT_OFF,) if any(one.lacks_markers for one in scripts) else sessions[0].unnamed
-    return Lineage(markers, unnamed, earlier_requests=lost).encode(MARKERS_BYTES_MAX)
+    uncommitted = () if any(one.others_open for one in requests) else None
+    lineage = Lineage(markers, unnamed, uncommitted=uncommitted, earlier_requests=lost)
+    return lineage.encode(MARKERS_BYTES_MAX)
 
 
 def _decoded(text: str, *, is_in_pool: bool = False) -> ScriptSession:
@@ -203,6 +209,8 @@ def _decoded(text: str, *, is_in_pool: bool = False) -> ScriptSession:
             session.budgets = of_process.budgets
     else:
         session = ScriptSession(new_id, markers, _serves_others, incoming.has_received)
+    if lineage.uncommitted is not None:
+        session.note_uncommitted()
     if CUT_OFF in lineage.unnamed:
         session.note_overflow()
     if CUT_OFF in lineage.earlier_requests:

@@ -11,7 +11,6 @@ This needs `checkpoint_url`. A monitor without old pending branches never connec
 from __future__ import annotations
 
 import asyncio
-import heapq
 from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
@@ -32,19 +31,19 @@ class LostWrites:
     """Asks the primary about the old pending branches of one monitor, a batch in each round.
 
     Args:
-        absent_for: Returns the branches that have been pending for so many seconds.
+        absent_for: See `Monitor.absent_for`.
         release: Commits the markers of the writes that have ended, and returns their ids.
         count: Counts one released write.
     """
 
     def __init__(
         self,
-        absent_for: Callable[[float], Sequence[PendingBranch]],
+        absent_for: Callable[[float, int, int], Sequence[PendingBranch]],
         release: Callable[[Sequence[PendingBranch]], Awaitable[Sequence[str]]],
         count: Callable[[], None],
     ) -> None:
         self._absent_for, self._release, self._count = absent_for, release, count
-        self._last_id = self._failure = ""
+        self._next, self._failure = 0, ""
 
     async def run(self) -> None:
         """Runs until it is cancelled."""
@@ -56,16 +55,14 @@ class LostWrites:
                 raise_if_cancelled()
 
     async def _release_next(self) -> bool:
-        """Returns whether a write was released, and further branches are waiting for their turn."""
-        # Other locators belong to writes whose marker is a part of their data.
-        old = [
-            one for one in self._absent_for(ROUND_S) if one.locator.startswith((BESIDE, COUNTED))
-        ]
+        """Examines the next batch, and returns whether it had a lost write."""
         # The branches take turns, so that a backlog or open transactions hide no lost write.
-        due = [one for one in old if one.branch_id > self._last_id] or old
-        if not (batch := heapq.nsmallest(RELEASED_AT_ONCE_MAX, due, key=_id_of)):
+        if not (old := self._absent_for(ROUND_S, self._next, RELEASED_AT_ONCE_MAX)):
+            self._next, old = 0, self._absent_for(ROUND_S, 0, RELEASED_AT_ONCE_MAX)
+        self._next += RELEASED_AT_ONCE_MAX
+        # Other locators belong to writes whose marker is a part of their data.
+        if not (batch := [one for one in old if one.locator.startswith((BESIDE, COUNTED))]):
             return False
-        self._last_id = batch[-1].branch_id
         try:
             released, self._failure = await self._release(batch), ""
         except Exception as error:  # noqa: BLE001 - each driver has its own errors
@@ -76,8 +73,4 @@ class LostWrites:
         for branch_id in released:
             _log.error("write_lost", problem=RELEASED.format(branch_id=branch_id))
             self._count()
-        return bool(released) and len(due) > len(batch)
-
-
-def _id_of(branch: PendingBranch) -> str:
-    return branch.branch_id
+        return bool(released)

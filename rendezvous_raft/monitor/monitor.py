@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import groupby
+from itertools import groupby, islice
 from random import Random
 from typing import cast
 
@@ -360,12 +360,10 @@ class Monitor:
         known = sorted(self._pending.values(), key=lambda branch: branch.since)[:limit]
         return tuple(self._view(branch, now) for branch in known)
 
-    def absent_for(self, age_s: float) -> list[PendingBranch]:
-        """Returns the pending branches of at least this age whose writes are not visible."""
-        latest = _now() - age_s
-        return self.branches(
-            [BranchId(one) for one, known in self._pending.items() if known.since <= latest]
-        )
+    def absent_for(self, age_s: float, first: int, count: int) -> list[PendingBranch]:
+        """Returns the old branches without a visible write, among `count` pending ones."""
+        latest, some = _now() - age_s, islice(self._pending.items(), first, first + count)
+        return self.branches([BranchId(one) for one, known in some if known.since <= latest])
 
     # Called by the subscriber (`DeliveryTarget`).
 

@@ -641,5 +641,5 @@ def _schema(rule: object) -> str:
 
 
 def _monitor_connection(server: Server, timeout_s: float) -> Any:
-    name = {"postgres": "postgres:PostgresServer", "mysql": "mysql:MysqlServer"}[server.kind]
+    name = {"postgres": "postgres:PostgresPrimary", "mysql": "mysql:MysqlServer"}[server.kind]
     return resolve_name(f"{_PROBES}.{name}")(server.url, timeout_s=timeout_s)

@@ -76,7 +76,7 @@ class MissedMarkers:
         new = _Missed(since_s, min(since_s, now_s - age_s), branch_id)
         kept: dict[tuple[int, float], _Missed] = {}
         for one in sorted([*self._recent(), new]):
-            # A late read of an old write is left out. That write arrives before the ones that were
+            # An old write that is read late is left out. It arrives before the ones that were
             # missed earlier, and the replica would then seem to have caught up.
             if one.written_s >= latest_s:
                 period_s = 1 << (int(now_s - one.since_s) // 4).bit_length()

@@ -118,9 +118,7 @@ class MissingWrites:
         waited_s = limits.waited_s()
         if isinstance(required, CheckpointWrites) or not (gives_up or waited_s >= PATIENCE_S):
             return False
-        # With another reason than lag, the write may have gone to another database.
-        lagging = (one for one in lacking if lacking[one] is AbsenceReason.LAGGING)
-        suspects = progress.releases.due(one for one in lagging if one not in self._not_lost)
+        suspects = progress.releases.due(set(_checked(lacking)) - self._not_lost)
         # A backlog of old messages asks the primary once a second, and not once for each message.
         is_cheap = progress.primary.has_just_answered(suspects) or not progress.primary.is_current
         if not (
@@ -129,8 +127,11 @@ class MissingWrites:
             return False
         await self._is_on_primary(suspects)
         origins = required.wanted(in_snapshot=False)
+        # With another reason than lag, the write may have gone to another database. Only the
+        # primary's own evidence rules that out.
+        is_ours = {one: lacking[one] is AbsenceReason.LAGGING for one in suspects}
         writes = [
-            MissingWrite(one, origins.get(one) or "", required.has_ended(one))
+            MissingWrite(one, origins.get(one) or "", is_ours[one] and required.has_ended(one))
             for one in suspects
             if progress.primary.has_any([one]) is False
         ]

@@ -133,6 +133,10 @@ class ScriptSession(Session):
         """Whether a response may have omitted a marker that would not have expired yet."""
         return clock.monotonic() < self._lost_response.at_s + LIFETIME_S
 
+    def note_uncommitted(self) -> None:
+        """Notes that an inherited marker may belong to another process's open transaction."""
+        self._progress.others_open = True
+
     def note_overflow(self) -> None:
         """Notes that a size limit has dropped a marker, here or in the parent process."""
         self._progress.lost_s = clock.monotonic()

@@ -59,6 +59,23 @@ with ProcessPoolExecutor(1) as executor:
     assert output_of(code) == ["False", "True"]
 
 
+def test_a_child_says_that_a_write_of_another_service_may_be_uncommitted():
+    code = """
+from rendezvous_raft import RendezvousContext
+from rendezvous_raft.context.lineage import Lineage
+
+def may_be_open():
+    return current_session().context.lineage.uncommitted is not None
+
+with ProcessPoolExecutor(1) as executor:
+    for uncommitted in None, ():
+        lineage = Lineage((("shop-1", "origin"),), uncommitted=uncommitted)
+        current_session().learn(RendezvousContext("r", lineage=lineage))
+        print(executor.submit(may_be_open).result())
+"""
+    assert output_of(code) == ["False", "True"]
+
+
 def test_a_child_says_that_its_parent_has_lost_a_response():
     code = """
 def is_incomplete():

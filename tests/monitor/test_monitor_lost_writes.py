@@ -25,7 +25,10 @@ async def running(count, ended=(), locator=b"beside:x"):
         lost.difference_update(released)
         return list(released)
 
-    writes = LostWrites(lambda _: pending.values(), release, lambda: seen.counted.append(1))
+    def absent_for(_age_s, first, count):
+        return list(pending.values())[first : first + count]
+
+    writes = LostWrites(absent_for, release, lambda: seen.counted.append(1))
     task = asyncio.create_task(writes.run())
     yield seen
     task.cancel()
@@ -42,7 +45,7 @@ async def test_all_writes_that_a_failover_has_lost_are_released_in_one_round():
 async def test_a_stuck_replica_costs_one_question_in_each_round_and_hides_no_lost_write():
     async with running(1_000, ended=[950]) as seen:
         await advance(61)
-    assert (seen.questions, len(seen.counted)) == (12, 1)
+    assert (seen.questions, len(seen.counted)) == (13, 1), "one more follows the release"
 
 
 @in_virtual_time

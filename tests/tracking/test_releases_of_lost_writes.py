@@ -118,6 +118,11 @@ def test_nothing_is_released_in_what_may_be_another_database(server, is_detached
     assert not server.on_primary
 
 
+def test_the_primary_may_prove_the_end_of_a_write_whose_database_is_unclear(server):
+    server.abandoned.add(marker := new_id(5))
+    assert server.read(request(marker), origin=str)[0] == "read"
+
+
 def test_a_lagging_write_does_not_hide_a_lost_one(server, caplog):
     lost = new_id(5)
     assert server.read(request(server.write(3.5), lost)) == ("read", 3.5)

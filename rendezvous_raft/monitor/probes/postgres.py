@@ -23,7 +23,7 @@ from rendezvous_raft.monitor.probes.sql import (
     SqlServer,
 )
 from rendezvous_raft.protocol.markers import MARKER_TABLE, POSTGRES_SCHEMA, POSTGRES_UNSAFE_TABLES
-from rendezvous_raft.settings.urls import unreadable_files
+from rendezvous_raft.settings.urls import split_url, unreadable_files
 from rendezvous_raft.types import BranchId
 
 BATCH_MAX = 1_000
@@ -223,6 +223,17 @@ class PostgresServer(SqlServer):
 def postgres_probe(urls: Sequence[str], *, primary: bool | None = None) -> SqlProbe:
     """Returns a probe that asks several servers. See `SqlProbe`."""
     return SqlProbe("postgres", PostgresServer, urls, batch_max=BATCH_MAX, primary=primary)
+
+
+class PostgresPrimary(PostgresServer):
+    """The primary. Its URL may list several hosts, of which `target_session_attrs` chooses one."""
+
+    def __init__(self, url: str, *, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
+        parts = split_url(url)
+        login, at, hosts = parts.netloc.rpartition("@")
+        first = parts._replace(netloc=login + at + hosts.partition(",")[0]).geturl()
+        super().__init__(first if "," in hosts else url, timeout_s=timeout_s)
+        self._url = _for_asyncpg(url)
 
 
 def _for_asyncpg(url: str) -> str:

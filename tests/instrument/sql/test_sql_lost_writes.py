@@ -114,6 +114,15 @@ def test_a_monitor_with_another_user_sees_when_the_session_is_gone(rig, costs):
     assert not writer.is_awaited()
 
 
+@using(["psycopg"])
+def test_a_monitor_finds_the_primary_among_the_hosts_of_its_url(rig, costs):
+    (writer := Writer(rig)).kill()
+    primary, replica = rig.servers.pair
+    url = rig.servers.urls["eu"].replace(primary, f"{replica},{primary}")
+    url += "?target_session_attrs=read-write"
+    assert as_monitor(rig, writer.marker, url) == [writer.marker]
+
+
 @using(BOTH)
 def test_no_other_shard_takes_the_session_for_its_own(rig, costs):
     (writer := Writer(rig)).kill()
