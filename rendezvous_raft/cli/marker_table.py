@@ -36,6 +36,7 @@ from rendezvous_raft.protocol.markers import (
     MARKER_TTL_S,
     Layout,
 )
+from rendezvous_raft.protocol.shard_map import is_generated
 from rendezvous_raft.settings.servers import Server
 from rendezvous_raft.settings.urls import normalize_url
 
@@ -204,6 +205,8 @@ def release(
     for branch_id in branch_ids:
         if not re.fullmatch(f"{ID_ALPHABET}{{1,{ID_BYTES_MAX}}}", branch_id):
             raise click.UsageError(f"{branch_id!r:.200} is not the id of a branch")
+        if not is_generated(branch_id):
+            session.note(f"{branch_id} is no id of the SDK; check that you have copied all of it")
     primary = Server(kind=datastore, url=_url(session, endpoint))
     with (
         reported(session),

@@ -31,7 +31,7 @@ from rendezvous_raft.settings.urls import hide_passwords
 from rendezvous_raft.types import BranchId
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from rendezvous_raft.monitor.ports import Probe
     from rendezvous_raft.monitor.settings import ProbeSettings
@@ -81,10 +81,10 @@ class CheckpointWriter:
         await self._call(self._database.write_marker, marker)
         self._has_written = True
 
-    async def release(self, pending: Sequence[PendingBranch]) -> list[str]:
-        """Commits the markers of the writes that have ended, and returns their ids."""
+    async def release(self, found: Iterable[bytes], pending: Sequence[PendingBranch]) -> list[str]:
+        """See `Database.release_ended`."""
         await self.check_role()
-        return await self._call(self._database.release_ended, pending)
+        return await self._call(self._database.release_ended, pending, list(found))
 
     async def delete(self, unneeded: Sequence[str]) -> None:
         """Deletes markers."""

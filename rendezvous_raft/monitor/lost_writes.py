@@ -18,7 +18,6 @@ import structlog
 from rendezvous_raft.monitor.pacing import raise_if_cancelled
 from rendezvous_raft.monitor.ports import PendingBranch
 from rendezvous_raft.protocol.lost_writes import RELEASED, RELEASED_AT_ONCE_MAX
-from rendezvous_raft.protocol.markers import BESIDE, COUNTED
 from rendezvous_raft.settings.urls import hide_passwords
 
 ROUND_S = 5.0
@@ -57,12 +56,11 @@ class LostWrites:
     async def _release_next(self) -> bool:
         """Examines the next batch, and returns whether it had a lost write."""
         # The branches take turns, so that a backlog or open transactions hide no lost write.
-        if not (old := self._absent_for(ROUND_S, self._next, RELEASED_AT_ONCE_MAX)):
-            self._next, old = 0, self._absent_for(ROUND_S, 0, RELEASED_AT_ONCE_MAX)
-        self._next += RELEASED_AT_ONCE_MAX
-        # Other locators belong to writes whose marker is a part of their data.
-        if not (batch := [one for one in old if one.locator.startswith((BESIDE, COUNTED))]):
+        if not (batch := self._absent_for(ROUND_S, self._next, RELEASED_AT_ONCE_MAX)):
+            self._next, batch = 0, self._absent_for(ROUND_S, 0, RELEASED_AT_ONCE_MAX)
+        if not batch:
             return False
+        self._next += RELEASED_AT_ONCE_MAX
         try:
             released, self._failure = await self._release(batch), ""
         except Exception as error:  # noqa: BLE001 - each driver has its own errors

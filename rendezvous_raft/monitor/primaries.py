@@ -155,8 +155,14 @@ class Database(ABC):
             self.write_marker(branch_id)
         return is_lacking
 
-    def release_ended(self, _pending: Sequence[PendingBranch], /) -> list[str]:
-        """Releases the lacking writes whose end the server can prove, and returns their ids."""
+    def release_ended(
+        self, _pending: Sequence[PendingBranch], _found: Sequence[bytes] = (), /
+    ) -> list[str]:
+        """Releases the lacking writes whose end the server can prove, and returns their ids.
+
+        The second argument has locators of writes that have reached this server's replicas. They
+        tell which data a Redis held before it restarted empty.
+        """
         return []
 
     def try_writing(self, _service: str, branch_id: str, /) -> None:
@@ -231,7 +237,9 @@ class _Sql(Database):
         listed = ", ".join(f"'{one}'" for one in branch_ids)
         self._run(f"DELETE FROM {self._table()} WHERE branch_id IN ({listed})")
 
-    def release_ended(self, pending: Sequence[PendingBranch], /) -> list[str]:
+    def release_ended(
+        self, pending: Sequence[PendingBranch], _found: Sequence[bytes] = (), /
+    ) -> list[str]:
         table, is_mysql = self._table(), self._server.kind == "mysql"
 
         async def run(statement: str) -> Rows:
@@ -444,16 +452,21 @@ class _Redis(Database):
     def release(self, branch_id: str) -> bool:
         return bool(self._release([branch_id]))
 
-    def release_ended(self, pending: Sequence[PendingBranch], /) -> list[str]:
+    def release_ended(
+        self, pending: Sequence[PendingBranch], found: Sequence[bytes] = (), /
+    ) -> list[str]:
         replication_id = str(self._client.info("replication").get("master_replid", ""))
         (stored_id,) = self._client.mget([self._key(counters.ORIGIN)])
-        here = replication_id, (stored_id or b"").decode("latin-1")
+        # A locator ends with the stored id.
+        ids = [one.decode("latin-1") for one in (stored_id or b"", *found)]
         origins = {one.branch_id: one.locator.partition(b":")[2] for one in pending}
         return self._release(
             [
                 branch_id
                 for branch_id, origin in origins.items()
-                if lost_writes.is_from_earlier_primary(origin.decode("latin-1"), *here)
+                if lost_writes.is_from_earlier_primary(
+                    origin.decode("latin-1"), replication_id, ids
+                )
             ]
         )
 

@@ -12,6 +12,7 @@ import gc
 import socket
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import Any
 
 import structlog
@@ -219,7 +220,7 @@ class MonitorProcess:
         return [
             LostWrites(
                 one.absent_for,
-                checkpoints[one.selection].writer.release,
+                partial(checkpoints[one.selection].writer.release, one.found_locators),
                 metrics.lost_writes.labels(one.selection.service).inc,
             )
             for one in self._monitors

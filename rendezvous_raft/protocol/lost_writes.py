@@ -142,14 +142,14 @@ async def release_in_sql(
     return released
 
 
-def is_from_earlier_primary(origin: str, replication_id: str, stored_id: str) -> bool:
+def is_from_earlier_primary(origin: str, replication_id: str, stored_ids: Iterable[str]) -> bool:
     """Returns whether a write to Redis has gone to a predecessor of this primary.
 
     `origin` is that of the write, as `tracking/database_identity.py` forms it. The other arguments
-    describe the primary. Its stored id tells a successor from another shard.
+    describe the primary. The ids that it has stored tell a successor from another shard.
     """
     _, server, _, stored = origin.split(".") if origin.count(".") == 3 else [""] * 4
-    is_same_data = bool(stored) and stored_id.endswith(stored)
+    is_same_data = bool(stored) and any(one.endswith(stored) for one in stored_ids)
     return is_same_data and bool(server and replication_id) and server != checksum(replication_id)
 
 

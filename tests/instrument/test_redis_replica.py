@@ -812,10 +812,12 @@ def test_an_evicted_counter_costs_one_warning(servers, connect, request, monkeyp
 def test_a_monitor_releases_only_a_write_to_an_earlier_primary_of_the_same_data(
     servers, instrument
 ):
-    def released(origin):
+    def released(origin, *found):
         server = Server(kind="redis", url=f"redis://writer:any@{HOST}:{servers.ports[0]}")
         with connected(server, for_cluster=True) as primary:
-            return primary.release_ended([PendingBranch(marker, b"counted:" + origin.encode())])
+            return primary.release_ended(
+                [PendingBranch(marker, b"counted:" + origin.encode())], found
+            )
 
     primary_history._histories().cache_clear()  # The fixture has flushed the id of the data.
     with instrument().request():
@@ -826,6 +828,8 @@ def test_a_monitor_releases_only_a_write_to_an_earlier_primary_of_the_same_data(
     servers.promote_again()
     assert released(origin[:-3] + "___") == [], "that is another shard"
     assert [released(origin) for _ in range(2)] == [[marker], []]
+    servers.primary.flushall()  # as a restart without persistence does
+    assert (released(origin), released(origin, b"counted:" + origin.encode())) == ([], [marker])
 
 
 def test_reads_outside_of_a_request_are_counted_and_can_wait(servers, instrument, connect, request):

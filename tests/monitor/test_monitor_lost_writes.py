@@ -49,8 +49,15 @@ async def test_a_stuck_replica_costs_one_question_in_each_round_and_hides_no_los
 
 
 @in_virtual_time
-async def test_the_primary_is_not_asked_about_the_writes_of_shims():
-    async with running(3, locator=b"") as seen:
+async def test_a_write_that_nobody_has_registered_is_released_too():
+    async with running(1, ended=[0], locator=b"") as seen:
+        await advance(6)
+    assert len(seen.counted) == 1
+
+
+@in_virtual_time
+async def test_a_monitor_without_old_branches_does_not_ask_the_primary():
+    async with running(0) as seen:
         await advance(60)
     assert seen.questions == 0
 

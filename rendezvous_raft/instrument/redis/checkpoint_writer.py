@@ -107,7 +107,7 @@ class _PrimaryConnection:
         if not (role := Role.of(await borrowed.ask(("INFO", "replication")))).is_primary:
             raise NoCheckpoint("it is no longer the primary")
         read_id = borrowed.addressed(("MGET", place.prefix + counters.ORIGIN), place.database)
-        here = role.replication_ids[0], text((await borrowed.ask(read_id))[0] or "")
+        here = role.replication_ids[0], [text((await borrowed.ask(read_id))[0] or "")]
         ended = [
             one.branch_id
             for one in writes
