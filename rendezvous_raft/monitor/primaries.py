@@ -19,7 +19,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime
 from importlib import import_module
 from pkgutil import resolve_name
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeVar, cast
 
 from rendezvous_raft.monitor import publications, standbys
 from rendezvous_raft.monitor.driver_options import connect_arguments, redis_tls_arguments
@@ -35,6 +35,7 @@ TIMEOUT_S = 10
 SLOW_TIMEOUT_S = 60
 """The same while creating or cleaning a table, on which another session may hold a lock."""
 _PROBES = "rendezvous_raft.monitor.probes"
+_T = TypeVar("_T")
 Rows = list[tuple[Any, ...]]
 
 
@@ -240,10 +241,7 @@ class _Sql(Database):
     def release_ended(
         self, pending: Sequence[PendingBranch], _found: Sequence[bytes] = (), /
     ) -> list[str]:
-        table, is_mysql = self._table(), self._server.kind == "mysql"
-
-        async def run(statement: str) -> Rows:
-            return self._run(statement)
+        run, table, is_mysql = self._run_async, self._table(), self._server.kind == "mysql"
 
         async def release() -> list[str]:
             ids = await lost_writes.lacking_in_sql(run, table, (one.branch_id for one in pending))
@@ -252,6 +250,9 @@ class _Sql(Database):
             return await lost_writes.release_in_sql(run, table, ids, is_mysql=is_mysql)
 
         return _result_of(release())
+
+    async def _run_async(self, statement: str) -> Rows:
+        return self._run(statement)
 
     @abstractmethod
     def _name_for_sessions(self) -> str:
@@ -362,10 +363,14 @@ class _Mysql(_Sql):
         (flags,) = self._run("SELECT @@global.read_only, @@global.innodb_read_only")
         return all(str(flag) in {"0", "OFF"} for flag in flags)
 
+    def release(self, branch_id: str) -> bool:
+        if _result_of(lost_writes.is_replicating_in_mariadb(self._run_async)):
+            raise ProbeMisconfigured(f"{self._server.name} is a replica")
+        return super().release(branch_id)
+
     def _name_for_sessions(self) -> str:
-        # A replica may be writable. Only MariaDB shows its role to every user.
-        if any(count != "0" for _, count in self._run("SHOW GLOBAL STATUS LIKE 'Slaves_running'")):
-            return ""
+        if not _result_of(lost_writes.is_primary_in_mysql(self._run_async)):
+            raise ProbeError(f"{self._server.name}: {lost_writes.MAY_BE_REPLICA}")
         ((name, note),) = self._run(
             f"SELECT DATABASE(), MIN(branch_id) FROM {self._table()}"
             f" WHERE branch_id BETWEEN '{horizon.ORIGIN}' AND '{horizon.ORIGIN}~'"
@@ -639,12 +644,12 @@ async def clean_table(server: Server, older_than_s: float) -> int:
         await connection.close()
 
 
-def _result_of(steps: Coroutine[Any, Any, list[str]]) -> list[str]:
+def _result_of(steps: Coroutine[Any, Any, _T]) -> _T:
     """Runs a coroutine that never suspends. The connection has an event loop of its own."""
     try:
         steps.send(None)
     except StopIteration as end:
-        return list(end.value)
+        return cast("_T", end.value)
     raise AssertionError("the coroutine has suspended")
 
 

@@ -29,6 +29,7 @@ import os
 import re
 import zlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from rendezvous_raft.protocol import call_limits as limits
@@ -37,6 +38,10 @@ from rendezvous_raft.protocol import horizon
 RELEASED = (
     "The write {branch_id} never committed, or a failover, restore or eviction has lost it or its"
     " marker. Its data may be gone. Readers stop waiting for it, and read the current state"
+)
+MAY_BE_REPLICA = (
+    "it may be a writable replica. If it is the primary, remove its replication settings, and grant"
+    " the user REPLICATION CLIENT, or SLAVE MONITOR in MariaDB"
 )
 RELEASED_AT_ONCE_MAX = 100
 """Bounds the statements of one attempt, and their length."""
@@ -61,6 +66,8 @@ _SESSIONS_IN_MYSQL = (
     "SELECT CONCAT(id), CONCAT(id = CONNECTION_ID()) FROM information_schema.processlist"
     " WHERE id IN ({sessions})"
 )
+_RUNNING_IN_MARIADB = "SHOW GLOBAL STATUS LIKE 'Slaves_running'"
+_POSITIONS_IN_MARIADB = "SELECT CONCAT(@@server_id), @@gtid_slave_pos, @@gtid_current_pos"
 
 
 def ulid_with_session(now_ms: int, session: int, database: str) -> str:
@@ -110,6 +117,30 @@ async def with_ended_session(
     else:
         ended = {int(row[0]) for row in await run(_ENDED_IN_POSTGRES.format(sessions=listed))}
     return [one for one in sessions if sessions[one] in ended]
+
+
+async def is_primary_in_mysql(run: Run) -> bool:
+    """Returns whether a writable server proves that it is no replica, not even a stopped one.
+
+    On a replica, a release would come too early, and the real marker would stop the replication.
+    """
+    sources = None
+    for statement in ("SHOW REPLICA STATUS", "SHOW SLAVE STATUS"):
+        with suppress(Exception):  # tidy: allow swallowing: it needs a privilege
+            sources = await run(statement) if sources is None else sources
+    if sources is not None and not sources:
+        return True
+    # Only MariaDB shows every user whether it replicates, and who wrote its last transaction.
+    if [row[1] for row in await run(_RUNNING_IN_MARIADB)] != ["0"]:
+        return False
+    ((own_id, applied, latest),) = await run(_POSITIONS_IN_MARIADB)
+    has_written_since = f"-{own_id}-" in latest
+    return has_written_since if applied else not sources
+
+
+async def is_replicating_in_mariadb(run: Run) -> bool:
+    """Returns whether a server is a running replica. Oracle's MySQL hides that from most users."""
+    return any(row[1] != "0" for row in await run(_RUNNING_IN_MARIADB))
 
 
 async def lacking_in_sql(run: Run, table: str, branch_ids: Iterable[str]) -> list[str]:

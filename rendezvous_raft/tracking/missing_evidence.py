@@ -21,6 +21,9 @@ UNWATCHED = "The monitors have found it. If the server is a replica, add it to t
 NOT_PROVEN_STUCK = (
     "Reads keep waiting, because the primary cannot confirm that replication is stuck"
 )
+NOT_ON_PRIMARY = (
+    "The primary lacks it too. If its transaction has ended, run `rendezvous monitor release`"
+)
 _NO_PRIMARY = (
     "For a checkpoint, the process must reach the primary as a user who may write markers. In SQL,"
     f" that takes SELECT, INSERT and DELETE on {MARKER_TABLE}. If the application does not name the"

@@ -171,6 +171,8 @@ class MissingWrites:
             detail += f". {missing_evidence.UNWATCHED}"
         if gap is EvidenceGap.LOST and self._checks.source.loss_advice:
             detail += f". {self._checks.source.loss_advice}"
+        if gap is EvidenceGap.LAGGING and self.progress.primary.has_any([first]) is False:
+            detail += f". {missing_evidence.NOT_ON_PRIMARY}"
         if gap is EvidenceGap.LAGGING and (failure := self.progress.primary.failure):
             detail += f". {missing_evidence.NOT_PROVEN_STUCK}: {failure}"
         return missing_evidence.missing(server, first, detail)

@@ -58,7 +58,7 @@ from rendezvous_raft.instrument.sql.pool.primary_connection import CHECKPOINTS, 
 from rendezvous_raft.instrument.sql.pool.primary_pool import Wanted, shared_pool
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
-from rendezvous_raft.protocol.lost_writes import release_in_sql
+from rendezvous_raft.protocol.lost_writes import MAY_BE_REPLICA, is_primary_in_mysql, release_in_sql
 from rendezvous_raft.protocol.markers import MARKER_TABLE
 from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
 from rendezvous_raft.system import Logger, clock, process
@@ -309,24 +309,16 @@ class SqlCheckpointWriter:
         """Commits the markers of the writes that have ended, or raises `NoCheckpoint`."""
 
         async def release(one: _Candidate) -> list[str]:
-            # A MySQL replica can be writable and hide its role. A marker that arrives there a
-            # second time would stop its replication.
-            if one.internal.dialect.is_mysql and not self._is_known_primary(rule, one.primary):
-                raise NoCheckpoint("it may be a replica. Name the primary in the rule's `primary`")
+            server, link = one.primary, one.primary.link
+            # A fallback has proven this primary, or the application writes to it.
+            is_known = self._known.markers(server.identity, rule.service) or (
+                self._tracked.peer.seen.is_primary and server.address.server == self.key.server
+            )
+            if link.dialect.is_mysql and not (is_known or await is_primary_in_mysql(link.run)):
+                raise NoCheckpoint(MAY_BE_REPLICA)
             return await one.release(rule, writes)
 
         return await self._on_primary(rule, release, timeout_s)
-
-    def _is_known_primary(self, rule: Rule, server: PrimaryConnection) -> bool:
-        """Returns whether the rule, the reader or a write shows that a server is the primary."""
-        address, facts = server.address, self._internal.catalog.known_facts
-        return (
-            bool(facts and facts.is_read_only)  # Then the application's replicas are not writable.
-            or (self._tracked.peer.seen.is_primary and address.server == self.key.server)
-            or rule.primary_address == (address.host, address.port)
-            or replication_proof.is_named_as_primary(rule, address)
-            or bool(self._known.markers(server.identity, rule.service))
-        )
 
     async def _on_primary(self, rule: Rule, step: _Step[ResultT], timeout_s: float) -> ResultT:
         """Runs a step on the most likely primary on which it succeeds, or raises `NoCheckpoint`."""

@@ -19,7 +19,7 @@ from rendezvous_raft.context import use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import suppress
 from rendezvous_raft.instrument.request.incoming import new_request
-from rendezvous_raft.monitor.ports import PendingBranch
+from rendezvous_raft.monitor.ports import PendingBranch, ProbeError
 from rendezvous_raft.monitor.primaries import connected
 from rendezvous_raft.settings.servers import Server
 from rendezvous_raft.tracking import checkpoints, lost_writes, stuck_replicas
@@ -64,8 +64,9 @@ def costs(rig, monkeypatch, caplog):
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
     monkeypatch.setattr(stuck_replicas, "REFRESH_S", 0.0)
     monkeypatch.setattr(lost_writes, "AGAIN_S", 0.0)
-    primary = rig.servers.pair[0]
-    rig.instrument(standalone=True, is_in_driver=True, primary=primary)
+    rig.instrument(standalone=True, is_in_driver=True)
+    if rig.servers.kind == "oracle":
+        rig.sql("GRANT REPLICATION CLIENT ON *.* TO app")
     if rig.servers.is_mysql:  # `monitor schema` stores this id.
         rig.sql("INSERT INTO rendezvous_branches (branch_id) VALUES ('=origin:001234567890')")
     (costs := Costs(monkeypatch, caplog)).age_writes(5)
@@ -105,6 +106,8 @@ def test_readers_wait_for_an_open_transaction_until_its_writer_has_died(rig, cos
 @using(BOTH)
 def test_a_monitor_with_another_user_sees_when_the_session_is_gone(rig, costs):
     rig.sql("CREATE USER watcher", "GRANT SELECT, INSERT ON rendezvous_branches TO watcher")
+    if rig.servers.kind == "oracle":
+        rig.sql("GRANT REPLICATION CLIENT ON *.* TO watcher")
     if not rig.servers.is_mysql:
         rig.callback(rig.sql, "DROP OWNED BY watcher", "DROP USER watcher")
     writer, url = Writer(rig), rig.servers.urls["eu"].replace("app@", "watcher@")
@@ -136,6 +139,22 @@ def test_no_other_shard_takes_the_session_for_its_own(rig, costs):
         with suppress():
             invoke("monitor schema --datastore postgres --apply --endpoint", url)
         assert as_monitor(rig, writer.marker, url) == []
+
+
+@using(["pymysql"])
+def test_a_stopped_and_writable_replica_gets_no_marker(rig, costs):
+    rig.servers.replicate()
+    stop, start = (
+        f"{verb} {'REPLICA' if rig.servers.kind == 'oracle' else 'SLAVE'}"
+        for verb in ("STOP", "START")
+    )
+    rig.sql(stop, "SET GLOBAL read_only = 0", region="us")
+    rig.callback(rig.sql, "SET GLOBAL read_only = 1", start, region="us")
+    writer, url = Writer(rig), rig.servers.urls["us"]
+    with pytest.raises(ProbeError, match="writable replica"):
+        as_monitor(rig, writer.marker, url)
+    assert writer.is_awaited(region="us")
+    assert writer.marker not in rig.servers.markers("us")
 
 
 @using(BOTH)
