@@ -133,8 +133,8 @@ class ServiceNotFound(NotFound):
 class VisibilityUnknown(NotFound):
     """Rendezvous cannot know whether the writes of the request are visible.
 
-    `details["cause"]` is `evicted`, `forgotten`, `before_cluster` or `shard_lost` if a node has
-    said so.
+    `details["cause"]` is `catching_up`, `evicted`, `forgotten`, `before_cluster` or `shard_lost` if
+    a node has said so. With `evicted`, `retryable` is False.
     """
 
     code = "visibility_unknown"

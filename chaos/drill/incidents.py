@@ -30,6 +30,7 @@ from rendezvous_raft.admin.health import ask_digests
 from rendezvous_raft.admin.members import ask_members, leader_of
 from rendezvous_raft.devcluster.child_process import ChildProcess
 from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.identity import ClientRole
 
@@ -39,6 +40,8 @@ US_WRITES = f"writes of {SERVICE} to us"
 SMALL = {"state_bytes_max": 2_000_000}
 SHORT_LIVED = {"settled_ttl_ms": 30_000}
 """Lets requests expire during an incident."""
+CRAMPED = {"state_bytes_max": 1_500_000, "settled_ttl_ms": 5_000, "tombstone_ttl_ms": 60_000}
+"""Makes the leader evict requests half a minute after a region is lost."""
 PAIR = Layout(monitors=("eu-monitor-1", "us-monitor-1", "us-monitor-2"), group="monitors")
 SHOP = Layout(monitors=(), has_application=True)
 STANDALONE = replace(SHOP, has_cluster=False)
@@ -46,6 +49,8 @@ CROWD = 15
 """Clients that write at once. Many more would stall the drill's own process."""
 RARE_S = 70
 """The time between rare calls. A minute without a failure lies between any two of them."""
+LATE_S = 45
+"""How late a message is, if its request must have been evicted."""
 RANGE_S = 300
 """The range of the rules that notice rare failures."""
 Cause = Callable[[Site], Awaitable[Sequence[str]]]
@@ -141,6 +146,33 @@ async def _add_crowd(site: Site) -> Sequence[str]:
 async def _lose_region(site: Site) -> Sequence[str]:
     site.stopped_regions.add("us")
     return await _signal("n2", "us-monitor-1", breaks=[US_MONITORS])(site)
+
+
+async def _outlast_memory(site: Site) -> Sequence[str]:
+    """Loses us, and lets eu read requests that the leader has evicted since."""
+    faulty, client, ids = await _lose_region(site), site.clients["eu"], IdFactory()
+
+    async def write_and_read_late() -> None:
+        branches = [
+            BranchSpec(SERVICE, regions=REGIONS, branch_id=ids.branch_id(SERVICE))
+            for _ in range(10)
+        ]
+        for branch in branches:
+            site.spawn(site.replicate(branch.branch_id or ""))
+        with client.request():
+            if await site.call("register", "eu", client.register_branches(branches)):
+                await asyncio.sleep(LATE_S)
+                await site.call("wait", "eu", client.wait_request(timeout=TIMEOUT_S))
+
+    async def keep_writing() -> None:
+        while True:
+            site.spawn(write_and_read_late())
+            await asyncio.sleep(0.2)
+
+    site.spawn(keep_writing())
+    await _await_alert(site, "OpenRequestsExpired")
+    await asyncio.sleep(LATE_S)
+    return faulty
 
 
 async def _partition(site: Site, *, with_callers: bool) -> Sequence[str]:
@@ -444,6 +476,13 @@ _ALL = (
         "the node, the monitor and the callers in us stop",
         _lose_region,
         ["MembersDown", "MonitorMissing"],
+    ),
+    Incident(
+        "long-outage",
+        "us is lost for longer than the memory lasts, and eu reads late messages",
+        _outlast_memory,
+        ["MembersDown", "MonitorMissing", "OpenRequestsExpired"],
+        layout=Layout(limits=dict.fromkeys(NODES, CRAMPED)),
     ),
     Incident(
         "lost-quorum",

@@ -228,8 +228,8 @@ def read_branch(words: Iterable[str]) -> Branch:
 
 def _close(words: list[str]) -> c.Close:
     branch_id, *where = words
-    region = "".join(word for word in where if word != "all")
-    return c.Close(BranchId(branch_id), Region(region), all_regions="all" in where)
+    region = "".join(word for word in where if word not in ("all", "in-order"))
+    return c.Close(BranchId(branch_id), Region(region), "all" in where, "in-order" in where)
 
 
 def _membership(verb: str, given: Words, command_id: CommandId) -> c.Command:
@@ -454,4 +454,6 @@ def _told_places(regions: Sequence[str], *, is_global: bool) -> str:
 
 
 def _told_close(close: c.Close) -> str:
-    return join_words(close.branch_id, close.region, "all" * close.all_regions)
+    return join_words(
+        close.branch_id, close.region, "all" * close.all_regions, "in-order" * close.in_order
+    )

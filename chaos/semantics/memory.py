@@ -1,4 +1,4 @@
-"""The part of the model that outlasts requests: rules T1 to T7, and N1.
+"""The part of the model that outlasts requests: rules T1 to T9, and N1.
 
 Like `model.py`, it shares no code with the product and knows no limits. It keeps every id, so it
 never replaces lost requests by a range.
@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 DIGITS = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 LOOK_UP_TTL_MS = 120_000
+HOUR_MS = 3_600_000
 
 
 def ulid(time_ms: int) -> str:
@@ -37,6 +38,17 @@ class Search(NamedTuple):
     """The regions in which a monitor has found the branch."""
 
 
+class Dropped(NamedTuple):
+    """A branch that was open in a place when its request was dropped (T8)."""
+
+    request: str
+    service: str
+    tag: str
+    place: str
+    is_watched: bool
+    committed_ms: int
+
+
 @dataclass
 class Memory:
     """What the service knows beyond its living requests."""
@@ -49,7 +61,15 @@ class Memory:
     """Requests with ids up to this time may have ended in any way before the service began to
     remember."""
     lost: set[str] = field(default_factory=set)
-    """The requests, living or not, that may have been dropped with an open branch."""
+    """The requests, living or not, that may have been dropped with a branch open anywhere."""
+    dropped: list[Dropped] = field(default_factory=list)
+    """The open branches of the other dropped requests."""
+    seen_ms: dict[str, int] = field(default_factory=dict)
+    """When each living branch had its first close with `in_order`."""
+    registered_ms: dict[str, int] = field(default_factory=dict)
+    """When each living branch was registered, by the wall clock."""
+    arrivals: list[tuple[str, str, str, int]] = field(default_factory=list)
+    """The service, tag and place of each close with `in_order`, and when its write began."""
     revived: set[str] = field(default_factory=set)
     """The requests that may have had more branches before an expiry."""
     overdue: list[str] = field(default_factory=list)
@@ -58,8 +78,9 @@ class Memory:
     """The branches that were closed in all regions at once, and not by a monitor."""
     forgotten_ms: list[int] = field(default_factory=list)
     """The times in the ids of settled requests whose tombstones have ended."""
-    proofs: list[tuple[str, int]] = field(default_factory=list)
-    """The service and the time of each closed branch whose tombstone has ended."""
+    proofs: list[tuple[str, str, int]] = field(default_factory=list)
+    """The service, region and time of each closed branch whose tombstone has ended. The region is
+    empty for one that was closed everywhere."""
     announced: list[tuple[str, str]] = field(default_factory=list)
     """Each service and region for which a monitor has announced itself."""
     searches: dict[str, Search] = field(default_factory=dict)
@@ -74,10 +95,12 @@ class Memory:
         """Returns the regions in which a service is announced (N1)."""
         return [region for name, region in self.announced if name == service]
 
-    def is_overtaken(self, branch: str) -> bool:
+    def is_overtaken(self, branch: str, region: str = "") -> bool:
         """Returns whether a branch is no newer than a closed branch of its service (T4, T6)."""
         service, _, rest = branch.rpartition("-")
-        closed_ms = (at_ms for one, at_ms in self.proofs if one == service)
+        closed_ms = (
+            at_ms for one, at, at_ms in self.proofs if one == service and at in ("", region)
+        )
         return any(self.begun_ms < time_of(rest) <= at_ms for at_ms in closed_ms)
 
     def search(self, branch: str, service: str, time_ms: int) -> None:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
 
-from chaos.semantics.memory import Memory, time_of
+from chaos.semantics.memory import HOUR_MS, Dropped, Memory, time_of
 
 T = TypeVar("T")
 
@@ -77,8 +77,8 @@ class Expired(NamedTuple):
     request: str
     is_judged: bool
     """Whether the service knows how the request ended."""
-    proofs: tuple[tuple[str, int], ...] | None
-    """The request's entries for `Memory.proofs`. None unless all its branches were closed."""
+    proofs: tuple[tuple[str, str, int], ...] | None
+    """The request's entries for `Memory.proofs`. None if it is lost."""
 
 
 class Lease(NamedTuple):
@@ -136,6 +136,8 @@ class Model:
     answers_ttl_ms: int = 60_000
     activities: int = 0
     """How often a request was active."""
+    wall_ms: int = 0
+    """The wall clock of the current command."""
 
     @property
     def expired(self) -> dict[str, Expired]:
@@ -152,7 +154,7 @@ class Model:
 
     def content(self) -> tuple[object, ...]:
         """Returns everything except the revision, the time and the remembered answers."""
-        ignored = ("revision", "time_ms", "answers")
+        ignored = ("revision", "time_ms", "wall_ms", "answers")
         return tuple(value for name, value in vars(self).items() if name not in ignored)
 
     # Writes
@@ -189,7 +191,8 @@ class Model:
                     return Answer("branch_conflict", branch.name)
                 continue
             parent = branch.parent
-            if parent not in known and self.was_closed(parent):
+            regions = (EVERYWHERE, *self.memory.regions_of(parent.rpartition("-")[0]))
+            if parent not in known and any(self.was_closed(parent, one) for one in regions):
                 parent = ""
             for name in (branch.name, parent):
                 if self.has_expired(name):
@@ -205,6 +208,7 @@ class Model:
         self.branches = known
         self.open |= {(branch.name, place): None for branch in fresh for place in branch.places}
         for branch in fresh:
+            self.memory.registered_ms[branch.name] = self.wall_ms
             if branch.parent and branch.parent not in known:
                 self.memory.revived.add(request)
             search = self.memory.searches.get(branch.name)
@@ -238,7 +242,9 @@ class Model:
             self.numbers[prefix] = used
         return answer, request, [branch.name for branch in named]
 
-    def close(self, name: str, region: str, *, everywhere: bool = False) -> Answer:
+    def close(
+        self, name: str, region: str, *, everywhere: bool = False, in_order: bool = False
+    ) -> Answer:
         """Closes a branch in one region or everywhere, for ever (W4, W6)."""
         if name not in self.branches:
             word = (
@@ -260,8 +266,23 @@ class Model:
             del self.open[pair]
         if everywhere and self.memory.has_begun and self.memory.regions_of(branch.service):
             self.memory.withdrawn.add(name)  # T4.2
+        if in_order and not everywhere and branch.monitored and self._keeps_places:
+            self._note_arrival(branch, region)
         self._touch(request)
         return Answer("closed")
+
+    @property
+    def _keeps_places(self) -> bool:
+        """Whether the rules T8 and T9 apply."""
+        return self.memory.has_begun and self.version >= 7
+
+    def _note_arrival(self, branch: Branch, place: str) -> None:
+        """Notes what a close with `in_order` proves (T9.1)."""
+        memory = self.memory
+        memory.seen_ms.setdefault(branch.name, self.wall_ms)
+        registered_ms, id_ms = memory.registered_ms[branch.name], time_of(branch.name[-26:])
+        begun_ms = min(id_ms, registered_ms) if id_ms else registered_ms - HOUR_MS
+        memory.arrivals.append((branch.service, branch.tag, place, begun_ms))
 
     def _touch(self, request: str) -> None:
         """Notes activity of a request, which creates or revives it if necessary."""
@@ -271,7 +292,7 @@ class Model:
                 memory.lost.add(request)
             times = memory.forgotten_ms
             may_be_forgotten = times and min(times) <= time_of(request) <= max(times)
-            if request in self.expired or may_be_forgotten:
+            if request in self.expired or may_be_forgotten or self.dropped_in(request, Scope()):
                 memory.revived.add(request)
         if request in memory.overdue:
             memory.overdue.remove(request)
@@ -363,14 +384,23 @@ class Model:
         ]
 
     def _drop(self, request: str) -> None:
-        """Replaces a request with a tombstone. The request is lost if a branch was still open."""
+        """Replaces a request with a tombstone. Remembers the branches that were still open."""
         names, memory = tuple(branch.name for branch in self.of(request)), self.memory
         proofs = None
-        if memory.has_begun and self.is_open(request):
+        if self._keeps_places:
+            memory.dropped += self._open_places(request)
+        elif memory.has_begun and self.is_open(request):
             memory.lost.add(request)
-        elif memory.has_begun and request not in memory.lost:
-            seen = (branch for branch in self.of(request) if branch.name not in memory.withdrawn)
-            proofs = tuple((b.service, time_of(b.name.removeprefix(f"{b.service}-"))) for b in seen)
+        for name in names:
+            memory.seen_ms.pop(name, None)
+            memory.registered_ms.pop(name, None)
+        if memory.has_begun and request not in memory.lost:
+            proofs = tuple(
+                (b.service, place, time_of(b.name.removeprefix(f"{b.service}-")))
+                for b in self.of(request)
+                for place in (b.places if self.is_open_in(b, EVERYWHERE) else (EVERYWHERE,))
+                if (b.name, place) not in self.open and b.name not in memory.withdrawn  # T8.2
+            )
         memory.overdue = [other for other in memory.overdue if other != request]
         memory.revived.discard(request)
         self.has_dropped = True
@@ -379,6 +409,23 @@ class Model:
         self.open = {pair: None for pair in self.open if pair[0] not in names}
         self.leases = {k: v for k, v in self.leases.items() if v.request != request}
         self.tombstones.append(Expired(self.time_ms, names, request, memory.has_begun, proofs))
+
+    def _open_places(self, request: str) -> list[Dropped]:
+        """Returns what remains of the open branches of a request that is dropped (T8, T9.1)."""
+        seen_ms, registered_ms = self.memory.seen_ms, self.memory.registered_ms
+        return [
+            Dropped(
+                request,
+                b.service,
+                b.tag,
+                place,
+                b.monitored and place != NOWHERE,
+                seen_ms[b.name] + 1_000 if b.name in seen_ms else registered_ms[b.name] + HOUR_MS,
+            )
+            for b in self.of(request)
+            for place in b.places
+            if (b.name, place) in self.open
+        ]
 
     # Questions
 
@@ -390,15 +437,17 @@ class Model:
         """Returns whether an expired request had a branch of this name."""
         return any(name in gone.branches for gone in self.tombstones)
 
-    def was_closed(self, name: str) -> bool:
+    def was_closed(self, name: str, region: str = EVERYWHERE) -> bool:
         """Returns whether a branch that is not there counts as closed (T4)."""
         memory = self.memory
         if not memory.has_begun or name in self.branches:
             return False
-        return self.has_expired(name) or name in memory.withdrawn or memory.is_overtaken(name)
+        return (
+            self.has_expired(name) or name in memory.withdrawn or memory.is_overtaken(name, region)
+        )
 
     def is_in_doubt(self, request: str) -> bool:
-        """Returns whether a request may have been dropped with an open branch (T3)."""
+        """Returns whether a request is in doubt in every scope (T3)."""
         memory = self.memory
         if request in memory.lost:
             return True
@@ -408,10 +457,29 @@ class Model:
             return not self.expired[request].is_judged
         return 0 < time_of(request) <= memory.unjudged_until_ms
 
-    def missing(self, request: str, required: Sequence[str]) -> list[str]:
+    def dropped_in(self, request: str, scope: Scope) -> list[Dropped]:
+        """Returns the dropped open branches of a request that a scope covers (T8)."""
+        return [
+            one
+            for one in self.memory.dropped
+            if one.request == request
+            and (scope.dependants or not scope.services or one.service in scope.services)
+            and scope.tag in ("", one.tag)
+            and (not scope.region or one.place in (scope.region, EVERYWHERE))
+        ]
+
+    def is_proven(self, dropped: Dropped) -> bool:
+        """Returns whether the doubt about a dropped branch may end (T9). It may end later."""
+        where = dropped.service, dropped.tag, dropped.place
+        return dropped.is_watched and any(
+            arrival[:3] == where and arrival[3] > dropped.committed_ms
+            for arrival in self.memory.arrivals
+        )
+
+    def missing(self, request: str, required: Sequence[str], region: str = EVERYWHERE) -> list[str]:
         """Returns the required branches that the request does not have yet (R1.1)."""
         has = [branch.name for branch in self.of(request)]
-        return [name for name in required if name not in has and not self.was_closed(name)]
+        return [name for name in required if name not in has and not self.was_closed(name, region)]
 
     def is_open_in(self, branch: Branch, region: str) -> bool:
         """Returns whether a branch is open in a region, or in any if none is given (S3)."""

@@ -42,6 +42,7 @@ class Reference:
     def apply(self, command: c.Command) -> r.Result:
         """Applies a command as the next revision."""
         self.model.revision += 1
+        self.model.wall_ms = getattr(command, "at_ms", 0)
         if isinstance(command, REMEMBERED):
             return self.model.once(command.command_id, lambda: self._answer(command))
         return self._answer(command)
@@ -139,7 +140,9 @@ class Reference:
         return r.ManyRegistered(Revision(first), tuple(unusual))
 
     def _close(self, close: c.Close) -> r.CloseOutcome:
-        answer = self.model.close(close.branch_id, close.region, everywhere=close.all_regions)
+        answer = self.model.close(
+            close.branch_id, close.region, everywhere=close.all_regions, in_order=close.in_order
+        )
         return r.CloseOutcome(answer.word)
 
     def _change_lease(

@@ -65,6 +65,9 @@ class CloseSpec:
     """Closes every region of the branch at once; `region` must then be empty."""
     request_id: str = ""
     """The request of the branch. With several shards, a close without it goes to all of them."""
+    in_order: bool = False
+    """For monitors: the write was seen on replicas that apply all commits of its service and tag in
+    order. The cluster then takes earlier writes for visible, if it has evicted their branches."""
 
 
 if not TYPE_CHECKING:  # type checkers would accept any name

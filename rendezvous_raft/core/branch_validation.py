@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import Any
 
 from rendezvous_raft.core.commands import NewBranch
-from rendezvous_raft.core.evidence import was_closed
+from rendezvous_raft.core.evidence import was_closed_somewhere
 from rendezvous_raft.core.model import State
 from rendezvous_raft.core.results import Reason, Rejected
 from rendezvous_raft.protocol.limits import StateLimits
@@ -49,7 +49,7 @@ def fresh_branches(
         parent_id = new.parent_branch_id
         if parent_id and parent_id not in fresh:
             parent = state.branches.get(parent_id)
-            if parent is None and not was_closed(state, request_id, parent_id):
+            if parent is None and not was_closed_somewhere(state, request_id, parent_id):
                 is_expired = parent_id in expired
                 reason = Reason.BRANCH_EXPIRED if is_expired else Reason.PARENT_UNKNOWN
                 return Rejected(reason, parent_id)

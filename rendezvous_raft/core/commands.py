@@ -42,6 +42,8 @@ WRITERS_VERSION = 5
 """The first command version that names callers."""
 BATCHES_VERSION = 6
 """The first command version that registers for several requests at once."""
+BACKLOGS_VERSION = 7
+"""The first command version that remembers where a dropped request was open."""
 
 
 @value
@@ -91,6 +93,8 @@ class Close:
     branch_id: BranchId
     region: Region = Region("")
     all_regions: bool = False
+    in_order: bool = False
+    """Whether a monitor has seen the write on replicas that apply commits in order (T9)."""
 
 
 @value
@@ -261,7 +265,8 @@ class ExpireRequests:
 class EvictRequests:
     """Drops requests with open branches, least recently changed first (T2).
 
-    Replicas estimate their memory differently, so the leader decides how many must go.
+    Replicas estimate their memory differently, so the leader decides how many must go. The command
+    also ends the backlogs that have arrived (T9).
     """
 
     command_id: CommandId
@@ -272,7 +277,7 @@ class EvictRequests:
     requests_max: int
     tombstone_ttl_ms: int
     lost_bytes_max: int
-    """Memory for the hashes of lost requests, and as much for those of withdrawn branches."""
+    """Memory for the hashes of lost requests, of backlogs, and of withdrawn branches, each."""
 
 
 @value

@@ -8,21 +8,33 @@ from __future__ import annotations
 
 import enum
 
+from rendezvous_raft.core import backlogs
 from rendezvous_raft.core.commands import Scope
-from rendezvous_raft.core.model import Request, State
-from rendezvous_raft.core.past import Expiry, IdRange, Past, prefix_of, split_branch_id, time_in
+from rendezvous_raft.core.model import Branch, Request, State
+from rendezvous_raft.core.past import (
+    Expiry,
+    IdRange,
+    Past,
+    horizon_key,
+    prefix_of,
+    split_branch_id,
+    time_in,
+)
 from rendezvous_raft.core.shards import Sharding, retired_of
-from rendezvous_raft.types import BranchId, RequestId, Service
+from rendezvous_raft.types import ALL_REGIONS, BranchId, Region, RequestId, Service
 
 CLOCK_LEAD_MS_MAX = 1_000
 """How far beyond the time of its registration a branch can move the horizon."""
+EVERYTHING = Scope()
 
 
 class Doubt(enum.StrEnum):
     """Why the cluster cannot know whether the writes of a request are visible."""
 
     EVICTED = "evicted"
-    """The request was dropped while a branch was open."""
+    """The request was dropped while a branch was open, and nothing can prove its write."""
+    CATCHING_UP = "catching_up"
+    """The same, but the doubt ends when the region has caught up. No request stores this value."""
     FORGOTTEN = "forgotten"
     """It may be one of the requests whose outcome the cluster has not kept."""
     BEFORE_CLUSTER = "before_cluster"
@@ -31,8 +43,28 @@ class Doubt(enum.StrEnum):
     """Its shard was given up without a hand-over."""
 
 
-def doubt_about(state: State, request_id: RequestId) -> Doubt | None:
-    """Returns why the state may lack an open branch that was registered in a request (T3)."""
+def doubt_about(
+    state: State, request_id: RequestId, scope: Scope = EVERYTHING, *, has_written: bool = False
+) -> Doubt | None:
+    """Returns why the state may lack an open branch of a request in a scope (T3, T8).
+
+    `has_written` means that the caller knows of a write of the request.
+    """
+    doubt, past = _doubt_everywhere(state, request_id), state.past
+    if doubt or past is None or not past.backlogs:
+        return doubt
+    request = state.requests.get(request_id)
+    if request is not None and not request.is_revived:
+        return None
+    has_written = has_written or request is not None or request_id in state.expired_requests
+    places = list(backlogs.blocking(state, request_id, scope, has_written=has_written))
+    if not places:
+        return None
+    can_end = all(backlogs.can_end(past, place) for place in places)
+    return Doubt.CATCHING_UP if can_end else Doubt.EVICTED
+
+
+def _doubt_everywhere(state: State, request_id: RequestId) -> Doubt | None:
     doubt = state.requests.doubt_of(request_id)
     if doubt is None:
         return doubt_about_absent(state, request_id)
@@ -42,7 +74,7 @@ def doubt_about(state: State, request_id: RequestId) -> Doubt | None:
 
 
 def doubt_about_absent(state: State, request_id: RequestId) -> Doubt | None:
-    """Returns `doubt_about` for a request that is not in the state."""
+    """Returns why a request that is not in the state is in doubt in every scope."""
     if state.sharding and _is_lost(state.sharding, request_id):
         return Doubt.SHARD_LOST
     past = state.past
@@ -82,14 +114,19 @@ def begun_ms(state: State, request_id: RequestId) -> int:
     return max(state.past.begun_ms if state.past else 0, retired.begun_ms if retired else 0)
 
 
-def is_behind_horizon(state: State, request_id: RequestId, branch_id: BranchId) -> bool:
-    """Returns whether a branch of the service that is not older was closed long ago (T4)."""
+def is_behind_horizon(
+    state: State, request_id: RequestId, branch_id: BranchId, region: Region = ALL_REGIONS
+) -> bool:
+    """Returns whether a branch of the service that is not older was closed long ago (T4, T8.2)."""
     prefix, time_ms = split_branch_id(branch_id)
-    horizon_ms = state.past.horizons.get(prefix, 0) if state.past else 0
+    horizons = state.past.horizons if state.past else {}
+    horizon_ms = max(horizons.get(prefix, 0), horizons.get(horizon_key(prefix, region), 0))
     return time_ms <= horizon_ms and begun_ms(state, request_id) < time_ms
 
 
-def was_closed(state: State, request_id: RequestId, branch_id: BranchId) -> bool:
+def was_closed(
+    state: State, request_id: RequestId, branch_id: BranchId, region: Region = ALL_REGIONS
+) -> bool:
     """Returns whether a branch has left the state closed, if its request is not in doubt (T4)."""
     past = state.past
     if past is None or branch_id in state.branches:
@@ -97,7 +134,16 @@ def was_closed(state: State, request_id: RequestId, branch_id: BranchId) -> bool
     return (
         branch_id in state.expired_branches
         or branch_id in past.withdrawn
-        or is_behind_horizon(state, request_id, branch_id)
+        or is_behind_horizon(state, request_id, branch_id, region)
+    )
+
+
+def was_closed_somewhere(state: State, request_id: RequestId, branch_id: BranchId) -> bool:
+    """Returns `was_closed` for any announced region. That is enough for a parent (T5)."""
+    services = state.services_by_prefix.get(split_branch_id(branch_id)[0], ())
+    regions = (region for service in services for region in state.announced[service])
+    return was_closed(state, request_id, branch_id) or any(
+        is_behind_horizon(state, request_id, branch_id, region) for region in regions
     )
 
 
@@ -124,19 +170,26 @@ def was_found(state: State, branch_id: BranchId, scope: Scope) -> bool:
 
 
 def settlement_of(past: Past, requests: list[Request], time_ms: int, lead_ms_max: int) -> Expiry:
-    """Returns what will remain of requests that are dropped with everything closed."""
+    """Returns what will remain of dropped requests that are not lost, apart from backlogs."""
     horizons: dict[str, int] = {}
     for request in requests:
         for branch in request.branches:
             prefix, written_ms = split_branch_id(branch.branch_id)
             written_ms = min(written_ms, branch.at_ms + CLOCK_LEAD_MS_MAX)
-            if (
-                written_ms > horizons.get(prefix, 0)
-                and prefix == prefix_of(branch.service)
-                and branch.branch_id not in past.withdrawn
-            ):
-                horizons[prefix] = written_ms
+            for key in _closed_keys(branch, prefix) if branch.open_mask else (prefix,):
+                if (
+                    written_ms > horizons.get(key, 0)
+                    and prefix == prefix_of(branch.service)
+                    and branch.branch_id not in past.withdrawn
+                ):
+                    horizons[key] = written_ms
     return Expiry(time_ms, range_of(requests, lead_ms_max), tuple(horizons.items()))
+
+
+def _closed_keys(branch: Branch, prefix: str) -> list[str]:
+    """Returns the keys of the horizons of the regions in which an open branch was closed."""
+    closed = (one for slot, one in enumerate(branch.regions) if not branch.open_mask >> slot & 1)
+    return [horizon_key(prefix, region) for region in closed]
 
 
 def range_of(requests: list[Request], lead_ms_max: int) -> IdRange:

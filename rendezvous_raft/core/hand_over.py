@@ -6,6 +6,7 @@ continue on a node of another version.
 
 The home shard keeps running between two parts, so the order of the rows matters. A range comes
 before the hashes that it outlives, and the hashes of lost requests after their tombstones.
+Backlogs come first, so that a home shard that cannot read them adopts nothing.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from rendezvous_raft.core.commands import NewBranch
 from rendezvous_raft.core.evidence import Doubt
 from rendezvous_raft.core.memory import HASH_BYTES, ExpiredIds
 from rendezvous_raft.core.model import Branch, State
-from rendezvous_raft.core.past import Expiry, IdRange, Past
+from rendezvous_raft.core.past import Backlog, Commit, Expiry, IdRange, Past, Place
 from rendezvous_raft.core.shards import Sharding
 from rendezvous_raft.protocol.shard_map import shard_of
 from rendezvous_raft.types import BranchKind, RequestId
@@ -31,7 +32,10 @@ BRANCHES_PER_ROW = 8
 """With the most and longest names of regions, they still fit into a command."""
 HORIZONS_PER_ROW = 200
 _NUMBER_MAX = 2**62
+_SEEN = "!"
+"""Ends the locator of a branch in `Past.seen`. Older versions skip what is not Base64 there."""
 _ID_SETS = ("withdrawn", "expired requests", "expired branches", "lost")
+_STORED_DOUBTS = ("", *(one for one in Doubt if one is not Doubt.CATCHING_UP))
 
 Row: TypeAlias = list[object]
 
@@ -52,6 +56,14 @@ class HandedIds(NamedTuple):
     hashes: bytes
 
 
+class HandedBacklog(NamedTuple):
+    """A backlog, and some of its hashes."""
+
+    place: Place
+    backlog: Backlog
+    hashes: bytes
+
+
 class HandedBranch(NamedTuple):
     """A branch, and when it was closed in each region."""
 
@@ -60,6 +72,8 @@ class HandedBranch(NamedTuple):
     closed_at_ms: list[int | None]
     writer: str = ""
     ended_by: tuple[str, ...] = ()
+    is_seen: bool = False
+    """Whether it is in `Past.seen`."""
 
 
 class HandedRequest(NamedTuple):
@@ -82,7 +96,7 @@ class HandedEnd(NamedTuple):
     adopter: int
 
 
-Handed: TypeAlias = HandedPast | HandedIds | HandedRequest | HandedEnd
+Handed: TypeAlias = HandedPast | HandedIds | HandedBacklog | HandedRequest | HandedEnd
 
 
 class Part(NamedTuple):
@@ -92,6 +106,11 @@ class Part(NamedTuple):
     identity: int
     number: int
     rows: list[Handed]
+
+    @property
+    def has_backlogs(self) -> bool:
+        """Whether only a home shard of `BACKLOGS_VERSION` can adopt it."""
+        return any(isinstance(row, HandedBacklog) for row in self.rows)
 
 
 def id_sets(state: State, past: Past) -> dict[str, ExpiredIds]:
@@ -116,6 +135,9 @@ def parts(state: State, part_bytes: int = PART_BYTES) -> Iterator[bytes]:
 
 
 def _rows(state: State, past: Past, sharding: Sharding) -> Iterator[Row]:
+    for place, backlog in past.backlogs.items():
+        for hashes in [page.hashes for page in backlog.ids.pages] or [b""]:
+            yield ["backlog", place, backlog.facts(), b64encode(hashes).decode()]
     yield from _past_rows(past.forgotten, past.lost_range, past.horizons, is_pending=False)
     pending: dict[str, int] = {}
     for settlement in past.settlements:
@@ -129,7 +151,7 @@ def _rows(state: State, past: Past, sharding: Sharding) -> Iterator[Row]:
         head = [request.request_id, request.at_ms, request.is_revived, request.doubt]
         for start in range(0, len(request.branches) or 1, BRANCHES_PER_ROW):
             branches = request.branches[start : start + BRANCHES_PER_ROW]
-            yield ["request", *head, start > 0, [*map(_branch_fields, branches)]]
+            yield ["request", *head, start > 0, [_branch_fields(one, past) for one in branches]]
     yield ["end", sharding.sealed_at, past.begun_ms, sharding.sealed_for]
 
 
@@ -145,7 +167,7 @@ def _past_rows(
         yield ["past", forgotten, lost, listed[start : start + HORIZONS_PER_ROW], is_pending]
 
 
-def _branch_fields(branch: Branch) -> Row:
+def _branch_fields(branch: Branch, past: Past) -> Row:
     # The names take the place of `true`, because versions without them accept any true value there.
     has_names = branch.monitored and (branch.writer or branch.ended_by)
     return [
@@ -153,7 +175,7 @@ def _branch_fields(branch: Branch) -> Row:
         branch.kind.value,
         branch.regions,
         [branch.writer, *branch.ended_by] if has_names else branch.monitored,
-        b64encode(branch.locator).decode(),
+        b64encode(branch.locator).decode() + _SEEN * (branch.branch_id in past.seen),
         branch.at_ms,
         branch.closed_at_ms or [None] * branch.slots,
     ]
@@ -178,8 +200,15 @@ def _read_row(row: object, shard: str) -> Handed:
             hashes = b64decode(text, validate=True)
             if not len(hashes) % HASH_BYTES:
                 return HandedIds(name, hashes)
+        case ["backlog", [service, tag, region, commit], [requests, blurred, *times], str(text)]:
+            place = Place(_text(service), _text(tag), _text(region), Commit(commit))
+            committed_ms, lead_ms = map(_whole, times)
+            backlog = Backlog(_read_range(requests), _read_range(blurred), committed_ms, lead_ms)
+            hashes = b64decode(text, validate=True)
+            if not len(hashes) % HASH_BYTES:
+                return HandedBacklog(place, backlog, hashes)
         case ["request", str(request_id), at_ms, bool(revived), doubt, bool(continued), list(some)]:
-            if shard_of(request_id) == shard and doubt in ("", *Doubt):
+            if shard_of(request_id) == shard and doubt in _STORED_DOUBTS:
                 branches = [*map(_read_branch, some)]
                 return HandedRequest(
                     _text(request_id), _whole(at_ms), revived, _text(doubt), continued, branches
@@ -204,7 +233,7 @@ def _read_branch(fields: Any) -> HandedBranch:
     closed_at_ms = [None if time_ms is None else _whole(time_ms) for time_ms in closed]
     writer, *ended_by = map(_text, monitored) if isinstance(monitored, list) else ("",)
     new = NewBranch(branch_id, service, tag, *content)
-    return HandedBranch(new, _whole(at_ms), closed_at_ms, writer, tuple(ended_by))
+    return HandedBranch(new, _whole(at_ms), closed_at_ms, writer, tuple(ended_by), _SEEN in locator)
 
 
 def _text(value: object) -> Any:

@@ -20,9 +20,10 @@ Only the command `Pulse` advances the time. Each change of a request records the
 moves the request to the end of one of two orders, for open and for settled requests. So the least
 recently changed requests are at the front of each order. Expiry starts there and stops at the first
 request that is too young. A request with an open monitored branch does not expire there. It becomes
-overdue, and stays until it is evicted. `past.py` remembers how dropped requests ended, and a new
-branch revives one. The state packs settled requests (`packing.py`), and `State.requests` gives
-copies of those. So a rule that changes a request gets it from `State.request_to_change`.
+overdue, and stays until it is evicted. `past.py` and `backlogs.py` remember how dropped requests
+ended, and a new branch revives one. The state packs settled requests (`packing.py`), and
+`State.requests` gives copies of those. So a rule that changes a request gets it from
+`State.request_to_change`.
 
 A shard registers only the requests that it owns. Once it is sealed, its requests never change
 again, and the home shard adopts them part by part.
@@ -39,7 +40,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar
 
-from rendezvous_raft.core import evidence, hand_over, shards
+from rendezvous_raft.core import backlogs, evidence, hand_over, shards
 from rendezvous_raft.core.branch_validation import (
     fresh_branches,
     limit_exceeded,
@@ -47,6 +48,7 @@ from rendezvous_raft.core.branch_validation import (
     next_request_id,
 )
 from rendezvous_raft.core.commands import (
+    BACKLOGS_VERSION,
     KEYED_ID_BYTES,
     WRITERS_VERSION,
     ActivateVersion,
@@ -99,7 +101,7 @@ from rendezvous_raft.core.model import (
     State,
     WaitLease,
 )
-from rendezvous_raft.core.past import Expiry, IdRange, Past
+from rendezvous_raft.core.past import Backlog, Expiry, IdRange, Past
 from rendezvous_raft.core.queries import (
     inactive_requests,
     lost_branches,
@@ -129,6 +131,7 @@ from rendezvous_raft.core.shards import Refusal, Retired, Sharding
 from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.protocol.shard_map import HOME, ShardState
 from rendezvous_raft.types import (
+    ALL_REGIONS,
     BranchId,
     BranchKind,
     Region,
@@ -242,6 +245,11 @@ class StateMachine:
             if doubt := evidence.doubt_about_absent(state, request_id):
                 request.doubt = doubt.value
             request.is_revived = is_expired or evidence.may_be_forgotten(state.past, request_id)
+            if state.past.backlogs and not request.is_revived:
+                places = backlogs.blocking(
+                    state, request_id, evidence.EVERYTHING, has_written=False
+                )
+                request.is_revived = any(places)
         state.add_request(request)
         return request
 
@@ -411,6 +419,11 @@ class StateMachine:
             branch.ended_by += (caller,)
         if close.all_regions and state.past and branch.service in state.announced:
             state.past.withdrawn.add([branch_id], state.time_ms)
+        is_proof = close.in_order and template.is_listed and not close.all_regions
+        if is_proof and state.past and state.version >= BACKLOGS_VERSION:
+            backlogs.note_close(
+                state.past, branch, ALL_REGIONS if is_global else close.region, at_ms
+            )
         events.append(
             BranchClosed(
                 request_id,
@@ -650,26 +663,34 @@ class StateMachine:
             limits.expire_branches_max,
         )
         events = self._drop(evicted, command.tombstone_ttl_ms)
-        for _ in range(limits.forget_pages_max):
-            if state.past is not None:
+        if state.past is not None:
+            backlogs.prove(state, state.past)
+            for _ in range(limits.forget_pages_max):
                 state.past.shrink(command.lost_bytes_max, state.expired_requests)
         return RequestsExpired(settled=0, open=len(events), more=bool(events)), events
 
     def _drop(self, requests: list[Request], tombstone_ttl_ms: int) -> tuple[RequestExpired, ...]:
         """Replaces requests by tombstones, and notes how they ended."""
         state, now_ms = self.state, self.state.time_ms
+        settled: list[Request] = []
+        lost: list[Request] = []
         for request in requests:
+            is_lost = request.doubt or (
+                request.open_branches and not self._add_to_backlogs(request)
+            )
+            (lost if is_lost else settled).append(request)
             state.drop_request(request)
         state.expired_requests.add([request.request_id for request in requests], now_ms)
         state.expired_branches.add([b.branch_id for r in requests for b in r.branches], now_ms)
         if state.past is not None:
             # A range counts once the tombstones have ended, and must not reach the present then.
             lead_ms = tombstone_ttl_ms // 2
-            if settled := [r for r in requests if not (r.open_branches or r.doubt)]:
+            state.past.weigh_backlogs()
+            if settled:
                 state.past.add_settlement(
                     evidence.settlement_of(state.past, settled, now_ms, lead_ms)
                 )
-            if lost := [r for r in requests if r.open_branches or r.doubt]:
+            if lost:
                 state.past.lost.add([request.request_id for request in lost], now_ms)
                 state.past.losses.append(Expiry(now_ms, evidence.range_of(lost, lead_ms)))
         return tuple(
@@ -678,6 +699,13 @@ class StateMachine:
             )
             for r in requests
         )
+
+    def _add_to_backlogs(self, request: Request) -> bool:
+        """Notes where a request is open. Returns False if the state cannot remember that."""
+        state = self.state
+        if state.past is None or state.version < BACKLOGS_VERSION:
+            return False
+        return backlogs.add_request(state, state.past, request)
 
     def _begin_past(self, command: BeginPast) -> _Answer:
         state = self.state
@@ -762,7 +790,8 @@ class StateMachine:
         if sharding is None or past is None or sharding.name != HOME:
             return _refused(Refusal.NOT_HOME)
         part = hand_over.read_part(command.part)
-        if part is None:
+        # An older member cannot read a backlog, and all members must refuse alike.
+        if part is None or (part.has_backlogs and state.version < BACKLOGS_VERSION):
             return _refused(Refusal.PART_DAMAGED)
         shard, next_number = sharding.map.get(part.shard), sharding.parts_adopted.get(part.shard, 0)
         if part.shard in sharding.retired or part.number < next_number:
@@ -781,9 +810,17 @@ class StateMachine:
                 case hand_over.HandedIds():
                     ids = hand_over.id_sets(state, past)[row.name]
                     ids.add_page(Page(state.time_ms, row.hashes))
+                case hand_over.HandedBacklog():
+                    backlog = past.backlogs.setdefault(row.place, Backlog())
+                    backlog.absorb(row.backlog)
+                    if row.hashes:
+                        backlog.ids.add_page(Page(0, row.hashes))
+                    past.weigh_backlogs()
                 case hand_over.HandedRequest():
                     events += self._adopt_request(row)
                 case hand_over.HandedEnd():
+                    for backlog in past.backlogs.values():  # adopted branches hold up proofs too
+                        backlog.sequence = state.branch_sequence
                     # Contexts have revisions of the shard, and must find them reached.
                     state.revision = Revision(max(state.revision, row.revision + 1))
                     retired = replace(shard, state=ShardState.RETIRED)
@@ -816,7 +853,7 @@ class StateMachine:
             request = state.request_to_change(row.request_id)
             self._before_change(request, None)
         events: list[Event] = []
-        for new, at_ms, closed_at_ms, writer, ended_by in row.branches:
+        for new, at_ms, closed_at_ms, writer, ended_by, is_seen in row.branches:
             if new.branch_id in state.branches or new.branch_id in state.expired_branches:
                 # Callers have chosen the same id in two shards, and the state has room for one.
                 request.doubt = evidence.Doubt.FORGOTTEN.value
@@ -836,6 +873,8 @@ class StateMachine:
                 if closed_ms is not None:
                     state.count_regions(branch, branch.close(1 << slot, closed_ms), -1)
             if branch.open_mask:
+                if is_seen and state.past and state.version >= BACKLOGS_VERSION:
+                    state.past.seen[branch.branch_id] = max(one or 0 for one in closed_at_ms)
                 events.append(replace(opened, regions=branch.open_regions()))
             else:
                 state.remove_open(branch)

@@ -435,6 +435,8 @@ class State:
     def remove_open(self, branch: Branch) -> None:
         """Undoes `add_open`, but for the counts of regions, which change close by close."""
         self.branches_open -= 1
+        if self.past is not None:
+            self.past.seen.pop(branch.branch_id, None)
         if branch.template.is_listed and self.queues[branch.service].remove(branch):
             del self.queues[branch.service]
 

@@ -1,8 +1,9 @@
 """What the state knows about requests that it no longer holds (semantics T1 to T6).
 
 It cannot remember every request that ended well. So it remembers those that did not: a request is
-*lost* if it was dropped with an open branch. A request that is neither in the state nor lost has no
-registered branch that is open, whatever its age.
+in a *backlog* for each place where it was open when it was dropped (`backlogs.py`). It is *lost* if
+the state does not know these places. Any other absent request has no registered branch that is
+open, whatever its age.
 
 Ids of the SDK are ULIDs, which begin with the time of their creation. One time can therefore stand
 for any number of ids. Other ids are called *chosen*. Like `model.py`, this module only keeps the
@@ -11,20 +12,33 @@ books; `machine.py` decides when they change.
 
 from __future__ import annotations
 
+import enum
 import re
 from collections import deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from rendezvous_raft.core.memory import ExpiredIds
+from rendezvous_raft.protocol.horizon import AGE_MS
 from rendezvous_raft.protocol.limits import ULID_LENGTH, ULID_PATTERN, branch_prefix, ulid_time_ms
 from rendezvous_raft.protocol.shard_map import HOME, shard_of
+from rendezvous_raft.types import BranchId, Region, Service, Tag
 
 ULID_LEN = ULID_LENGTH
 HORIZONS_MAX = 10_000
 """Services that have a horizon. The one whose horizon has not moved for longest loses it."""
 NOTE_BYTES = 300
 """Estimated memory of one horizon, or of the note about one expiry."""
+BACKLOG_BYTES = 2_000
+"""Estimated memory of a backlog without its hashes."""
+SEEN_BYTES = 80
+"""Estimated memory of an entry of `Past.seen`."""
+KEPT_IDS_MAX = 16
+"""A backlog with so few hashes never loses them."""
+ABSORBED_IDS_MAX = 200
+"""A backlog that joins another one loses its hashes if it has more."""
+ANY_TAG, NO_REGION = Tag("\n"), Region("\n")
+"""All tags, and the region of a regionless branch. No real name has a control character."""
 
 prefix_of = branch_prefix
 _ULID = re.compile(ULID_PATTERN)
@@ -46,6 +60,11 @@ def split_branch_id(branch_id: str) -> tuple[str, int]:
     return (branch_id[:-ULID_LEN], time_ms) if time_ms else ("", 0)
 
 
+def horizon_key(prefix: str, region: Region) -> str:
+    """Returns the key in `Past.horizons` of a horizon that holds in one region only."""
+    return f"{prefix}\n{region}"
+
+
 class IdRange(NamedTuple):
     """The ULIDs from one time to another, and perhaps all chosen ids. The default is empty."""
 
@@ -62,7 +81,7 @@ class IdRange(NamedTuple):
     def joined(self, other: IdRange) -> IdRange:
         """Returns the smallest range that contains both."""
         ends = IdRange.of([self.first_ms, self.last_ms, other.first_ms, other.last_ms])
-        return ends._replace(has_chosen=self.has_chosen or other.has_chosen)
+        return IdRange(ends.first_ms, ends.last_ms, self.has_chosen or other.has_chosen)
 
     def covers(self, time_ms: int) -> bool:
         """Returns whether it contains the ids with this result of `time_in`."""
@@ -79,6 +98,75 @@ class Expiry(NamedTuple):
     """For each prefix, the latest time in the id of a closed branch."""
 
 
+class Commit(enum.StrEnum):
+    """What the state knew about the commit of a write when it dropped its open branch."""
+
+    SEEN = "seen"
+    """A monitor had seen it in another region, with `Close.in_order`."""
+    UNSEEN = "unseen"
+    UNWATCHED = "unwatched"
+    """No monitor gets the branch, so no order of commits says anything about it."""
+
+
+class Place(NamedTuple):
+    """What the writes of a backlog have in common."""
+
+    service: Service
+    tag: Tag
+    region: Region
+    """Where they were open. Empty for global branches."""
+    commit: Commit
+
+
+@dataclass(slots=True, eq=False)
+class Backlog:
+    """The requests that were dropped while they were open in one place. Times are wall clock."""
+
+    requests: IdRange = field(default_factory=IdRange)
+    """Contains all of them."""
+    blurred: IdRange = field(default_factory=IdRange)
+    """Contains those that are not in `ids`."""
+    committed_ms: int = 0
+    """All their writes had committed by then, if they ever do."""
+    lead_ms: int = 0
+    """The same for one request, as the time since that in its id."""
+    arrived_ms: int = 0
+    """When the latest write began that a monitor has seen in the place."""
+    proven_ms: int = 0
+    """The place has every write that had committed before then."""
+    sequence: int = 0
+    """That of the newest branch of the state when the backlog last grew."""
+    examined: int = 0
+    """No open branch up to this sequence holds up a proof."""
+    ids: ExpiredIds = field(default_factory=ExpiredIds)
+    """The ids of the requests, as far as there is room."""
+
+    def facts(self) -> list[object]:
+        """Returns the fields that mean the same in another shard, for a row."""
+        return [list(self.requests), list(self.blurred), self.committed_ms, self.lead_ms]
+
+    def blur(self) -> None:
+        """Replaces the hashes by a range. A fast clock extends the range by an hour at most."""
+        first_ms, last_ms, has_chosen = self.requests
+        end_ms = self.committed_ms + AGE_MS
+        reach = IdRange(min(first_ms, end_ms), min(last_ms, end_ms), has_chosen)
+        self.blurred, self.ids = self.blurred.joined(reach), ExpiredIds()
+
+    def absorb(self, other: Backlog) -> None:
+        """Adds the requests of another backlog. What was proven must be proven again."""
+        if len(other.ids) > ABSORBED_IDS_MAX:
+            other = replace(other)
+            other.blur()
+        for page in other.ids.pages:
+            self.ids.add_page(page)
+        self.requests = self.requests.joined(other.requests)
+        self.blurred = self.blurred.joined(other.blurred)
+        self.committed_ms = max(self.committed_ms, other.committed_ms)
+        self.lead_ms = max(self.lead_ms, other.lead_ms)
+        self.sequence = max(self.sequence, other.sequence)
+        self.arrived_ms = self.proven_ms = self.examined = 0
+
+
 @dataclass(slots=True, eq=False)
 class Past:
     """The memory of dropped requests. A state has none before the command `BeginPast`."""
@@ -88,7 +176,7 @@ class Past:
     begun_ms: int = 0
     """Ids up to this time may have been used where this memory could not see them."""
     forgotten: IdRange = field(default_factory=IdRange)
-    """Contains every settled request whose tombstone has ended."""
+    """Contains every request whose tombstone has ended, and that is not lost."""
     lost_range: IdRange = field(default_factory=IdRange)
     """Contains every lost request that is not in `lost`."""
     lost: ExpiredIds = field(default_factory=ExpiredIds)
@@ -104,15 +192,27 @@ class Past:
     """What enters `forgotten` and `horizons` when its tombstones end. Oldest first."""
     losses: deque[Expiry] = field(default_factory=deque)
     """What enters `lost_range` when its hashes must make room. Oldest first."""
+    backlogs: dict[Place, Backlog] = field(default_factory=dict)
+    backlog_ids_bytes: int = 0
+    """The estimated memory of their hashes. Each registration asks for it."""
+    seen: dict[BranchId, int] = field(default_factory=dict)
+    """The open branches that were closed `in_order` in some region, and when, by the wall clock."""
+    ordered: dict[Service, None] = field(default_factory=dict)
+    """The services that have had such a close."""
     _horizons_to_come: int = 0
 
     @property
     def size_bytes(self) -> int:
         """The estimated memory."""
         notes = len(self.horizons) + len(self.settlements) + self._horizons_to_come
-        return (
-            self.lost_bytes + self.withdrawn_bytes + self.unjudged.size_bytes + NOTE_BYTES * notes
-        )
+        size_bytes = self.lost_bytes + self.withdrawn_bytes + self.unjudged.size_bytes
+        size_bytes += NOTE_BYTES * (notes + len(self.ordered)) + SEEN_BYTES * len(self.seen)
+        return size_bytes + self.backlog_ids_bytes + BACKLOG_BYTES * len(self.backlogs)
+
+    def weigh_backlogs(self) -> None:
+        """Updates `backlog_ids_bytes`. Call it after a change of the backlogs."""
+        sizes = (backlog.ids.size_with_buckets_bytes for backlog in self.backlogs.values())
+        self.backlog_ids_bytes = sum(sizes)
 
     @property
     def lost_bytes(self) -> int:
@@ -147,14 +247,31 @@ class Past:
 
     def can_shrink(self, bytes_max: int, tombstones: ExpiredIds) -> bool:
         """Returns whether `shrink` has something to do."""
-        return self.withdrawn_bytes > max(0, bytes_max) or self._can_blur(bytes_max, tombstones)
+        return (
+            self.withdrawn_bytes > max(0, bytes_max)
+            or self._can_blur(bytes_max, tombstones)
+            or self._backlog_to_blur(bytes_max) is not None
+        )
 
     def shrink(self, bytes_max: int, tombstones: ExpiredIds) -> None:
-        """Drops the oldest page of `withdrawn`, and of `lost`, if that set is too large."""
+        """Drops the oldest page of `withdrawn`, and of `lost`, if that set is too large.
+
+        Of the backlogs, the largest loses its hashes. So an outage does not blur the few requests
+        that were open in healthy regions.
+        """
+        if backlog := self._backlog_to_blur(bytes_max):
+            backlog.blur()
+            self.weigh_backlogs()
         if self.withdrawn_bytes > max(0, bytes_max):
             self.withdrawn.forget(self.withdrawn.pages[0].time_ms, 1)
         if self._can_blur(bytes_max, tombstones):
             self._blur()
+
+    def _backlog_to_blur(self, bytes_max: int) -> Backlog | None:
+        if self.backlog_ids_bytes <= max(0, bytes_max):
+            return None
+        largest = max(self.backlogs.values(), key=lambda backlog: len(backlog.ids))
+        return largest if len(largest.ids) > KEPT_IDS_MAX else None
 
     def _can_blur(self, bytes_max: int, tombstones: ExpiredIds) -> bool:
         """Returns whether the oldest hashes of lost requests must go, and may.

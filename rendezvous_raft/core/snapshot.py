@@ -35,7 +35,7 @@ from rendezvous_raft.core.packing import (
     templates_of,
     unpack,
 )
-from rendezvous_raft.core.past import Expiry, IdRange, Past
+from rendezvous_raft.core.past import Backlog, Commit, Expiry, IdRange, Past, Place
 from rendezvous_raft.core.results import CloseOutcome, Result
 from rendezvous_raft.core.shards import Retired, Sharding, shard_fields, shard_from
 from rendezvous_raft.protocol.limits import StateLimits
@@ -215,6 +215,11 @@ class _PastParts:
             ("horizon", list(past.horizons.items())),
         )
         self.expiries = (("settlement", list(past.settlements)), ("loss", list(past.losses)))
+        self.backlogs = [
+            (_backlog_row(place, backlog), list(backlog.ids.pages))
+            for place, backlog in past.backlogs.items()
+        ]
+        self.seen, self.ordered = past.seen.copy(), list(past.ordered)
 
     def rows(self) -> Iterator[Row]:
         """Yields the rows."""
@@ -225,6 +230,18 @@ class _PastParts:
         for name, expiries in self.expiries:
             for time_ms, requests, horizons in expiries:
                 yield [name, time_ms, list(requests), [list(horizon) for horizon in horizons]]
+        for row, pages in self.backlogs:
+            yield row
+            yield from (["backlog ids", page.hashes] for page in pages)
+        branch_ids, times = iter(self.seen), iter(self.seen.values())
+        while some := list(itertools.islice(branch_ids, ROW_LENGTH)):
+            yield ["seen", some, list(itertools.islice(times, ROW_LENGTH))]
+        yield from (["ordered", service] for service in self.ordered)
+
+
+def _backlog_row(place: Place, backlog: Backlog) -> Row:
+    progress = backlog.arrived_ms, backlog.proven_ms, backlog.sequence, backlog.examined
+    return ["backlog", [*place[:3], place.commit.value], *backlog.facts(), *progress]
 
 
 def rows(state: State) -> Iterator[Row]:
@@ -602,6 +619,17 @@ def _load_evidence(state: State, kind: object, fields: list[Any]) -> None:
             past.add_settlement(Expiry(fields[0], IdRange(*fields[1]), horizons))
         case "loss" if past:
             past.losses.append(Expiry(fields[0], IdRange(*fields[1])))
+        case "backlog" if past:
+            (service, tag, region, commit), requests, blurred, *numbers = fields
+            place = Place(service, tag, region, Commit(commit))
+            past.backlogs[place] = Backlog(IdRange(*requests), IdRange(*blurred), *numbers)
+        case "backlog ids" if past and past.backlogs:
+            next(reversed(past.backlogs.values())).ids.add_page(Page(0, fields[0]))
+        case "seen" if past:
+            for branch_id, seen_ms in zip(*fields, strict=True):
+                past.seen[state.branches[branch_id].branch_id] = seen_ms  # shares the string
+        case "ordered" if past:
+            past.ordered[fields[0]] = None
         case _:
             _load_sharding(state, kind, fields)
 
@@ -688,3 +716,5 @@ def _derive(state: State) -> None:
     requests = itertools.chain(state.open_order.values(), state.overdue_order.values())
     still_open = [branch for request in requests for branch in request.open_branches.values()]
     state.add_open(sorted(still_open, key=lambda branch: branch.sequence))
+    if state.past:
+        state.past.weigh_backlogs()

@@ -190,13 +190,17 @@ class Closer:
         is_global: bool,
         request_id: str = "",
         is_backlog: bool = False,
+        in_order: bool = False,
     ) -> None:
-        """Queues the close of a visible branch, unless it is queued already. Never blocks."""
+        """Queues the close of a visible branch, unless it is queued already. Never blocks.
+
+        `in_order` is that of `CloseSpec`.
+        """
         if branch_id in self._outstanding:
             return
         self._outstanding[branch_id] = None
         region = ALL_REGIONS if is_global else self._region
-        close = CloseSpec(branch_id, region, request_id=request_id)
+        close = CloseSpec(branch_id, region, request_id=request_id, in_order=in_order)
         if is_backlog:
             self._backlog.append(close)
             self._backlog_unreleased.append(close)

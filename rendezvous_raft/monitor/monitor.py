@@ -31,6 +31,7 @@ from rendezvous_raft.monitor.ports import (
     FollowingProbe,
     MetadataService,
     MonitorObserver,
+    OrderedProbe,
     PendingBranch,
     Probe,
     ProbeMisconfigured,
@@ -206,6 +207,7 @@ class Monitor:
     ) -> None:
         self._selection = selection
         self._probe = probe
+        self._in_order = isinstance(probe, OrderedProbe) and probe.replicates_in_order
         self._observer = observer or MonitorObserver()
         self._wall_s = wall_s
         random = random or Random()  # noqa: S311 - it only spreads load
@@ -559,7 +561,9 @@ class Monitor:
                 closer.release_soon(some, request_id=request_id)
             else:
                 for branch_id in some:
-                    closer.close_soon(branch_id, is_global=False, request_id=request_id)
+                    closer.close_soon(
+                        branch_id, is_global=False, request_id=request_id, in_order=self._in_order
+                    )
 
     def _pause_early_closes(self) -> None:
         self._early_from = _now() + EARLY_PAUSE_S
@@ -593,6 +597,7 @@ class Monitor:
             is_global=branch.is_global,
             request_id=request_id,
             is_backlog=known.is_backlog,
+            in_order=self._in_order,
         )
 
     def _close_visible(self) -> None:

@@ -124,6 +124,16 @@ class FollowingProbe(Probe, Protocol):
         ...
 
 
+@runtime_checkable
+class OrderedProbe(Probe, Protocol):
+    """A probe that knows whether a visible write proves those that committed before it (M14)."""
+
+    @property
+    def replicates_in_order(self) -> bool:
+        """Whether every endpoint applies all commits of the database in their order."""
+        ...
+
+
 @dataclass(frozen=True, slots=True)
 class Marker:
     """A marker in a datastore, whether its branch is open or not."""

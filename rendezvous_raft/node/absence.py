@@ -1,8 +1,8 @@
-"""Answers for requests and branches that the state does not hold (semantics G5, T1 to T6).
+"""Answers for requests and branches that the state does not hold (semantics G5, T1 to T9).
 
 | the request | a wait |
 |---|---|
-| may have been dropped with an open branch | `VisibilityUnknown` |
+| may have been dropped with an open branch in the scope | `VisibilityUnknown` |
 | expired with everything closed | depends only on its required branches |
 | is unknown, but the wait requires branches | the same |
 | is unknown, and the caller has seen none of its writes | `RequestNotFound` |
@@ -12,7 +12,14 @@ from __future__ import annotations
 
 from rendezvous_raft import errors
 from rendezvous_raft.context import FIRST_REVISION
-from rendezvous_raft.core.evidence import Doubt, begun_ms, doubt_about, is_behind_horizon
+from rendezvous_raft.core.commands import Scope
+from rendezvous_raft.core.evidence import (
+    EVERYTHING,
+    Doubt,
+    begun_ms,
+    doubt_about,
+    is_behind_horizon,
+)
 from rendezvous_raft.core.model import Request, State
 from rendezvous_raft.core.past import split_branch_id, time_in
 from rendezvous_raft.node.calls import Freshness
@@ -23,12 +30,19 @@ IN_FLIGHT_MS = 5_000
 
 _CAUSES = {
     Doubt.EVICTED: "it was dropped while a branch was still open (open_ttl_ms, overdue_ttl_ms, or"
-    " lack of memory)",
+    " lack of memory), and no monitor can prove that write through a later one",
+    Doubt.CATCHING_UP: "it was dropped for lack of memory, or after overdue_ttl_ms, before its"
+    " writes had replicated, and no monitor has reported since that the replicas have caught up",
     Doubt.FORGOTTEN: "the cluster has not kept how requests of its age ended, because of an upgrade"
     " or for lack of memory",
     Doubt.BEFORE_CLUSTER: "it wrote before this cluster was created, restored or upgraded, and no"
     " monitor has found the write so far",
     Doubt.SHARD_LOST: "its shard was removed by force, without a hand-over",
+}
+_REMEDY = "Read from the primary, or check the replication and continue in a new request"
+_REMEDIES = {
+    Doubt.EVICTED: f"A retry cannot help. {_REMEDY}",
+    Doubt.CATCHING_UP: "Retry later, or read from the primary",
 }
 
 
@@ -64,15 +78,17 @@ def find_whole_request(state: State, request_id: RequestId) -> Request:
     return request
 
 
-def absence_error(state: State, request_id: RequestId) -> errors.RendezvousError:
+def absence_error(
+    state: State, request_id: RequestId, scope: Scope = EVERYTHING
+) -> errors.RendezvousError:
     """Returns the error for a request that the state does not hold.
 
-    The detail `settled` tells the SDK that no registered branch of the request is open.
+    The detail `settled` tells the SDK that no registered branch in the scope is open.
     """
     if state.past is None:
         is_settled = state.request_sequence == len(state.requests)  # none was ever dropped
     else:
-        is_settled = doubt_about(state, request_id) is None
+        is_settled = doubt_about(state, request_id, scope) is None
     details = {"settled": "true"} if is_settled else None
     if request_id in state.expired_requests:
         message = f"request {request_id} has expired"
@@ -83,27 +99,33 @@ def absence_error(state: State, request_id: RequestId) -> errors.RendezvousError
 
 def doubt_error(request_id: RequestId, doubt: Doubt) -> errors.VisibilityUnknown:
     """Returns the error that says why the cluster cannot know."""
-    return errors.VisibilityUnknown(
+    error = errors.VisibilityUnknown(
         f"Rendezvous cannot know whether the writes of request {request_id} are visible:"
-        f" {_CAUSES[doubt]}. Read from the primary, or check the replication and continue in a new"
-        " request",
+        f" {_CAUSES[doubt]}. {_REMEDIES.get(doubt, _REMEDY)}",
         revision=0,  # the context would take a revision for proof that this cluster has its writes
         details={"cause": doubt.value},
     )
+    error.retryable = doubt is not Doubt.EVICTED
+    return error
 
 
 def doubt_of_caller(
-    state: State, request_id: RequestId, caller: Caller, required: tuple[BranchId, ...]
+    state: State,
+    request_id: RequestId,
+    caller: Caller,
+    required: tuple[BranchId, ...],
+    scope: Scope = EVERYTHING,
 ) -> Doubt | None:
     """Returns why the state may lack an open branch that this caller has seen."""
-    doubt, past = doubt_about(state, request_id), state.past
-    if doubt or past is None or request_id in state.requests:
-        return doubt
+    past = state.past
+    if past is None or request_id in state.requests:
+        return doubt_about(state, request_id, scope)
     has_written = caller.has_written or any(
-        is_behind_horizon(state, request_id, one) for one in required
+        is_behind_horizon(state, request_id, one, scope.region) for one in required
     )
-    if not has_written or request_id in state.expired_requests:
-        return None
+    doubt = doubt_about(state, request_id, scope, has_written=has_written)
+    if doubt or not has_written or request_id in state.expired_requests:
+        return doubt
     may_be_foreign = caller.has_acknowledged and not caller.names_cluster
     if not (may_be_foreign or past.lost_range.has_chosen):
         return None

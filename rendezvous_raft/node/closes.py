@@ -11,6 +11,7 @@ from typing import cast
 
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import (
+    BACKLOGS_VERSION,
     Barrier,
     Close,
     CloseBranches,
@@ -191,6 +192,8 @@ class Closes:
         self, closing: BranchClosing, closes: tuple[Close, ...], deadline_s: float
     ) -> tuple[list[CloseOutcome], Revision]:
         command_id = closing.command_id or self._ids.command_id()
+        if self._replicator.machine.state.version < BACKLOGS_VERSION:
+            closes = tuple(Close(one.branch_id, one.region, one.all_regions) for one in closes)
         command = CloseBranches(
             command_id, closes, self._clock.wall_ms(), self._registrations.storable(closing.caller)
         )

@@ -254,7 +254,7 @@ class Condition:
         self._has_expired = False
         request = state.requests.get(self.request_id)
         doubt = absence.doubt_of_caller(
-            state, self.request_id, self._caller, self.required_branches
+            state, self.request_id, self._caller, self.required_branches, self.scope
         )
         self.missing = self._find_missing(state) if self.required_branches and not doubt else []
         if self.missing and any(
@@ -316,7 +316,7 @@ class Condition:
         # A caller that requires branch ids knows that they are registered, or will be soon.
         expected = self.awaits_registration or self.required_branches
         if not self._has_expired and (not expected or self.request_id in state.expired_requests):
-            self.error = absence.absence_error(state, self.request_id)
+            self.error = absence.absence_error(state, self.request_id, self.scope)
             return True
         self.held_by = None
         self.times_blocked += bool(self.missing)
@@ -386,7 +386,7 @@ class Condition:
         early = None if self.scope.wait_dependencies else self._early
         if early is not None and early.covers_unregistered(branch_id, self.scope.region):
             return False
-        if evidence.was_closed(state, self.request_id, branch_id):
+        if evidence.was_closed(state, self.request_id, branch_id, self.scope.region):
             return False
         # Nobody knows yet which services depend on that of an unregistered branch.
         if evidence.was_found(state, branch_id, self.scope):

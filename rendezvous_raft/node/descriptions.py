@@ -86,7 +86,8 @@ class Descriptions:
         state = self._replicator.machine.state
         if query.scope is not None:
             caller = Caller.of(query.freshness, state)
-            if doubt := doubt_of_caller(state, query.request_id, caller, query.required_branches):
+            required = query.required_branches
+            if doubt := doubt_of_caller(state, query.request_id, caller, required, query.scope):
                 raise doubt_error(query.request_id, doubt)
         request = find_request(state, query.request_id)
         shown, next_position = _page(request, query.position, open_only=query.open_only)

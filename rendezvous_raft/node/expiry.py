@@ -3,6 +3,7 @@
 Requests expire after a time without activity. Those with an open monitored branch stay for days,
 because their data may still arrive. They must never keep new requests out, so the leader evicts the
 oldest of them when the state fills up. It uses the limits on which the voters agree, not its own.
+It spares the last writes that a region lacks, because their arrival proves the evicted ones (T9.3).
 
 Every member applies a command without a pause, so the leader expires requests in small commands,
 and yields to its callers between them. The commands grow when small ones cannot keep up.
@@ -12,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from rendezvous_raft.core import queries
+from rendezvous_raft.core import backlogs, queries
 from rendezvous_raft.core.commands import Command, EvictRequests, ExpireRequests
 from rendezvous_raft.core.model import State
 from rendezvous_raft.core.request import BRANCH_BYTES, REQUEST_BYTES
@@ -120,26 +121,36 @@ class Expiry:
         limits, keep = self._limits, self._waited_for(state)
         lost_bytes_max = min(LOST_BYTES_MAX, int(LOST_SHARE * self._replicator.state_bytes_max))
 
-        def evict(idle_ms: int, count: int) -> Command:
+        def evict(idle_ms: int, count: int, spared: Iterable[RequestId] = ()) -> Command:
             return EvictRequests(
                 command_id=self._ids.command_id(),
                 idle_ms=idle_ms,
-                keep=tuple(keep),
+                keep=(*keep, *spared),
                 requests_max=min(count, limits.expire_requests_max),
                 tombstone_ttl_ms=limits.tombstone_ttl_ms,
                 lost_bytes_max=lost_bytes_max,
             )
 
-        for idle_ms, count in (
-            (max(limits.overdue_ttl_ms, limits.open_ttl_ms), limits.expire_requests_max),
-            (limits.open_ttl_ms, self._excess(state, CROWDED)),
-            (limits.settled_ttl_ms, self._excess(state, NEARLY_FULL)),
-        ):
-            if count > 0 and _has_idle(state, queries.open_requests(state), idle_ms, keep):
-                return evict(idle_ms, count)
-        return (
-            evict(0, 0) if state.past.can_shrink(lost_bytes_max, state.expired_requests) else None
-        )
+        overdue_ms = max(limits.overdue_ttl_ms, limits.open_ttl_ms)
+        if _has_idle(state, queries.open_requests(state), overdue_ms, keep):
+            return evict(overdue_ms, limits.expire_requests_max)
+        for idle_ms, share in (limits.open_ttl_ms, CROWDED), (limits.settled_ttl_ms, NEARLY_FULL):
+            count = min(self._excess(state, share), limits.expire_requests_max)
+            if count <= 0:
+                continue
+            idle = queries.inactive_requests(
+                state,
+                queries.open_requests(state),
+                state.time_ms - idle_ms,
+                keep,
+                count + backlogs.SPARED_MAX,
+                self._replicator.machine.limits.expire_branches_max,
+            )
+            spared = backlogs.witnesses(state.past, idle)
+            if len(idle) > len(spared):
+                return evict(idle_ms, min(count, len(idle) - len(spared)), spared)
+        can_shrink = state.past.can_shrink(lost_bytes_max, state.expired_requests)
+        return evict(0, 0) if can_shrink or backlogs.can_prove(state) else None
 
     def _excess(self, state: State, share: float) -> int:
         """Returns by how many small requests the state exceeds a share of its limits."""

@@ -10,12 +10,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from itertools import starmap
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any
 
 import msgpack
 
 from rendezvous_raft.core.commands import (
+    BACKLOGS_VERSION,
     BATCHES_VERSION,
     EVIDENCE_VERSION,
     GROUPS_VERSION,
@@ -58,7 +59,7 @@ from rendezvous_raft.replication.entries import Entry, read_entry
 from rendezvous_raft.replication.machines import CodecError
 from rendezvous_raft.types import BranchKind
 
-COMMAND_VERSION = BATCHES_VERSION
+COMMAND_VERSION = BACKLOGS_VERSION
 """The highest command version that this software can apply. Each kind of command is encoded with
 the version that introduced it, so an older version can read every command that it knows."""
 WHOLE_MAX = 2**48
@@ -78,6 +79,7 @@ _LAST_SHAPES_MAX = 4
 """Few, because an entry can take megabytes."""
 _NO_SHAPES = None, ()
 _monitored_of = itemgetter(7)
+_in_order_of = attrgetter("in_order")
 
 
 class _Packer(threading.local):
@@ -271,6 +273,22 @@ def _decode_many(command_id: Any, *fields: Any) -> RegisterMany:
     )
 
 
+def _encode_closes(command: CloseBranches) -> tuple[str, list[object]]:
+    closes = command.closes
+    if any(map(_in_order_of, closes)):
+        fields = [[x.branch_id, x.region, x.all_regions, x.in_order] for x in closes]
+        return "ordered", [fields, command.at_ms]
+    return "closes", [[[x.branch_id, x.region, x.all_regions] for x in closes], command.at_ms]
+
+
+def _decode_ordered(command_id: Any, plain: Any, at_ms: Any, caller: Any) -> CloseBranches:
+    for branch_id, region, all_regions, in_order in plain:
+        are_texts = str is type(branch_id) is type(region)
+        if not (are_texts and bool is type(all_regions) is type(in_order)):
+            raise TypeError("a close has two texts and two flags")
+    return CloseBranches(command_id, tuple(starmap(Close, plain)), _whole(at_ms), _text(caller))
+
+
 def _decode_closes(plain: Any) -> tuple[Close, ...]:
     for branch_id, region, all_regions in plain:
         if not (str is type(branch_id) is type(region) and type(all_regions) is bool):
@@ -303,10 +321,7 @@ _ENCODERS: dict[type, Callable[[Any], tuple[str, list[object]]]] = {
         "numbered",
         [c.request_id, c.prefix, [*map(_encode_branch, c.branches)], c.at_ms],
     ),
-    CloseBranches: lambda c: (
-        "closes",
-        [[[x.branch_id, x.region, x.all_regions] for x in c.closes], c.at_ms],
-    ),
+    CloseBranches: _encode_closes,
     BeginWait: lambda c: (
         "begin-wait",
         [c.lease_id, c.request_id, c.node, _encode_scope(c.scope), c.ttl_ms],
@@ -421,6 +436,10 @@ _DECODERS_V6: dict[str, Callable[..., Command]] = {
     "many": lambda *fields: _decode_many(*fields, ""),
     "many-by": _decode_many,
 }
+_DECODERS_V7: dict[str, Callable[..., Command]] = {
+    "ordered": lambda i, closes, at: _decode_ordered(i, closes, at, ""),
+    "ordered-by": _decode_ordered,
+}
 _DECODERS = {
     1: _DECODERS_V1,
     GROUPS_VERSION: _DECODERS_V2,
@@ -428,6 +447,7 @@ _DECODERS = {
     SHARDS_VERSION: _DECODERS_V4,
     WRITERS_VERSION: _DECODERS_V5,
     BATCHES_VERSION: _DECODERS_V6,
+    BACKLOGS_VERSION: _DECODERS_V7,
 }
 """The kinds of commands, by the version that introduced them."""
 _VERSIONS = {kind: version for version, kinds in _DECODERS.items() for kind in kinds}

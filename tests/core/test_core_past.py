@@ -77,6 +77,8 @@ def test_a_fast_clock_moves_horizon_and_range_only_a_little():
     log, late = Log(), ulid(9_000)
     log.at_ms = NOW_MS
     log.add(branch(f"post-{late}"), branch(f"mail-{late}"), request_id=late)
+    log.close(f"post-{late}")
+    log.close(f"mail-{late}")
     settlement = evidence.settlement_of(Past("1"), [log.request(late)], 7, 50)
     assert settlement == (7, IdRange(NOW_MS + 50, NOW_MS + 50), (("post-", NOW_MS + 1_000),))
 

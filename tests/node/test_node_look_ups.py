@@ -203,7 +203,7 @@ async def test_a_wait_notices_that_the_horizon_has_passed_its_branch(bench):
 async def test_a_wait_fails_if_the_cluster_cannot_know(bench, is_evicted, cause, asked):
     """Monitors still look for an old branch, so that the next attempt can succeed."""
     # semantics: T3, T6
-    bench.opened(branch("stuck", "us"))
+    bench.opened(branch("stuck", "eu"))
     bench.elsewhere(*[EvictRequests(b"e", 0, (), 9, 1_000, 2**20)] * is_evicted)
     old = f"post-{ulid(bench.clock.wall_ms() - 60_000)}"
     error, took_s = await timed(failure_of(bench.wait(EU, required=(old,))))
@@ -216,7 +216,7 @@ async def test_a_wait_fails_if_the_cluster_cannot_know(bench, is_evicted, cause,
 
 async def test_a_request_that_lost_a_branch_is_described_but_gets_no_verdict(bench):
     # semantics: T3
-    bench.opened(branch("stuck", "us"))
+    bench.opened(branch("stuck", "eu"))
     bench.elsewhere(EvictRequests(b"e", 0, (), 9, 1_000, 2**20))
     bench.opened(branch("late", "eu"))
     assert (await bench.describe()).branches_total == 1

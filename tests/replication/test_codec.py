@@ -48,7 +48,9 @@ branches = st.builds(
     monitored=st.booleans(),
     locator=st.binary(max_size=8),
 )
-closes = st.builds(c.Close, branch_id=texts, region=texts, all_regions=st.booleans())
+closes = st.builds(
+    c.Close, branch_id=texts, region=texts, all_regions=st.booleans(), in_order=st.booleans()
+)
 identities = st.integers(0, 2**64 - 1)
 shards = st.builds(
     Shard,

@@ -141,6 +141,12 @@ COMMANDS_OF_6 = {
     "many-by": c.RegisterMany(ID, *COLUMNS, 1_700_000_000_000, "api"),
     "activate": c.ActivateVersion(ID, 6),
 }
+ORDERED = c.Close("b1", "eu", in_order=True), c.Close("b2", all_regions=True)
+COMMANDS_OF_7 = {
+    "ordered": c.CloseBranches(ID, ORDERED, 1_700_000_000_000),
+    "ordered-by": c.CloseBranches(ID, ORDERED, 1_700_000_000_000, "api"),
+    "activate": c.ActivateVersion(ID, 7),
+}
 ALL = {
     1: COMMANDS,
     2: COMMANDS_OF_2,
@@ -148,6 +154,7 @@ ALL = {
     4: COMMANDS_OF_4,
     5: COMMANDS_OF_5,
     6: COMMANDS_OF_6,
+    7: COMMANDS_OF_7,
 }
 CASES = [(version, name) for version, commands in ALL.items() for name in commands]
 
@@ -194,6 +201,8 @@ def test_an_entry_may_have_commands_of_several_versions() -> None:
     assert decode_entry(golden(5)["entry"]) == entry
     entry = Entry(b"o", 1, (COMMANDS["request"], COMMANDS_OF_6["many"]))
     assert decode_entry(golden(6)["entry"]) == entry
+    entry = Entry(b"o", 1, (COMMANDS["request"], COMMANDS_OF_7["ordered"]))
+    assert decode_entry(golden(7)["entry"]) == entry
 
 
 def test_what_version_1_knows_is_written_as_version_1() -> None:

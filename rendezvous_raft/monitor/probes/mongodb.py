@@ -112,6 +112,9 @@ class MongoDbProbe:
         ProbeMisconfigured: A URI is malformed, or a member lacks the URI of a collection.
     """
 
+    replicates_in_order = True
+    """See `OrderedProbe`."""
+
     def __init__(self, uris: Sequence[str]) -> None:
         self._members: dict[str, list[MemberCollection]] = {}
         for one in map(MemberCollection, uris):

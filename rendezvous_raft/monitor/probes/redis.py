@@ -65,6 +65,9 @@ class RedisProbe:
         primary: Whether an endpoint may be a primary. None: `check` warns of one (B14).
     """
 
+    replicates_in_order = True
+    """See `OrderedProbe`."""
+
     def __init__(
         self,
         urls: Sequence[str],

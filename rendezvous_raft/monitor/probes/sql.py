@@ -183,6 +183,8 @@ class SqlProbe:
     ) -> None:
         if not urls:
             raise ProbeMisconfigured("a probe needs at least one endpoint")
+        self.replicates_in_order = check_commit_order
+        """See `OrderedProbe`. Without the check, a replica may reorder commits."""
         self._datastore = datastore
         self._endpoints = tuple(
             Endpoint(

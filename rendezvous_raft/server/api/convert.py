@@ -294,7 +294,7 @@ def branches_closing(
                 check_close(request_id, branch_id)
             # A monitor names the same region in each close, so the first check is enough.
             if region == valid_region and is_id(branch_id) and not spec.all_regions:
-                closes.append(Close(BranchId(branch_id), valid_region))
+                closes.append(Close(BranchId(branch_id), valid_region, in_order=spec.in_order))
             else:
                 closes.append(_close(spec, f"closes[{index}]"))
                 valid_region = closes[-1].region
@@ -309,7 +309,7 @@ def _close(spec: pb.CloseSpec, parent: str) -> Close:
     region = Region(check_name(spec.region, "region", parent))
     if region and spec.all_regions:
         raise InvalidArgument.for_field(f"{parent}.region", "must be empty with all_regions")
-    return Close(branch_id, region, spec.all_regions)
+    return Close(branch_id, region, spec.all_regions, spec.in_order)
 
 
 def _await_in_write_s(request: AwaitingFields, limits: NodeLimits) -> float:

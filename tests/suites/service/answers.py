@@ -86,7 +86,7 @@ def _judge_error(world: World, call: Call) -> None:
         return
     if call.facts["rendezvous-code"] == "visibility_unknown":  # it names no revision
         models = chronicle.history[call.begun_revision : call.life.revision + 1]
-        is_right = any(model.is_in_doubt(operation.request) for model in models)
+        is_right = any(is_in_doubt(model, operation) for model in models)
         check("only a lost request is in doubt", is_right and not operation.is_write, call)
         return
     revision = int(call.facts["rendezvous-revision"])
@@ -194,10 +194,10 @@ def _judge_read(world: World, call: Call) -> None:
     request: str = operation.request
     has_settled = isinstance(operation, Wait) and request in model.expired
     is_known = request in model.requests or has_settled or _waited_for_more(call)
-    is_in_doubt = must_fail(model, request) and not isinstance(operation, Describe)
+    is_refused = must_fail(model, operation) and not isinstance(operation, Describe)
     check(
         "only what is known is answered",
-        is_known and not is_in_doubt,
+        is_known and not is_refused,
         f"{call} was answered {call.answer} although {request} is unknown at {revision}",
     )
     match operation:
@@ -218,15 +218,21 @@ def _judge_read(world: World, call: Call) -> None:
             _judge_description(call, model)
 
 
-def must_fail(model: Model, request: str) -> bool:
+def must_fail(model: Model, read: Any) -> bool:
     """Returns whether the service cannot know how a request has ended (G5.1, T1, T3)."""
-    return model.is_in_doubt(request) if model.memory.has_begun else request in model.expired
+    return is_in_doubt(model, read) if model.memory.has_begun else read.request in model.expired
+
+
+def is_in_doubt(model: Model, read: Any) -> bool:
+    """Returns whether a dropped open branch may concern a read (T3, T8). None is ever proven."""
+    scope = read.scope if isinstance(read, Wait) else Scope()
+    return model.is_in_doubt(read.request) or bool(model.dropped_in(read.request, scope))
 
 
 def unproven(model: Model, wait: Wait) -> list[str]:
     """Returns the required branches that are neither registered nor found by a look-up (T7)."""
     scope, memory = wait.scope, model.memory
-    missing = model.missing(wait.request, wait.required)
+    missing = model.missing(wait.request, wait.required, scope.region)
     if scope.dependants and model.is_open(wait.request):
         return missing
     # The ids of these tests name no service, so a look-up needs a wait for exactly one service.

@@ -176,7 +176,7 @@ class Judge:
             has_reason = lacks_required_branch or still_open or awaits_first_use
             check(
                 "no wake-up is lost",
-                not answers.must_fail(model, request) and bool(has_reason),
+                not answers.must_fail(model, wait) and bool(has_reason),
                 f"{call} sleeps at {life.revision} although nothing of it is open",
                 meaningful=bool(still_open),
             )

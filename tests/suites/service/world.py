@@ -166,7 +166,7 @@ class World:
         return (
             wait.request in model.requests
             and not wait.patience_s
-            and not model.missing(wait.request, wait.required)
+            and not model.missing(wait.request, wait.required, wait.scope.region)
             and not model.blocking(wait.request, wait.scope)
         )
 

@@ -11,7 +11,12 @@ from visibility_world import outcome, sent, within
 from chaos.benches.virtual_time import advance, now_s
 from rendezvous_raft import ScopeDescription, Status
 from rendezvous_raft.core import past
-from rendezvous_raft.core.commands import EVIDENCE_VERSION, LookUpBranches, WantedBranch
+from rendezvous_raft.core.commands import (
+    BATCHES_VERSION,
+    EVIDENCE_VERSION,
+    LookUpBranches,
+    WantedBranch,
+)
 from rendezvous_raft.node.calls import NumberedRegistration
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 
@@ -87,6 +92,7 @@ async def test_a_request_that_was_dropped_open_is_never_granted(world, request_i
 
 
 @both_kinds_of_id
+@pytest.mark.parametrize("world", [{"version": BATCHES_VERSION}], indirect=True)
 async def test_a_range_replaces_the_ids_of_lost_requests(world, request_id):
     # semantics: T3
     messages = await written(world, request_id)
@@ -114,7 +120,7 @@ async def test_a_stuck_replica_never_keeps_new_requests_out(world):
         messages += [(await written(world))[1] for _ in range(5)]
         await world.jump(11 * MINUTE)
         assert world.state.size_bytes < 100_000
-    assert await world.read(messages[0]) == "forgotten"
+    assert await world.read(messages[0]) == "evicted"
     assert await world.read(messages[-1]) == "deadline"
 
 

@@ -389,6 +389,7 @@ class CloseSpec(_message.Message):
     REGION_FIELD_NUMBER: _builtins.int
     ALL_REGIONS_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    IN_ORDER_FIELD_NUMBER: _builtins.int
     branch_id: _builtins.str
     """Id of the branch."""
     region: _builtins.str
@@ -399,6 +400,11 @@ class CloseSpec(_message.Message):
     """Id of the request of the branch, which names its shard; empty: the close goes to all shards,
     and fails with INVALID_ARGUMENT if several requests use an id that is not `<name>-<ULID>`.
     """
+    in_order: _builtins.bool
+    """For monitors: the write was seen on replicas that apply all commits of its service and tag in
+    order. The cluster then takes earlier writes for visible in the region, if it has evicted their
+    branches. Nodes of release 0.9.0 and older ignore this field.
+    """
     def __init__(
         self,
         *,
@@ -406,10 +412,11 @@ class CloseSpec(_message.Message):
         region: _builtins.str = ...,
         all_regions: _builtins.bool = ...,
         request_id: _builtins.str = ...,
+        in_order: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_regions", b"all_regions", "branch_id", b"branch_id", "region", b"region", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_regions", b"all_regions", "branch_id", b"branch_id", "in_order", b"in_order", "region", b"region", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
