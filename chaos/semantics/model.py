@@ -409,6 +409,11 @@ class Model:
         self.open = {pair: None for pair in self.open if pair[0] not in names}
         self.leases = {k: v for k, v in self.leases.items() if v.request != request}
         self.tombstones.append(Expired(self.time_ms, names, request, memory.has_begun, proofs))
+        if regional := tuple(one for one in proofs or () if one[1] != EVERYWHERE):  # T8.2
+            for at, first in enumerate(self.tombstones):
+                if first.proofs is not None and first.time_ms // 30_000 == self.time_ms // 30_000:
+                    self.tombstones[at] = first._replace(proofs=(*first.proofs, *regional))
+                    break
 
     def _open_places(self, request: str) -> list[Dropped]:
         """Returns what remains of the open branches of a request that is dropped (T8, T9.1)."""

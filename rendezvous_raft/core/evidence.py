@@ -7,6 +7,7 @@ about the others. Without `State.past`, it proves nothing.
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterable
 
 from rendezvous_raft.core import backlogs
 from rendezvous_raft.core.commands import Scope
@@ -171,19 +172,29 @@ def was_found(state: State, branch_id: BranchId, scope: Scope) -> bool:
 
 def settlement_of(past: Past, requests: list[Request], time_ms: int, lead_ms_max: int) -> Expiry:
     """Returns what will remain of dropped requests that are not lost, apart from backlogs."""
-    horizons: dict[str, int] = {}
-    for request in requests:
-        for branch in request.branches:
-            prefix, written_ms = split_branch_id(branch.branch_id)
-            written_ms = min(written_ms, branch.at_ms + CLOCK_LEAD_MS_MAX)
-            for key in _closed_keys(branch, prefix) if branch.open_mask else (prefix,):
-                if (
-                    written_ms > horizons.get(key, 0)
-                    and prefix == prefix_of(branch.service)
-                    and branch.branch_id not in past.withdrawn
-                ):
-                    horizons[key] = written_ms
+    closed = (branch for one in requests for branch in one.branches if not branch.open_mask)
+    horizons = _horizons_of(past, closed)
     return Expiry(time_ms, range_of(requests, lead_ms_max), tuple(horizons.items()))
+
+
+def regional_horizons(past: Past, requests: list[Request]) -> dict[str, int]:
+    """Returns the horizons that the open branches of dropped requests move (T8.2)."""
+    return _horizons_of(past, (branch for one in requests for branch in one.open_branches.values()))
+
+
+def _horizons_of(past: Past, branches: Iterable[Branch]) -> dict[str, int]:
+    horizons: dict[str, int] = {}
+    for branch in branches:
+        prefix, written_ms = split_branch_id(branch.branch_id)
+        written_ms = min(written_ms, branch.at_ms + CLOCK_LEAD_MS_MAX)
+        for key in _closed_keys(branch, prefix) if branch.open_mask else (prefix,):
+            if (
+                written_ms > horizons.get(key, 0)
+                and prefix == prefix_of(branch.service)
+                and branch.branch_id not in past.withdrawn
+            ):
+                horizons[key] = written_ms
+    return horizons
 
 
 def _closed_keys(branch: Branch, prefix: str) -> list[str]:

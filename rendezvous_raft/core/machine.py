@@ -690,6 +690,8 @@ class StateMachine:
                 state.past.add_settlement(
                     evidence.settlement_of(state.past, settled, now_ms, lead_ms)
                 )
+                if regional := evidence.regional_horizons(state.past, settled):
+                    state.past.add_regional_horizons(regional)
             if lost:
                 state.past.lost.add([request.request_id for request in lost], now_ms)
                 state.past.losses.append(Expiry(now_ms, evidence.range_of(lost, lead_ms)))

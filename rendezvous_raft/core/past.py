@@ -29,6 +29,8 @@ HORIZONS_MAX = 10_000
 """Services that have a horizon. The one whose horizon has not moved for longest loses it."""
 NOTE_BYTES = 300
 """Estimated memory of one horizon, or of the note about one expiry."""
+REGIONAL_STEP_MS = 30_000
+"""How much cluster time before the end of a tombstone the horizon of a region may move."""
 BACKLOG_BYTES = 2_000
 """Estimated memory of a backlog without its hashes."""
 SEEN_BYTES = 80
@@ -228,6 +230,22 @@ class Past:
         """Notes requests that were dropped with everything closed."""
         self.settlements.append(settlement)
         self._horizons_to_come += len(settlement.horizons)
+
+    def add_regional_horizons(self, horizons: dict[str, int]) -> None:
+        """Adds horizons to the first settlement of the current `REGIONAL_STEP_MS`.
+
+        With each settlement of an hour, many services and regions would take too much memory.
+        """
+        settlements, at = self.settlements, -1
+        step = settlements[at].time_ms // REGIONAL_STEP_MS
+        while -at < len(settlements) and settlements[at - 1].time_ms // REGIONAL_STEP_MS == step:
+            at -= 1
+        first = settlements[at]
+        merged = dict(first.horizons)
+        for key, time_ms in horizons.items():
+            merged[key] = max(time_ms, merged.get(key, 0))
+        settlements[at] = first._replace(horizons=tuple(merged.items()))
+        self._horizons_to_come += len(merged) - len(first.horizons)
 
     def advance_horizons(self, before_ms: int) -> None:
         """Takes over what the tombstones from `before_ms` or earlier have said."""

@@ -132,6 +132,17 @@ def test_an_evicted_branch_moves_the_horizon_only_where_it_was_closed(log):
     assert (log.doubt(name, "us"), log.doubt(name)) == (None, "catching_up")
 
 
+def test_frequent_evictions_share_the_notes_about_horizons(log):
+    for _ in range(6):
+        name = log.write("eu", "us")
+        log.drop()
+        log.pulse(10_000)
+    state = log.machine.state
+    assert [len(one.horizons) for one in state.past.settlements] == [2, 0, 0, 2, 0, 0]
+    log.expire(tombstone_ttl_ms=10_000)
+    assert evidence.was_closed(state, log.requests[name], name, "us")
+
+
 @pytest.mark.parametrize(
     "prove",
     [
