@@ -86,6 +86,7 @@ class History:
         self.apply("evict max=0")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limits", ["none", "no room for hashes", "one tag"])
 def test_doubt_covers_what_is_not_proven(seed, limits, monkeypatch, checks_coverage):
     # semantics: T8, T8.1, T9, T9.1
