@@ -146,8 +146,7 @@ def note_close(past: Past, branch: Branch, region: Region, at_ms: int) -> None:
     if past.backlogs:
         for tag in branch.tag, ANY_TAG:
             for commit in Commit.SEEN, Commit.UNSEEN:
-                # A plain tuple finds the same key as a `Place`, and is built faster.
-                if backlog := past.backlogs.get((service, tag, region, commit)):  # type: ignore[call-overload]
+                if backlog := past.backlogs.get(Place(service, tag, region, commit)):
                     backlog.arrived_ms = max(backlog.arrived_ms, _begun_ms(branch))
 
 
@@ -210,7 +209,7 @@ def _holds_up(branch: Branch, place: Place) -> bool:
     )
 
 
-def witnesses(past: Past, requests: list[Request]) -> list[RequestId]:
+def last_writes(past: Past, requests: list[Request]) -> list[RequestId]:
     """Returns those of some requests whose writes no other one of them could prove (T9.3).
 
     If they were evicted, a region that returns after the last write would keep its doubt.

@@ -201,7 +201,7 @@ def _read_row(row: object, shard: str) -> Handed:
             if not len(hashes) % HASH_BYTES:
                 return HandedIds(name, hashes)
         case ["backlog", [service, tag, region, commit], [requests, blurred, *times], str(text)]:
-            place = Place(_text(service), _text(tag), _text(region), Commit(commit))
+            place = Place(_text(service), _text(tag), _text(region), Commit(_text(commit)))
             committed_ms, lead_ms = map(_whole, times)
             backlog = Backlog(_read_range(requests), _read_range(blurred), committed_ms, lead_ms)
             hashes = b64decode(text, validate=True)

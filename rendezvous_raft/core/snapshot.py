@@ -232,11 +232,13 @@ class _PastParts:
                 yield [name, time_ms, list(requests), [list(horizon) for horizon in horizons]]
         for row, pages in self.backlogs:
             yield row
-            yield from (["backlog ids", page.hashes] for page in pages)
+            for page in pages:
+                yield ["backlog ids", page.hashes]
         branch_ids, times = iter(self.seen), iter(self.seen.values())
         while some := list(itertools.islice(branch_ids, ROW_LENGTH)):
             yield ["seen", some, list(itertools.islice(times, ROW_LENGTH))]
-        yield from (["ordered", service] for service in self.ordered)
+        for service in self.ordered:
+            yield ["ordered", service]
 
 
 def _backlog_row(place: Place, backlog: Backlog) -> Row:

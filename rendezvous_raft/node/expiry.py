@@ -146,7 +146,7 @@ class Expiry:
                 count + backlogs.SPARED_MAX,
                 self._replicator.machine.limits.expire_branches_max,
             )
-            spared = backlogs.witnesses(state.past, idle)
+            spared = backlogs.last_writes(state.past, idle)
             if len(idle) > len(spared):
                 return evict(idle_ms, min(count, len(idle) - len(spared)), spared)
         can_shrink = state.past.can_shrink(lost_bytes_max, state.expired_requests)

@@ -208,12 +208,12 @@ def test_a_second_primary_that_is_stuck_keeps_the_doubt(log, monkeypatch):
     assert log.doubt(name) is None
 
 
-def test_the_last_writes_of_each_service_are_witnesses(log):
+def test_the_last_writes_of_each_service_are_last_writes(log):
     # semantics: T9.3
     names = [log.write("eu", service="mail"), log.write("eu"), log.write("eu"), log.write()]
     names.append(log.write("eu", after_ms=-1_500))
     state = log.machine.state
-    spared = backlogs.witnesses(state.past, list(state.requests.values()))
+    spared = backlogs.last_writes(state.past, list(state.requests.values()))
     assert spared == [log.requests[names[index]] for index in (0, 2, 4)]
 
 
