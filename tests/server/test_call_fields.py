@@ -126,11 +126,15 @@ async def test_a_close_keeps_each_field(server, client, spy):
         regions = [close.region] if close.region else []
         await client.register_branch("post", branch_id=name, regions=regions, request_id="r1")
         received.clear()
-        await client.close_branch(**asdict(close))
+        single = asdict(close)
+        del single["in_order"]  # only monitors set it, and they close in batches
+        await client.close_branch(**single)
         await client.close_branches([CloseSpec(**asdict(close))] * 2)  # the second has a fast path
         assert [one for command in received for one in getattr(command, "closes", ())] == [
-            close
-        ] * 3
+            Close(**single),
+            close,
+            close,
+        ]
 
 
 async def test_a_wait_keeps_each_field_of_its_scope(client):

@@ -58,13 +58,11 @@ async def test_a_request_that_the_shard_dropped_open_is_never_granted(world, bef
     await shard.run_out_of_memory()
     await world.jump(before)
     await shard.register(world.new_request("s2"), "keeps-time-running")
-    await shard.run_out_of_memory()  # replaces the hash by a range, once the tombstone has ended
+    await shard.run_out_of_memory()
     await world.admin.retire("s2")
     await world.jump(after)
     await world.home.run_out_of_memory()
-    assert await world.home.verdict(request_id, seen) == (
-        "forgotten" if before or after else "evicted"
-    )
+    assert await world.home.verdict(request_id, seen) == "evicted"
 
 
 async def test_answers_have_the_old_identity_and_higher_revisions(world):
