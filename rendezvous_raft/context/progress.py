@@ -105,12 +105,10 @@ class Progress:
         """Markers that the request has dropped while their registration is still in flight."""
         self.unsent: dict[str, None] = {}
         """The markers that the request has named since its context was last taken."""
-        self.open: dict[str, None] = {}
-        """The markers of the request's open transactions in this process."""
+        self.open: dict[str, None] = {}  # the markers of its open transactions in this process
         self.callers_open: tuple[str, ...] = ()  # markers that a waiting caller has not committed
         self.others_open = False  # whether a received marker may be uncommitted
-        self.unsure: tuple[str, ...] = ()
-        """The request's markers whose statement or commit may still be running on the server."""
+        self.unsure: tuple[str, ...] = ()  # own markers whose statement may still be running
 
         # Branches
         self.registrations: dict[str, int] = {}

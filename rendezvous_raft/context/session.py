@@ -69,6 +69,8 @@ class EarlierRequests:
     """Whether the missing writes are so recent that their jobs may still be running."""
     passed_on: tuple[str, ...] | None = None
     """The caller's `Lineage.earlier_requests`. None: the cookie has arrived at this service."""
+    with_lost_markers: set[str] = field(default_factory=set)
+    """Has no effect. Programs for release 0.9.0 may pass it."""
 
 
 @dataclass(eq=False, slots=True)

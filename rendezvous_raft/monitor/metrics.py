@@ -18,9 +18,7 @@ class MonitorMetrics:
 
     def __init__(self, registry: MetricsRegistry) -> None:
         self.probes = registry.counter(
-            "monitor_probes",
-            "Branches probed for, by result.",
-            ("datastore", "endpoint", "result"),
+            "monitor_probes", "Branches probed for, by result.", ("datastore", "endpoint", "result")
         )
         self.probe_duration = registry.histogram(
             "monitor_probe_duration_seconds",
@@ -70,7 +68,6 @@ class MonitorMetrics:
             "Branches found visible because a newer write replaced theirs.",
             ("datastore",),
         )
-
         self.feed_up = registry.gauge(
             "monitor_feed_up",
             "1 if the monitor follows the change feed of the endpoint, 0 if that fails.",

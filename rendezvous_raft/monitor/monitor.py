@@ -212,8 +212,7 @@ class Monitor:
         self._wall_s = wall_s
         random = random or Random()  # noqa: S311 - it only spreads load
         self._pending = PendingSet()
-        self.found_locators: dict[bytes, None] = {}
-        """The latest locators of writes that have reached these replicas of Redis."""
+        self.found_locators: dict[bytes, None] = {}  # of the latest writes that have reached Redis
         self._schedule = Schedule(random)
         self._stopping = asyncio.Event()
         self._synced = asyncio.Event()

@@ -99,7 +99,7 @@ def test_readers_wait_for_an_open_transaction_until_its_writer_has_died(rig, cos
     rig.servers.replicate()
     assert not writer.is_awaited(region="us")
     assert (losses(costs), as_monitor(rig, writer.marker)) == (1, [])
-    with ignore(Exception):
+    with ignore(Exception):  # tidy: allow swallowing: some drivers report the dead session
         writer.connection.close()
 
 
