@@ -33,6 +33,7 @@ from tracking_bench import (
 from rendezvous_raft.context import workload
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
+from rendezvous_raft.tracking import read_wait
 from rendezvous_raft.tracking.read_source import NoCheckpoint
 
 # The ways in which a request needs a new write: by its context, by a cookie, or as a fresh read.
@@ -205,6 +206,13 @@ def task(server):
     return jobs.arrive(IncomingPolicy(), {jobs.CONTEXT: context(server.write(inf)).encode()})
 
 
+@pytest.fixture
+def _long_pauses(monkeypatch):
+    """Spares a wait of a minute its thousands of marker checks."""
+    monkeypatch.setattr(read_wait, "STEADY_PAUSE_S", 0.25)
+
+
+@pytest.mark.usefixtures("_long_pauses")
 @pytest.mark.parametrize("arrive", [message, task])
 def test_a_stuck_replica_delays_a_queue_by_a_minute(server, arrive):
     server.name = new_id()
@@ -213,6 +221,7 @@ def test_a_stuck_replica_delays_a_queue_by_a_minute(server, arrive):
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
+@pytest.mark.usefixtures("_long_pauses")
 def test_a_worker_that_forks_for_each_job_recognises_a_stuck_replica(server, world):
     def job_in_child():
         session, (reading, writing) = task(server), os.pipe()

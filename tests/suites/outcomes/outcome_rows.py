@@ -223,7 +223,9 @@ TABLES = {
         name: rows(one, [FALLBACK, RAISE] if one is NO_CLUSTER else SET_UPS, WORK)
         for name, one in INCIDENTS.items()
     },
-    "rare_work": RARE_ROWS,
+    "rare_work": [row for row in RARE_ROWS if row.incident not in (STEADY_LAG, STUCK)],
+    "rare_work_in_steady_lag": [row for row in RARE_ROWS if row.incident is STEADY_LAG],
+    "rare_work_on_a_stuck_replica": [row for row in RARE_ROWS if row.incident is STUCK],
     "rare_incidents": [row for one in RARE_INCIDENTS for row in rows(*one)],
 }
 """The rows of each file."""

@@ -145,6 +145,7 @@ def test_a_node_does_not_vouch_for_the_cookie_of_a_caller(monkeypatch, rule):
         shard, page = world.shards[0], world.visit(edge)
         world.end(await world.begin(page, shard))
         shard.fail_over()
+        world.takes_checkpoints = False  # Otherwise the reader would release the lost write.
         world.clock.skipped_s += 3 * HOUR
         call = world.receive(service, world.send(world.visit(edge, world.cookie_of(page))))
         results = [(await world.query(call, shard.replica, rule))[1] for _ in range(2)]
