@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 import pytest
+from hypothesis import settings
 
 QUICK_S = 1.0
 LISTED_MAX = 5
@@ -21,13 +22,17 @@ TESTS_MIN = 5_000
 
 def pytest_configure(config: pytest.Config) -> None:
     if config.option.part == "quick":
-        config.pluginmanager.register(QuickLimit())
+        # With more examples, a property test rightly takes that much longer.
+        profile = settings.get_profile(config.getoption("hypothesis_profile") or "dev")
+        examples = profile.max_examples / settings.get_profile("dev").max_examples
+        config.pluginmanager.register(QuickLimit(TIMES_THE_AVERAGE_MAX * examples))
 
 
 class QuickLimit:
     """Adds up the times of each test, with those of its fixtures and its child processes."""
 
-    def __init__(self) -> None:
+    def __init__(self, times_the_average_max: float = TIMES_THE_AVERAGE_MAX) -> None:
+        self._times_the_average_max = times_the_average_max
         self._cpu_s, self._wall_s = Counter(), Counter()
         self._used_s = 0.0
 
@@ -61,7 +66,7 @@ class QuickLimit:
     def _too_expensive(self) -> list[str]:
         if len(self._cpu_s) < TESTS_MIN:
             return []
-        limit_s = TIMES_THE_AVERAGE_MAX * self._cpu_s.total() / len(self._cpu_s)
+        limit_s = self._times_the_average_max * self._cpu_s.total() / len(self._cpu_s)
         return [test for test, seconds in self._cpu_s.items() if seconds > limit_s]
 
 

@@ -25,6 +25,7 @@ from tracking_bench import (
 
 from rendezvous_raft.context import Session
 from rendezvous_raft.instrument import Rule
+from rendezvous_raft.tracking import read_wait
 from rendezvous_raft.tracking.read_source import NoCheckpoint
 
 STRICT = Rule(service="shop", timeout=3, regions=["eu"])
@@ -144,6 +145,8 @@ def test_lag_within_the_time_limit_sends_nothing_to_the_primary(server):
 @example(commit_s=7, survives=True, sent_s=0, lag_s=0, rule=STRICT)
 def test_no_marker_precedes_the_end_of_its_write(commit_s, survives, sent_s, lag_s, rule):
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(read_wait, "STEADY_PAUSE_S", 0.25)  # This saves thousands of checks.
+        patch.setattr(read_wait, "PAUSE_S_MIN", 0.25)
         server = releasing(world := World(patch))
         marker, server.lag_s, end_s = new_id(), lag_s, world.now_s + commit_s
 
