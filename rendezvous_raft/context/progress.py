@@ -62,7 +62,7 @@ class Progress:
         "task", "unnamed", "unneeded", "unsent", "unsure", "weak_sessions",
     )  # fmt: skip
 
-    def __init__(self, *, is_new: bool) -> None:  # noqa: PLR0915 - one for each field
+    def __init__(self, *, is_new: bool) -> None:
         # Only a script session sets `process_id`, the process that its open transactions belong to.
         self.process_id, self._locks = 0, _Locks()
 
