@@ -118,6 +118,8 @@ class MissingWrites:
         waited_s = limits.waited_s()
         if isinstance(required, CheckpointWrites) or not (gives_up or waited_s >= PATIENCE_S):
             return False
+        if not self._session.reads.may_release:
+            return False
         suspects = progress.releases.due(set(_checked(lacking)) - self._not_lost)
         # A backlog of old messages asks the primary once a second, and not once for each message.
         is_cheap = progress.primary.has_just_answered(suspects) or not progress.primary.is_current

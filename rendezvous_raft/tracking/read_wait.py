@@ -312,6 +312,7 @@ class ReadWait:
                 if checkpoint.failure is None:  # A slow commit must not use up the wait budget.
                     self._limits.began_s = max(self._limits.began_s, checkpoint.ended_s - FREE_S)
             added.use(checkpoint, queue)
+            added.grace_until_s = checkpoint.ended_s + GRACE_S
         if added.checkpoint.failure is None:
             self._checks.checkpoints.add(added.checkpoint.branch_id)
             for required in self._repairs:

@@ -51,7 +51,7 @@ from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import end_of_wait_s, within_deadline
-from rendezvous_raft.tracking.checkpoints import GRACE_S, Checkpoint, CheckpointQueue
+from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
 from rendezvous_raft.tracking.cluster_outages import ANSWER_S, NO_ANSWER, ClusterOutages
 from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.primary_liveness import run_until
@@ -483,7 +483,6 @@ class CheckpointWrites(RequiredWrites):
     def use(self, checkpoint: Checkpoint, queue: CheckpointQueue) -> None:
         """Sets the checkpoint, which may have failed, and the queue that it came from."""
         self.checkpoint, self.queue = checkpoint, queue
-        self.grace_until_s = checkpoint.ended_s + GRACE_S
         self._named = {checkpoint.branch_id: ""} if checkpoint.branch_id else {}
 
     def has_committed(self, branch_ids: Iterable[str]) -> bool:

@@ -72,6 +72,8 @@ class SharedReadState:
     """The last checkpoint whose outcome the request has reported to `CheckpointQueue.note_use`."""
     primary_backoff: Backoff = field(default_factory=Backoff)
     """Active after a fallback has failed slowly. Asking that primary again would only add delay."""
+    may_release: bool = True
+    """False for `doctor`, whose missing writes never existed, and must not be reported as lost."""
     undecided_s: float = 0.0
     """How long a read has waited in vain while it chose its server. Its span includes that time."""
     has_warned: bool = False

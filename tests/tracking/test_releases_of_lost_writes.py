@@ -27,6 +27,7 @@ from rendezvous_raft.context import Session
 from rendezvous_raft.instrument import Rule
 from rendezvous_raft.tracking import read_wait
 from rendezvous_raft.tracking.read_source import NoCheckpoint
+from rendezvous_raft.tracking.wait_budget import read_state_of
 
 STRICT = Rule(service="shop", timeout=3, regions=["eu"])
 LENIENT = Rule(service="shop", timeout=3, on_timeout="proceed")
@@ -122,6 +123,11 @@ def test_nothing_is_released_in_what_may_be_another_database(server, is_detached
 def test_the_primary_may_prove_the_end_of_a_write_whose_database_is_unclear(server):
     server.abandoned.add(marker := new_id(5))
     assert server.read(request(marker), origin=str)[0] == "read"
+
+
+def test_the_invented_write_of_a_rehearsal_is_not_reported_as_lost(server):
+    read_state_of(session := request(new_id(5))).may_release = False
+    assert (server.read(session)[0], server.on_primary) == ("DeadlineExceeded", set())
 
 
 def test_a_lagging_write_does_not_hide_a_lost_one(server, caplog):

@@ -267,7 +267,9 @@ class Rehearsal:
         """Returns a request that names a marker which nobody has written."""
         prefix, ulid = horizon.split(self._branch_id)
         ids = IdFactory(now_ms=lambda: horizon.time_ms(ulid) - int(age_s * 1_000))
-        return self._request_after(prefix + ids.request_id())
+        request = self._request_after(prefix + ids.request_id())
+        read_state_of(request).may_release = False
+        return request
 
     def _fault(self, default: str, logger: str = "") -> _Fault:
         """Returns the cause that the application would find in its log. It ends a warning."""
