@@ -14,7 +14,13 @@ from pydantic import ValidationError
 from rendezvous_raft.admin.failures import Cause, OperationFailed
 from rendezvous_raft.admin.libraries import alembic_notes
 from rendezvous_raft.admin.rules import check_addition, entries_of, plan_rules
-from rendezvous_raft.admin.servers import Server, members_of, parse_server, parse_servers
+from rendezvous_raft.admin.servers import (
+    Server,
+    is_multi_host,
+    members_of,
+    parse_server,
+    parse_servers,
+)
 from rendezvous_raft.admin.standalone import SetUp, add_to
 from rendezvous_raft.admin.target import Target
 from rendezvous_raft.admin.trial import Trial, behind_alias
@@ -170,7 +176,8 @@ def _watches(service: str, servers: Sequence[Server]) -> list[dict[str, Any]]:
         checks_role = DATABASES[primary.kind].has_tables or primary.kind == "redis"
         more = {"primary": True} if has_primary and checks_role else {}
         watches.append({"service": service, "region": region, "probe": {**probe, **more}})
-        if checks_role:  # MongoDB cannot prove to a monitor that a write has ended.
+        # MongoDB cannot prove to a monitor that a write has ended.
+        if checks_role and (not is_multi_host(primary) or "target_session_attrs=" in primary.url):
             watches[-1]["checkpoint_url"] = primary.url
     watches[0]["primary_url"] = primary.url
     return watches

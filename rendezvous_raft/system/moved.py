@@ -106,6 +106,7 @@ _PLACES = {
     "tracking.flavors": "tracking.sync_async",
     "tracking.lasting": "tracking.script_session",
     "tracking.looks": "tracking.marker_checks",
+    "tracking.lost_markers": "tracking.lost_writes",
     "tracking.needs": "tracking.required_writes",
     "tracking.origins": "tracking.database_identity",
     "tracking.outages": "tracking.cluster_outages",

@@ -260,7 +260,7 @@ def test_the_place_of_a_schema_is_checked(
     ("datastore", "url", "reason"),
     [
         ("postgres", "mysql://127.0.0.1:1/shop", "must look like postgresql://"),
-        ("postgres", "postgresql://10.0.1.20:1,10.0.1.21:1/shop", "each replica its own URL"),
+        ("postgres", "postgresql://127.0.0.1:1,127.0.0.2:1/shop", "each replica its own URL"),
         ("postgres", "postgresql://127.0.0.1:1/shop?sslmode=no", "sslmode"),
         ("mysql", "mysql://127.0.0.1:1/shop?ca=x", "unknown option ca"),
         ("mysql", "mysql://127.0.0.1:1/shop?ssl_cert=x", "also give ssl_ca"),

@@ -232,7 +232,8 @@ class PostgresPrimary(PostgresServer):
         parts = split_url(url)
         login, at, hosts = parts.netloc.rpartition("@")
         first = parts._replace(netloc=login + at + hosts.partition(",")[0]).geturl()
-        super().__init__(first if "," in hosts else url, timeout_s=timeout_s)
+        is_chosen = "," in hosts and "target_session_attrs=" in parts.query
+        super().__init__(first if is_chosen else url, timeout_s=timeout_s)
         self._url = _for_asyncpg(url)
 
 
