@@ -107,6 +107,7 @@ class Memory:
         """Begins or renews a look-up, if some monitor has yet to find the branch (T7)."""
         known = self.searches.get(branch, Search(service, 0))
         if known.service == service and {*self.regions_of(service)} - {*known.found}:
+            self.searches.pop(branch, None)  # They are in the order of their last use.
             self.searches[branch] = known._replace(time_ms=time_ms)
 
     def find(self, branch: str, region: str, time_ms: int) -> str:
@@ -116,6 +117,7 @@ class Memory:
             return "branch_unknown"
         if region in known.found:
             return "already_closed"
+        del self.searches[branch]
         self.searches[branch] = Search(known.service, time_ms, (*known.found, region))
         return "closed"
 

@@ -155,7 +155,8 @@ class Model:
     def content(self) -> tuple[object, ...]:
         """Returns everything except the revision, the time and the remembered answers."""
         ignored = ("revision", "time_ms", "wall_ms", "answers")
-        return tuple(value for name, value in vars(self).items() if name not in ignored)
+        values = (value for name, value in vars(self).items() if name not in ignored)
+        return *values, list(self.memory.searches)  # Equal dictionaries may differ in their order.
 
     # Writes
 

@@ -72,8 +72,16 @@ class Transaction:
     is_given_up: bool = False
     is_released: bool = False
     """Whether a reader has committed its marker, after the write had ended."""
+    covers: list = field(default_factory=list)
+    """The earlier transactions whose markers this one replaces in the context."""
     is_in_gap: bool = False
     """Whether markers were deleted while it was lost or open, an hour after it began."""
+
+    def release(self):
+        """A failover that has lost this write may have lost those that it covers too."""
+        self.is_released = True
+        for one in self.covers if self.state == "committed" else ():
+            one.release()
 
 
 @dataclass(eq=False)
@@ -199,7 +207,7 @@ class CheckpointWriter:
                 shard.commit(added=[branch_id])
                 released.append(branch_id)
                 if is_gone:
-                    written[branch_id].is_released = True
+                    written[branch_id].release()
         return released
 
 
@@ -349,6 +357,8 @@ class Deployment(World):
             )
             write.add([rule])
         transaction = Transaction(shard, service, self.monotonic(), branch_id=write.markers[0][1])
+        replaced = {branch_id for _, branch_id in write.replaces}
+        transaction.covers = [one for one in self.transactions if one.branch_id in replaced]
         self.transactions.append(transaction)
         self.open_writes[transaction] = work, write, server
         return transaction
