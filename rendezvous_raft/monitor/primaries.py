@@ -645,7 +645,7 @@ async def clean_table(server: Server, older_than_s: float) -> int:
 
 
 def _result_of(steps: Coroutine[Any, Any, _T]) -> _T:
-    """Runs a coroutine that never suspends. The connection has an event loop of its own."""
+    """Runs a coroutine that never suspends. It uses no loop, because the connection runs one."""
     try:
         steps.send(None)
     except StopIteration as end:

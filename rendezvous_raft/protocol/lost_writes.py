@@ -18,7 +18,7 @@ A snapshot is no evidence, because it omits a transaction whose first statement 
 The id of a SQL write names its session, so the session reaches every reader, also through released
 SDKs and nodes. The 16 digits after the time hold the session's number, a sequence number and a
 checksum. The checksum tells such an id from a random one. It includes a name of the database, so no
-other shard takes the session for one of its own.
+other shard mistakes the number for a local session.
 """
 # ruff: noqa: S608 - the statements have only numbers, checked ids, and a quoted name
 

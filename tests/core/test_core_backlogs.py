@@ -18,7 +18,7 @@ HOUR_MS = 3_600_000
 
 
 class Outage(Log):
-    """Writes begin in eu. Each is a request of its own."""
+    """Writes begin in eu. Each is a separate request."""
 
     def __init__(self, version=BACKLOGS_VERSION, identity="1", shard=HOME):
         super().__init__()
