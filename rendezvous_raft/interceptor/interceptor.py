@@ -96,6 +96,7 @@ class Interceptor(ClusterMember[History, Command, Result]):
         metrics.snapshot.set_function(lambda: log.history.snapshot_index)
         metrics.history.set_function(lambda: log.history.size_bytes)
         metrics.history_max.set(config.history_bytes_max)
+        parts.metrics.server.watch_limits(self._proxy.limit_usage)
 
     async def open(self) -> None:
         """Starts the engine first: its lock keeps a second process from the application's files."""

@@ -83,6 +83,16 @@ class Proxy:
             self._server.pre_shutdown()
             await self._server.shutdown(max(timeout_s, 0.01))  # 0 would mean no limit
 
+    def limit_usage(self) -> dict[str, float]:
+        """Returns the used share of each limit at which the proxy refuses requests."""
+        keys, now_ms = self._log.history.keys, time.time_ns() // 1_000_000
+        # Only writes remove expired keys. While the oldest has expired, a new key finds room.
+        live_keys = len(keys) if keys and next(iter(keys.values()))[2] >= now_ms else 0
+        return {
+            "http_requests_max": self._in_progress / REQUESTS_MAX,
+            "idempotency_keys_max": live_keys / KEYS_MAX,
+        }
+
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
         index = None
         self._in_progress += 1

@@ -129,6 +129,11 @@ class ClusterMember(Generic[_MachineT, _CommandT, _ResultT]):
             draining=self.draining,
         )
 
+    def limit_usage(self) -> dict[str, float]:
+        """Returns the used share of each limit at which this member refuses clients."""
+        bytes_max = self.limits.proposal_bytes_in_flight_max
+        return {"proposal_bytes_in_flight_max": self.status().proposal_bytes / bytes_max}
+
     # Operating the cluster
 
     @property

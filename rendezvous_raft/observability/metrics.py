@@ -39,7 +39,7 @@ from rendezvous_raft.protocol.limits import is_abandoned
 from rendezvous_raft.types import Standing, identity_text
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from rendezvous_raft.errors import RendezvousError
     from rendezvous_raft.node.node import NodeStatistics
@@ -138,6 +138,8 @@ class MetricsRegistry:
     def __init__(self) -> None:
         self._registry = CollectorRegistry(auto_describe=True)
         self._tallies: dict[Counter, _Tally] = {}
+        self.before_render: list[Callable[[], None]] = []
+        """Functions that update gauges for a scrape."""
         self.recent = RecentOutcomes()
 
     @cached_property
@@ -183,6 +185,8 @@ class MetricsRegistry:
 
     def render(self) -> bytes:
         """Returns all metrics in Prometheus' text format."""
+        for refresh in self.before_render:
+            refresh()
         for counter, tally in self._tallies.items():
             counter.inc(tally.count)
             tally.count = 0
@@ -757,7 +761,7 @@ class CallCounters:
 
 
 class ServerMetrics:
-    """Metrics about gRPC calls and the event loop."""
+    """Metrics about gRPC calls, limits and the event loop."""
 
     def __init__(self, registry: MetricsRegistry, *, version: str, python: str) -> None:
         build = registry.gauge(
@@ -767,6 +771,13 @@ class ServerMetrics:
         self.connections_max = registry.gauge(
             "grpc_connections_max", "Connections that the memory and descriptors allow a gRPC port."
         )
+        self._limit_usage = registry.gauge(
+            "limit_usage_ratio",
+            "Share of a limit that is in use. At 1, the process refuses clients.",
+            ["limit"],
+        )
+        self._limit_sources: list[Callable[[], Mapping[str, float]]] = []
+        registry.before_render.append(self._refresh_limits)
         self.outcomes, self.tally = registry.call_outcomes, registry.tally
         labels = ["grpc_service", "grpc_method"]
         self.started = registry.counter(
@@ -810,6 +821,10 @@ class ServerMetrics:
         """Returns the metrics of one method. `wire` names a format of the original Rendezvous."""
         return CallCounters(self, service=service, method=method, wire=wire)
 
+    def watch_limits(self, *sources: Callable[[], Mapping[str, float]]) -> None:
+        """Calls each source for each scrape. It returns the used share of its limits, by name."""
+        self._limit_sources += sources
+
     def call_forwarded(self, shard: str) -> None:
         """A call was passed on to a shard of the map."""
         self._forwarded[shard].inc()
@@ -825,6 +840,11 @@ class ServerMetrics:
     def loop_lagged(self, seconds: float) -> None:
         """The event loop ran a callback this late."""
         self._loop_lag.observe(seconds)
+
+    def _refresh_limits(self) -> None:
+        shares = [pair for source in self._limit_sources for pair in source().items()]
+        for name, share in dict(sorted(shares)).items():  # of equal names, the highest remains
+            self._limit_usage.labels(name).set(share)
 
 
 class ReplicaMetrics:

@@ -140,6 +140,8 @@ class ClusterStatus:
     """How often this process, as the leader, has compared its state with other members."""
     adopted_limits: tuple[SharedLimit, ...] = ()
     """The limits of other members that count instead of this node's own."""
+    proposal_bytes: int = 0
+    """The size of this node's commands that are queued or in flight."""
 
     def limits_in_force(self, own: NodeLimits) -> NodeLimits:
         """Returns the limits of this node, with the values on which the voters have agreed."""

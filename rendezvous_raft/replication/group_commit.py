@@ -141,6 +141,11 @@ class GroupCommit:
         return self._count
 
     @property
+    def size_bytes(self) -> int:
+        """The size of the commands in the queue and in flight."""
+        return self._bytes
+
+    @property
     def delay_s(self) -> float:
         """The time between two batches that nobody waits for, at present."""
         is_hurried = self._clock.monotonic_s() < self._hurried_until_s

@@ -165,6 +165,7 @@ class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
                     match_index=self._entries,
                 ),
             ),
+            proposal_bytes=self._commits.size_bytes,
             halted=self._halted,
             cut_off=self.cut_off,
             command_version=self._kind.command_version,

@@ -127,6 +127,11 @@ def any_region(query: str) -> str:
     return f'label_replace({query}, "region", "any", "region", "")'
 
 
+def named(label: str, value: str, query: str) -> str:
+    """Adds a label to all series of a query."""
+    return f'label_replace({query}, "{label}", "{value}", "", "")'
+
+
 def of_shards(query: str, by: str) -> str:
     """Returns the sum over all shards of a value that every node of a shard reports."""
     return f"sum by ({by}) (max by (cluster, {by}) ({query}))"
@@ -239,6 +244,25 @@ NODES_FULL = (
     " or rendezvous_state_bytes{} >= rendezvous_state_bytes_max{}"
     " or rendezvous_replicate_history_bytes{} >= rendezvous_replicate_history_bytes_max{}))"
 )
+
+CONNECTIONS = (
+    "process_open_fds{} / rendezvous_grpc_connections_max{}"
+    ' or process_open_fds{role=~"node|gateway"} / (process_max_fds{} - 512)'  # for older versions
+)
+STATE = "rendezvous_state_bytes{} / rendezvous_state_bytes_max{}"
+LIMITS = " or ".join(
+    (
+        "rendezvous_limit_usage_ratio{}",
+        named("limit", "grpc_connections_max", CONNECTIONS),
+        named("limit", "state_bytes_max", STATE),
+        named(
+            "limit",
+            "history_bytes_max",
+            "rendezvous_replicate_history_bytes{} / rendezvous_replicate_history_bytes_max{}",
+        ),
+    )
+)
+"""The used share of every limit at which a node or gateway refuses clients."""
 
 WAIT_DURATION = Panel(
     "Duration of waits",
@@ -478,6 +502,13 @@ OVERVIEW = Dashboard(
                 "access_denied_total", "decision, cause", reports="rendezvous_access_denied_total{}"
             ),
         ),
+        Panel(
+            "Limits in use, at the fullest node or gateway",
+            "percentunit",
+            "At 100 %, that process refuses clients. From 80 or 90 % on, an alert names it."
+            " Unused limits have no line.",
+            {"{{limit}}": f"max by (limit) ({LIMITS}) > 0"},
+        ),
     ],
     all_shards=True,
 )
@@ -682,7 +713,7 @@ RAFT = Dashboard(
 NODE = Dashboard(
     "node",
     "Rendezvous: node",
-    "One node or monitor as a process. Choose it at the top.",
+    "One node, gateway or monitor as a process. Choose it at the top.",
     [
         Panel(
             "CPU",
@@ -702,7 +733,7 @@ NODE = Dashboard(
             "percentunit",
             "At 100 %, registrations fail, or this member is smaller than the others and may run"
             " out of memory. Look for branches that nobody closes.",
-            {"{{node}}": "rendezvous_state_bytes{} / rendezvous_state_bytes_max{}"},
+            {"{{node}}": STATE},
         ),
         STALLS,
         calls("{}"),
@@ -723,8 +754,16 @@ NODE = Dashboard(
         Panel(
             "Connections, as a share of the limit",
             "percentunit",
-            "Each connection needs a file descriptor. At 100 %, the node refuses new clients.",
-            {"{{node}}": "process_open_fds{} / (process_max_fds{} - 512)"},
+            "Memory and file descriptors set the limit. At 100 %, the node or gateway refuses new"
+            " clients. Its own files count too, so the real share is a little lower.",
+            {"{{node}}": CONNECTIONS},
+        ),
+        Panel(
+            "Limits in use",
+            "percentunit",
+            "At 100 %, the node or gateway refuses clients. Unused limits have no line."
+            " RendezvousLimitNearlyReached in docs/alerts.md explains each one.",
+            {"{{limit}}": f"max by (limit) ({LIMITS}) > 0"},
         ),
         Panel(
             "Calls rejected because of a limit",
@@ -930,6 +969,7 @@ def panel_json(panel: Panel, number: int, x: int, y: int, dashboard: Dashboard) 
     else:
         columns = (
             "alertname|severity|cluster|node|region|service|datastore|endpoint|job|reason|client"
+            "|limit"
         )
         shown = {"pattern": f"^({columns})$"}
         transformations = [{"id": "filterFieldsByName", "options": {"include": shown}}]

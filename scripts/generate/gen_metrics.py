@@ -33,7 +33,7 @@ PAGE = """\
 
 ## Gateways
 
-A gateway has these, and the `rendezvous_grpc_server_*` metrics of a node.
+A gateway has these, and a node's `rendezvous_grpc_*` and `rendezvous_limit_usage_ratio`.
 
 {gateways}
 

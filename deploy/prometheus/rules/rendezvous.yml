@@ -339,13 +339,25 @@ groups:
 
       - alert: RendezvousConnectionsNearLimit
         expr: |
-          process_open_fds{job="rendezvous", role="node"} > 0.9 * (process_max_fds - 512)
-          or process_open_fds{job="rendezvous", role="node"} > 0.9 * rendezvous_grpc_connections_max
+          process_open_fds{job="rendezvous", role=~"node|gateway"} > 0.9 * (process_max_fds - 512)
+          or process_open_fds{job="rendezvous"} > 0.9 * rendezvous_grpc_connections_max
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.node }} will soon refuse new connections.
+          summary: The {{ $labels.role }} {{ $labels.node }} will soon refuse new connections.
           runbook_url: docs/alerts.md#rendezvousconnectionsnearlimit
+
+      # Waits and writes come in waves, so one low sample must not reset the alert. A single peak
+      # ends before `for` does.
+      - alert: RendezvousLimitNearlyReached
+        expr: max_over_time(rendezvous_limit_usage_ratio[2m]) > 0.8
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The {{ $labels.role }} {{ $labels.node }} uses {{ $value | humanizePercentage }} of its
+            limit {{ $labels.limit }}, at which it refuses clients.
+          runbook_url: docs/alerts.md#rendezvouslimitnearlyreached
 
       - alert: RendezvousCertificateExpired
         expr: |

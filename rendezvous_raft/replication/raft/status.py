@@ -50,6 +50,7 @@ def cluster_status(
     cut_off: str | None,
     behind: str | None,
     pending_sync_s: float,
+    proposal_bytes: int,
 ) -> ClusterStatus:
     """Returns the status of `member`. `raft` is None before it takes part in Raft."""
     membership = listed if raft is None else raft.membership
@@ -91,6 +92,7 @@ def cluster_status(
         slow_disk_handovers=condition.slow_disk_handovers,
         state_checks=condition.state_checks,
         pending_sync_s=round(pending_sync_s, 3),
+        proposal_bytes=proposal_bytes,
     )
 
 

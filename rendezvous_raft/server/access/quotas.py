@@ -37,6 +37,10 @@ class Quotas:
         self._monotonic_s = monotonic_s
         self._paid_at_s: dict[str, float] = {}
         """When the calls that an identity has made will be paid for at the allowed rate."""
+        self._spent: Counter[str] = Counter()
+        self._spent_since_s = monotonic_s()
+        self._highest_rate = 0.0
+        """The calls per second of the busiest identity, between the last two `forget_idle`."""
         self._held: Counter[tuple[Quota, str]] = Counter()
 
     def spend(self, name: str, count: int) -> None:
@@ -53,6 +57,7 @@ class Quotas:
         if paid_at_s - now_s >= 1:
             raise self._exceeded(Quota.RATE, name)
         paid[key] = paid_at_s + count / self.limits[Quota.RATE]
+        self._spent[key] += count
 
     def hold(self, quota: Quota, name: str) -> None:
         """Counts a wait or a subscription until `release`. Raises `Overloaded` at the limit."""
@@ -66,9 +71,19 @@ class Quotas:
         if not self._held[quota, name]:
             del self._held[quota, name]
 
+    def limit_usage(self) -> dict[str, float]:
+        """Returns the share of each quota that its heaviest user takes."""
+        most = {Quota.RATE: self._highest_rate}
+        for (quota, _name), count in self._held.items():
+            most[quota] = max(count, most.get(quota, 0))
+        return {quota.value: most.get(quota, 0) / limit for quota, limit in self.limits.items()}
+
     def forget_idle(self) -> None:
-        """Forgets the identities that are not ahead of their rate."""
+        """Forgets the identities that are not ahead of their rate, and measures the rates."""
         now_s = self._monotonic_s()
+        elapsed_s = max(now_s - self._spent_since_s, 1)  # an identity may be a second ahead
+        self._highest_rate = max(self._spent.values(), default=0) / elapsed_s
+        self._spent, self._spent_since_s = Counter(), now_s
         self._paid_at_s = {name: at_s for name, at_s in self._paid_at_s.items() if at_s > now_s}
 
     def _exceeded(self, quota: Quota, name: str) -> Overloaded:

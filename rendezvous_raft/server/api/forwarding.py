@@ -79,10 +79,14 @@ class Forwarder:
         self._credentials = credentials
         self._caller_of = caller_of
         self._drain = drain
-        self._wait_bytes_left = wait_bytes_max
+        self._wait_bytes, self._wait_bytes_max = 0, wait_bytes_max
         self._relays: OrderedDict[bytes, Relay] = OrderedDict()
         self._latest: tuple[Context, Relay] | None = None
         """Spares the items of an `Execute` stream the look-up."""
+
+    def limit_usage(self) -> dict[str, float]:
+        """Returns the used share of the memory for forwarded waits."""
+        return {"waiters_max": self._wait_bytes / max(self._wait_bytes_max, 1)}
 
     async def unary(self, name: str, request: Any, call: Call, shard: str | None = None) -> Any:
         """Returns the response to a call. By default, the request decides the shard."""
@@ -142,17 +146,17 @@ class Forwarder:
     async def _wait(self, send: Callable[[], Awaitable[Any]], call: Call) -> Any:
         """Forwards a wait if this process has the memory for it. The node may have much more."""
         size_bytes = FORWARDED_WAIT_BYTES + CALL_BYTES * (call.sequence is None)
-        if size_bytes > self._wait_bytes_left:
+        if self._wait_bytes + size_bytes > self._wait_bytes_max:
             raise Overloaded(
                 "the forwarded waits fill the memory that this process has for them; nothing was"
                 " changed. Retry later. Check that the monitors are running, or add memory",
                 details={"limit": "waiters_max"},
             )
-        self._wait_bytes_left -= size_bytes
+        self._wait_bytes += size_bytes
         try:
             return await self._until_drained(send)
         finally:
-            self._wait_bytes_left += size_bytes
+            self._wait_bytes -= size_bytes
 
     async def _until_drained(self, read: Callable[[], Awaitable[Any]]) -> Any:
         """Ends a read when this process shuts down, so that its caller asks another one."""

@@ -123,6 +123,17 @@ class HttpPort:
             if not self._calling:
                 self._is_idle.set()
 
+    def limit_usage(self) -> dict[str, float]:
+        """Returns the used share of each limit at which the port refuses or drops a caller."""
+        server = self._runner.server if self._runner else None
+        return {
+            "http_calls_max": len(self._calling) / self._calls_max,
+            "http_connections_max": len(server.connections if server else ())
+            / self._connections_max,
+            "http_handshakes_max": (self._tls.handshakes if self._tls else 0)
+            / self._handshakes_max,
+        }
+
     async def finish_calls(self, timeout_s: float | None) -> None:
         """Blocks until the calls of the API have ended, or for so long. None: not at all."""
         if self._calling and timeout_s:

@@ -60,6 +60,11 @@ class TlsListener:
         listener.setblocking(False)
         self._listen()
 
+    @property
+    def handshakes(self) -> int:
+        """The number of handshakes in progress."""
+        return len(self._handshakes)
+
     async def close(self) -> None:
         """Accepts nothing more, and ends the handshakes. Finished connections stay open."""
         if self._retry is not None:

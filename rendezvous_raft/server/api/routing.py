@@ -92,6 +92,10 @@ class Routing:
         self._local: dict[str, Rpc] = {}
         self._polled_names = Polled(self._names)
 
+    def limit_usage(self) -> dict[str, float]:
+        """See `Forwarder`."""
+        return self._forwarder.limit_usage() if self._forwarder else {}
+
     def wrap(self, rpcs: dict[str, Rpc], *, are_items: bool = False) -> dict[str, Rpc]:
         """Returns methods that route each call, and give those of this shard to `rpcs`."""
         self._local |= rpcs

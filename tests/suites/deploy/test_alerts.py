@@ -134,6 +134,7 @@ def first_counts(counter: str, before: str = "_", after: str = "1") -> Series:
 
 
 FULL = 'rendezvous_limits_exceeded_total{node="n1", limit="state_bytes_max"}'
+USAGE = 'rendezvous_limit_usage_ratio{node="n1", limit="waiters_max"}'
 UNPROTECTED = 'rendezvous_reads_without_evidence_total{job="shop", reason="%s"}'
 WAL, SNAPSHOT = "rendezvous_wal_size_bytes", "rendezvous_raft_snapshot_size_bytes"
 PROPOSALS, WAITS = "rendezvous_raft_proposals_total", "rendezvous_wait_duration_seconds_count"
@@ -249,6 +250,10 @@ CASES: dict[str, tuple[Series, Series]] = {
             'process_open_fds{job="rendezvous", role="node"}': "850x60",
             'process_max_fds{job="rendezvous", role="node"}': "1512x60",
         },
+    ),
+    "LimitNearlyReached": (
+        {USAGE: "0.81 0.1 " * 30 + "0.81"},
+        {USAGE: "0.79x57 1 0.79 0.79"},
     ),
     "CertificateExpiring": (
         nodes(EXPIRY, f"{13 * 86400}x120"),
@@ -483,6 +488,17 @@ def expecting(series: Series, results: dict[str, dict[str, float]], name: str = 
     }
 
 
+def query_of(dashboard: str, title: str, line: int = 0) -> str:
+    """Returns a query of a panel, for series without the labels `cluster` and `node`."""
+    text = (ROOT / f"deploy/grafana/dashboards/{dashboard}.json").read_text(encoding="utf-8")
+    panel = next(one for one in json.loads(text)["panels"] if one["title"] == title)
+    return without_choices(panel["targets"][line]["expr"].replace("$__rate_interval", "4m"))
+
+
+def without_choices(query: str) -> str:
+    return re.sub(r"\$[a-z]+", "", re.sub(r"\$(job|service)", ".*", query))
+
+
 def check(directory: Path, *tests: object, only: str = "") -> None:
     """Runs `promtool test rules`, with all alerts or `only` one, which takes far less time."""
     file, rules = directory / "test.yml", RULES
@@ -505,13 +521,30 @@ def test_an_alert_fires_when_it_must_and_only_then(name: str, tmp_path: Path) ->
 @pytest.mark.slow
 def test_the_memory_can_be_the_limit_of_connections(tmp_path: Path) -> None:
     query = 'group(ALERTS{alertname="RendezvousConnectionsNearLimit", alertstate="firing"})'
-    limit = 'rendezvous_grpc_connections_max{job="rendezvous", role="node"}'
-    _, few_descriptors = CASES["ConnectionsNearLimit"]
-    check(
-        tmp_path,
-        expecting(few_descriptors | {limit: "900x60"}, {query: {"{}": 1}}),
-        expecting(few_descriptors | {limit: "1000x60"}, {query: {}}),
+    panel = query_of("node", "Connections, as a share of the limit")
+    tests = []
+    for role in ("node", "gateway"):
+        own = f'{{job="rendezvous", role="{role}"}}'
+        few_descriptors = {f"process_open_fds{own}": "850x60", f"process_max_fds{own}": "1512x60"}
+        for limit, alerts in ((850, {"{}": 1}), (1000, {})):
+            series = few_descriptors | {f"rendezvous_grpc_connections_max{own}": f"{limit}x60"}
+            tests.append(expecting(series, {query: alerts, panel: {own: 850 / limit}}))
+    check(tmp_path, *tests, only="ConnectionsNearLimit")
+
+
+@pytest.mark.slow
+def test_two_panels_show_every_kind_of_limit(tmp_path: Path) -> None:
+    series = {USAGE: "0.5x60", 'process_open_fds{node="n1"}': "1x60"}
+    series |= nodes("rendezvous_grpc_connections_max", "2x60")
+    for metric in ("rendezvous_state_bytes", HISTORY):
+        series |= nodes(metric, "1x60") | nodes(f"{metric}_max", "2x60")
+    names = ("waiters_max", "grpc_connections_max", "state_bytes_max", "history_bytes_max")
+    lines = {f'{{limit="{name}"}}': 0.5 for name in names}
+    panels = (
+        query_of("node", "Limits in use").replace('node=""', 'node="n1"'),
+        query_of("overview", "Limits in use, at the fullest node or gateway"),
     )
+    check(tmp_path, expecting(series, dict.fromkeys(panels, lines)), only="LimitNearlyReached")
 
 
 @pytest.mark.slow
@@ -543,7 +576,7 @@ def test_no_panel_looks_healthy_when_nobody_reports(tmp_path: Path) -> None:
     def queries(kind: str) -> list[str]:
         """The series of these tests have no label `cluster`."""
         found = [one["expr"] for p in panels if p["type"] == kind for one in p["targets"]]
-        return [re.sub(r"\$\w+", "", one.replace("$__rate_interval", "5m")) for one in found]
+        return [without_choices(one.replace("$__rate_interval", "5m")) for one in found]
 
     def cluster(values: str) -> Series:
         reports = nodes("rendezvous_raft_has_leader", values) | {ENDPOINT: values}
@@ -606,10 +639,7 @@ def test_the_overview_shows_lasting_faults_with_little_traffic(tmp_path: Path) -
 @pytest.mark.slow
 def test_graphs_show_what_happened(tmp_path: Path) -> None:
     def shows(dashboard: str, title: str, series: Series, lines: dict[str, float]) -> object:
-        text = (ROOT / f"deploy/grafana/dashboards/{dashboard}.json").read_text(encoding="utf-8")
-        board = json.loads(text.replace("$cluster", "").replace("$__rate_interval", "4m"))
-        panel = next(one for one in board["panels"] if one["title"] == title)
-        return expecting(series, {f"round({panel['targets'][0]['expr']}, 0.125)": lines}, title)
+        return expecting(series, {f"round({query_of(dashboard, title)}, 0.125)": lines}, title)
 
     process = 'job="rendezvous", instance="a"'
     broke = f'rendezvous_monitor_resubscribes_total{{{process}, node="m", reason="unavailable"}}'
