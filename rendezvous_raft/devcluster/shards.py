@@ -6,7 +6,7 @@ import itertools
 import os
 import sys
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -14,15 +14,19 @@ from pathlib import Path
 
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.shard_admin import ShardAdmin
-from rendezvous_raft.devcluster.cluster import READY_TIMEOUT_S, DevCluster, NodeEvent
+from rendezvous_raft.devcluster.cluster import READY_TIMEOUT_S, DevCluster, NodeEvent, node_command
 from rendezvous_raft.devcluster.node_process import NodeProcess
-from rendezvous_raft.devcluster.topology import LOOPBACK, PORTS_PER_NODE, free_ports
+from rendezvous_raft.devcluster.topology import LOOPBACK, PORTS_PER_NODE, DevNode, free_ports
 from rendezvous_raft.protocol.shard_map import HOME, ShardState
 
 
 @asynccontextmanager
 async def running_shards(
-    home: DevCluster, count: int, *, report: Callable[[NodeEvent], None]
+    home: DevCluster,
+    count: int,
+    *,
+    report: Callable[[NodeEvent], None],
+    command: Callable[[DevNode, Path], Sequence[str]] = node_command,
 ) -> AsyncIterator[dict[str, DevCluster]]:
     """Gives a running cluster further shards, until it has `count`. Provides all by their names.
 
@@ -55,7 +59,8 @@ async def running_shards(
                 monitors=(),
                 watches=(),
             )
-            shards[name] = await stack.enter_async_context(DevCluster(own, report=report))
+            cluster = DevCluster(own, report=report, command=command)
+            shards[name] = await stack.enter_async_context(cluster)
         for name, shard in shards.items():  # also those of the map: their ports may be new
             if states.get(name) is not ShardState.RETIRING and (name != HOME or states):
                 await admin.add(name, shard.endpoints)
