@@ -190,7 +190,10 @@ class _Events:
         finally:
             if background.running():  # Lambda would freeze the registration of a write
                 left_s = invocation.get_remaining_time_in_millis() / 1_000 - FREEZE_MARGIN_S
-                background.finish(timeout_s=min(max(left_s, 0.0), FINISH_S_MAX))
+                with tracing.registering("") as delay:
+                    background.finish(timeout_s=min(max(left_s, 0.0), FINISH_S_MAX))
+                    if background.running():
+                        delay.note(tracing.Outcome.UNPROVEN, evidence.Reason.UNAVAILABLE.value)
             self.used_at = time.time()
 
     def _handle_records(

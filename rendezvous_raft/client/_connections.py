@@ -27,11 +27,12 @@ import grpc
 from google.protobuf.message import Message
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.client import background
 from rendezvous_raft.client._errors import FailedCall
 from rendezvous_raft.client._messages import EXECUTE_PATH, AnswerT, Method, ResultT
 from rendezvous_raft.client._pipeline import Pipeline, StreamCall
 from rendezvous_raft.errors import Unavailable
-from rendezvous_raft.system import clock, process
+from rendezvous_raft.system import clock, process, tracing
 
 if TYPE_CHECKING:
     from rendezvous_raft.client._calls import Routes
@@ -100,6 +101,7 @@ class Connection:
 
     def __init__(self, owner: Connections, channel: grpc.Channel, key: tuple[str, int]) -> None:
         self._owner, self.channel, self.key = owner, channel, key
+        self._untraced: grpc.Channel = tracing.without_tracers(channel)
         self.pipeline: Pipeline | None = None
         self.uses = 1
         """Calls in progress, plus one until another connection replaces this one."""
@@ -114,6 +116,9 @@ class Connection:
         self, method: Method[AnswerT, ResultT]
     ) -> grpc.UnaryUnaryMultiCallable[Message, AnswerT]:
         """Returns the function that sends a unary call."""
+        # A call in the background belongs to no trace, and a tracer would start one for it.
+        if self._untraced is not self.channel and background.is_current():
+            return self._untraced.unary_unary(method.path, _serialize, method.answer.FromString)
         stub = self._stubs.get(method.name)
         if stub is None:
             stub = self._stubs[method.name] = self.channel.unary_unary(

@@ -37,7 +37,7 @@ from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.context.session import hurry_hooks
 from rendezvous_raft.context.value import Headers
 from rendezvous_raft.propagation.dropped_contexts import counting_drops, report_drop
-from rendezvous_raft.system import Logger, process
+from rendezvous_raft.system import Logger, process, tracing
 from rendezvous_raft.system.clock import monotonic
 
 if TYPE_CHECKING:
@@ -159,12 +159,13 @@ def wait_until(is_done: Callable[[], bool], timeout_s: float) -> bool:
     # Registrations may be delayed on purpose. These hooks send them now.
     for hurry in hurry_hooks:
         hurry()
-    deadline_s = monotonic() + timeout_s
-    while not is_done():
-        if monotonic() >= deadline_s:
-            return False
-        time.sleep(POLL_S)  # not imported by name, because gevent may replace it later
-    return True
+    deadline_s, session = monotonic() + timeout_s, current_session()
+    with tracing.registering(session.request_id if session else "") as delay:
+        while not (has_ended := is_done()) and monotonic() < deadline_s:
+            time.sleep(POLL_S)  # not imported by name, because gevent may replace it later
+        if not has_ended or (session and session.is_registering and session.is_cluster_down):
+            delay.note(tracing.Outcome.UNPROVEN, "unavailable")
+    return has_ended
 
 
 def _wait_for_space(session: Session) -> None:

@@ -6,21 +6,28 @@ never imports OpenTelemetry. It uses the API only if the application has importe
 Most reads need no span, and that is known only afterwards. So a `Delay` collects what happens in
 its block, and creates the span at the end, with the block's start time. Blocks within that block
 make no span, so a read that asks a node three times still has only one.
+
+One read may wait several times: to choose its server, on the primary, and on its replica again if
+the fallback fails. Each wait but the last calls `postpone`, and the next wait continues the same
+`Delay`. The span lasts as long as all of them together, and has the outcome of the whole read.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import sys
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Generator, Iterable
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import StrEnum
 from typing import Any, Self
 
 from rendezvous_raft.system import clock
 
-WAIT, READ, HOLD, WORK = (f"rendezvous.{one}" for one in ("wait", "read", "hold", "work"))
+WAIT, READ, HOLD, WORK, REGISTER = (
+    f"rendezvous.{one}" for one in ("wait", "read", "hold", "work", "register")
+)
 """The names of the spans."""
 
 
@@ -29,8 +36,28 @@ class Outcome(StrEnum):
 
     VISIBLE = "visible"
     FALLBACK = "fallback"
+    REGISTERED = "registered"
     UNPROVEN = "unproven"
     ERROR = "error"
+
+
+class Cause(StrEnum):
+    """What has delayed a read. It is the attribute `rendezvous.cause` of docs/traces.md."""
+
+    LAG = "lag"
+    STUCK_REPLICA = "stuck_replica"
+    DEADLINE = "deadline"
+    LOST_WRITE = "lost_write"
+    OPEN_TRANSACTION = "open_transaction"
+    CHECKPOINT = "checkpoint"
+    CLUSTER = "cluster"
+    MARKER_CHECK = "marker_check"
+    OTHER_DATA = "other_data"
+    UNKNOWN_WRITES = "unknown_writes"
+
+
+class Interruption(Exception):
+    """Ends a wait that has met lag, and postpones its span. It is no error."""
 
 
 class Delay:
@@ -48,81 +75,194 @@ class Delay:
     def describe(self, services: Iterable[str], region: str, request_id: str) -> None:
         """Says what the block waits for. An empty region stands for all regions."""
 
-    def note(self, outcome: Outcome, reason: str = "") -> None:
-        """Gives the block a span. A later outcome counts, unless the block is already unproven."""
+    def name_server(self, system: str, server: str) -> None:
+        """Names the read's server, from `host:port/database` or a path. The first one stays."""
 
-    def extend(self, seconds: float) -> None:
-        """Moves the start of the span back, to include an earlier wait of the same read."""
+    def note(self, outcome: Outcome, reason: str = "") -> None:
+        """Gives the block a span. Of several outcomes, the one that is later in `Outcome` stays."""
+
+    def note_cause(self, cause: Cause, *, is_guess: bool = False) -> None:
+        """Says what has caused the delay. A guess replaces no other cause."""
+
+    def note_failed_fallback(self) -> None:
+        """Says that the read stays on its replica, although it should have fallen back."""
+
+    def postpone(self) -> None:
+        """Leaves the span to the next wait of the same read."""
 
 
 class _TracedDelay(Delay):
-    __slots__ = ("_attributes", "_began_ns", "_name", "_token", "is_open")
     is_traced = True
 
     def __init__(self, name: str) -> None:
-        self._name, self._began_ns, self.is_open = name, clock.time_ns(), True
-        self._attributes: dict[str, str] = {}
+        self._name, self._began_ns, self._ended_ns = name, 0, 0
+        self._attributes: dict[str, str | int | bool] = {}
+        self._outcome: Outcome | None = None
+        self.is_open = self.is_postponed = self.is_kept = False
+
+    def __enter__(self) -> Self:
+        self._began_ns += clock.time_ns() - self._ended_ns  # This keeps the earlier waits' time.
+        self.is_open, self.is_postponed = True, False
         self._token = _current.set(self)
+        return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self.is_open = False
-        # Neither a processor of spans, nor the end of an abandoned task, may fail the application.
-        with suppress(Exception):  # tidy: allow swallowing: only the span is lost
+        with suppress(ValueError):  # The garbage collector ends an abandoned task.
             _current.reset(self._token)
-            if error is not None:
-                self._attributes["rendezvous.outcome"] = Outcome.ERROR.value
-                self._attributes["error.type"] = type(error).__qualname__
-            if "rendezvous.outcome" in self._attributes:
-                self._export(sys.modules[_API], has_failed=error is not None)
+        self._ended_ns = clock.time_ns()
+        if isinstance(error, Interruption):
+            self.note(Outcome.VISIBLE)
+            self.note_cause(Cause.LAG, is_guess=True)
+            self.postpone()
+        else:
+            self.end(error)
 
     def describe(self, services: Iterable[str], region: str, request_id: str) -> None:
         self._attributes["rendezvous.service"] = ",".join(services)
         self._attributes["rendezvous.region"] = region
         self._attributes["rendezvous.request_id"] = request_id
 
+    def name_server(self, system: str, server: str) -> None:
+        if "server.address" in self._attributes:
+            return
+        # An application's own `Source` may name its server by a URL with a password.
+        place = re.sub(r"^\w[\w+]*://(.*@)?|^[^/]*@", "", server)
+        parts = re.fullmatch(r"(.*?):(?:(\d+)|None)(?:/([^?]*).*)?", place)
+        host, port, database = parts.groups() if parts else (place.partition("?")[0], None, None)
+        named = {"db.system.name": system, "db.namespace": database, "server.address": host}
+        self._attributes |= {name: value for name, value in named.items() if value}
+        if port:
+            self._attributes["server.port"] = int(port)
+
     def note(self, outcome: Outcome, reason: str = "") -> None:
-        if self._attributes.get("rendezvous.outcome") != Outcome.UNPROVEN:
-            self._attributes["rendezvous.outcome"] = outcome.value
+        order = list(Outcome)
+        if self._outcome is None or order.index(outcome) > order.index(self._outcome):
+            self._outcome = outcome
             if reason:
                 self._attributes["rendezvous.reason"] = reason
+        if outcome is Outcome.FALLBACK:
+            self._attributes.pop(_FALLBACK_FAILED, None)
 
-    def extend(self, seconds: float) -> None:
-        self._began_ns -= int(seconds * 1e9)
+    def note_cause(self, cause: Cause, *, is_guess: bool = False) -> None:
+        if not (is_guess and "rendezvous.cause" in self._attributes):
+            self._attributes["rendezvous.cause"] = cause.value
 
-    def _export(self, api: Any, *, has_failed: bool) -> None:
-        # The reads of a process's start would each become a trace without any other span.
-        if self._name == READ and not api.get_current_span().get_span_context().is_valid:
+    def note_failed_fallback(self) -> None:
+        if self.is_kept and not self.is_open:  # What the primary has said no longer counts.
+            self._outcome, self._ended_ns = Outcome.VISIBLE, clock.time_ns()
+            for name in ("error.type", "rendezvous.reason"):
+                self._attributes.pop(name, None)
+            self.postpone()
+        elif self.is_kept or self._outcome is Outcome.FALLBACK:  # This wait is on the primary.
+            return
+        self._attributes[_FALLBACK_FAILED] = True
+
+    def postpone(self) -> None:
+        self.is_postponed = True
+        _postponed.set(self)
+
+    def continues(self, request_id: str) -> bool:
+        """Returns whether a new wait of a request belongs to this delay's read."""
+        is_unfinished = (self.is_postponed or self.is_kept) and not self.is_open
+        return is_unfinished and self._attributes.get("rendezvous.request_id") == request_id
+
+    def end(self, error: BaseException | None) -> None:
+        """Creates the span, unless the read goes on or needs none."""
+        if error is not None:
+            self._outcome, self.is_postponed = Outcome.ERROR, False
+            self._attributes["error.type"] = type(error).__qualname__
+        if self._outcome is not None and not (self.is_postponed or self.is_kept):
+            self._attributes["rendezvous.outcome"] = self._outcome.value
+            with suppress(Exception):  # tidy: allow swallowing: a processor must not fail a read
+                self._export(sys.modules[_API])
+
+    def _export(self, api: Any) -> None:
+        # Outside of a trace, as at a process's start, each of these would be a trace of its own.
+        needs_parent = self._name in {READ, REGISTER}
+        if needs_parent and not api.get_current_span().get_span_context().is_valid:
             return
         tracer = api.get_tracer("rendezvous_raft")
         span = tracer.start_span(self._name, attributes=self._attributes, start_time=self._began_ns)
-        if has_failed:  # The text of the error stays out, because it may quote a server.
+        if self._outcome is Outcome.ERROR:  # The error's text stays out, as it may quote a server.
             span.set_status(api.Status(api.StatusCode.ERROR))
-        span.end(clock.time_ns())
+        span.end(self._ended_ns)
 
 
 _API = "opentelemetry.trace"
+_FALLBACK_FAILED = "rendezvous.fallback_failed"
 _UNTRACED = Delay()
 _current: ContextVar[_TracedDelay | None] = ContextVar("rendezvous_delay", default=None)
+_postponed: ContextVar[_TracedDelay | None] = ContextVar("rendezvous_postponed", default=None)
 
 
-def delay(name: str) -> Delay:
-    """Returns the context manager for a block that may get a span of this name."""
-    return _TracedDelay(name) if _API in sys.modules and _open_delay() is None else _UNTRACED
+def delay(name: str, request_id: str | None = None) -> Delay:
+    """Returns the context manager for a block that may get a span of this name.
+
+    With a `request_id`, the block continues the postponed delay of that request, if there is one.
+    """
+    if _API not in sys.modules or current().is_traced:
+        return _UNTRACED
+    earlier = _postponed.get()
+    return (
+        earlier if request_id and earlier and earlier.continues(request_id) else _TracedDelay(name)
+    )
+
+
+def current() -> Delay:
+    """Returns the block that surrounds the caller. Without one, the result ignores all calls."""
+    # A task that was started within a block keeps its variables after the block has ended.
+    block = _current.get()
+    return block if block is not None and block.is_open else _UNTRACED
+
+
+@contextmanager
+def rest_of_read() -> Generator[Delay]:
+    """Keeps a postponed span back until the end of this block, which may still change its outcome.
+
+    The block adds only the time of its waits to the span, and not that of the application's query.
+    """
+    if (kept := _postponed.get()) is None or not kept.is_postponed:
+        yield _UNTRACED
+        return
+    kept.is_kept, kept.is_postponed, failure = True, False, None
+    try:
+        yield kept
+    except BaseException as error:
+        failure = error
+        raise
+    finally:
+        kept.is_kept = False
+        kept.end(failure)
+
+
+@contextmanager
+def registering(request_id: str) -> Generator[Delay]:
+    """Gives a span to a block that waits until the cluster knows a request's writes."""
+    with delay(REGISTER) as block:
+        block.describe((), "", request_id)
+        block.note_cause(Cause.CLUSTER)
+        block.note(Outcome.REGISTERED)
+        yield block
 
 
 def note_unproven(reason: str) -> None:
     """Tells the current block, if there is one, that the application goes on without evidence."""
-    if (current := _open_delay()) is not None:
-        current.note(Outcome.UNPROVEN, reason)
+    current().note(Outcome.UNPROVEN, reason)
+
+
+def without_tracers(channel: Any) -> Any:
+    """Returns a gRPC channel without the interceptors that tracing libraries have put around it.
+
+    gRPC and OpenTelemetry have no public names for the two parts of an intercepted channel.
+    """
+    module = type(getattr(channel, "_interceptor", None)).__module__
+    inner = getattr(channel, "_channel", None)
+    is_traced = module.partition(".")[0] in {"opentelemetry", "ddtrace", "sentry_sdk"}
+    return without_tracers(inner) if is_traced and inner is not None else channel
 
 
 def own_region(regions: Iterable[str] = ()) -> str:
     """Returns the region of a process without a client: its variable, or the data's only region."""
     known = list(regions)
     return os.environ.get("RENDEZVOUS_REGION") or (known[0] if len(known) == 1 else "")
-
-
-def _open_delay() -> _TracedDelay | None:
-    # A task that was started within a block keeps its variables after the block has ended.
-    current = _current.get()
-    return current if current is not None and current.is_open else None

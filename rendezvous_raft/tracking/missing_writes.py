@@ -20,6 +20,7 @@ from functools import partial
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import UNCONFIRMED, Session, workload
 from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.system.tracing import Cause
 from rendezvous_raft.tracking import missing_evidence
 from rendezvous_raft.tracking.decision import RECENT_S, EvidenceGap
 from rendezvous_raft.tracking.lost_writes import OVERDUE_S_MAX, OVERDUE_S_MIN, PATIENCE_S
@@ -34,6 +35,26 @@ from rendezvous_raft.tracking.writes import recent_writes
 
 Lacking = Mapping[str, AbsenceReason]
 """The branches whose markers a server lacks, each with the reason."""
+CAUSES = {
+    EvidenceGap.LAGGING: Cause.LAG,
+    EvidenceGap.OVERDUE: Cause.LAG,
+    EvidenceGap.UNCONFIRMED: Cause.LAG,
+    EvidenceGap.LOST: Cause.LOST_WRITE,
+    EvidenceGap.UNCOMMITTED: Cause.OPEN_TRANSACTION,
+    EvidenceGap.OLD_SNAPSHOT: Cause.OPEN_TRANSACTION,
+    EvidenceGap.NO_CHECKPOINT: Cause.CHECKPOINT,
+    EvidenceGap.NO_NODE: Cause.CLUSTER,
+    EvidenceGap.REFUSED: Cause.CLUSTER,
+    EvidenceGap.CHECK_FAILED: Cause.MARKER_CHECK,
+    EvidenceGap.NO_TABLE: Cause.MARKER_CHECK,
+    EvidenceGap.CANNOT_CHECK: Cause.MARKER_CHECK,
+    EvidenceGap.DETACHED: Cause.OTHER_DATA,
+    EvidenceGap.UNWATCHED: Cause.OTHER_DATA,
+    EvidenceGap.NAMELESS: Cause.OTHER_DATA,
+    EvidenceGap.OVERFLOW: Cause.UNKNOWN_WRITES,
+    EvidenceGap.UNKNOWN: Cause.UNKNOWN_WRITES,
+}
+"""What a span calls each gap, unless `MissingWrites.cause` knows more."""
 
 
 class MissingWrites:
@@ -57,6 +78,7 @@ class MissingWrites:
         """Whether the primary has any of a request's missing markers. None: it has not answered."""
         self._not_lost: set[str] = set()
         """The markers that the primary has shown to this read."""
+        self._has_released = False
 
     async def gap(self, required: RequiredWrites, lacking: Lacking) -> EvidenceGap:
         """Returns why these branches block the read."""
@@ -137,7 +159,29 @@ class MissingWrites:
             for one in suspects
             if progress.primary.has_any([one]) is False
         ]
-        return await progress.releases.release(checks.source, checks.rule, writes)
+        has_released = await progress.releases.release(checks.source, checks.rule, writes)
+        self._has_released |= has_released
+        return has_released
+
+    async def cause(
+        self, required: RequiredWrites, gap: EvidenceGap, lacking: Lacking, *, has_arrived: bool
+    ) -> Cause:
+        """Returns why markers were missing, for the span of a wait that is over."""
+        checks, progress = self._checks, self.progress
+        is_committed = required.has_committed(lacking)
+        if self._has_released or (gap is EvidenceGap.LOST and not has_arrived):
+            return Cause.LOST_WRITE
+        if progress.primary.has_any(lacking) is False:
+            return Cause.LOST_WRITE if is_committed else Cause.OPEN_TRANSACTION
+        if gap is EvidenceGap.UNCOMMITTED:
+            return Cause.OPEN_TRANSACTION
+        if has_arrived or checks.seen.is_primary or not (markers := _checked(lacking)):
+            return Cause.LAG
+        # A worker that forks for each job knows only the markers that earlier jobs have missed.
+        lag_s = progress.missed.lag(checks.found).least_s if checks.has_checked_others else 0.0
+        if is_committed or self._on_primary.get(required):
+            await progress.stall.note_missing(checks, min(markers), self._limits.began_s)
+        return Cause.STUCK_REPLICA if lag_s >= progress.stall.stuck_s else progress.stall.cause
 
     def end(self) -> None:
         """Notes that the read waits no longer."""

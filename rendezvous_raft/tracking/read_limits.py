@@ -88,6 +88,10 @@ class ReadLimits:
         allowed_s = seconds_to_deadline(self._session) - self._reserve_s
         return min(FREE_S if may_go_ahead else max(self.limit_s(required), FREE_S), allowed_s)
 
+    def is_cut_short(self, required: RequiredWrites) -> bool:
+        """Returns whether the caller's deadline has ended the wait before its limit."""
+        return self.left_s(required) <= 0 < self._left_of_limit_s(required)
+
     def describe_end(self, required: RequiredWrites) -> str:
         """Returns which limit has ended the wait, for a message."""
         if self._left_of_limit_s(required) > 0:

@@ -306,3 +306,5 @@ class Source:
     """Returns whether the server is known to be a replica. Never raises. The default says False."""
     loss_advice: str = ""
     """What the log tells an operator if this kind of datastore has lost a marker."""
+    system: str = ""
+    """OpenTelemetry's `db.system.name` for this kind of datastore, such as `postgresql`."""

@@ -20,14 +20,15 @@ from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason, _cached_optional_counter
 from rendezvous_raft.context import Session
 from rendezvous_raft.errors import RendezvousError
-from rendezvous_raft.system import clock, once
+from rendezvous_raft.system import clock, once, tracing
 from rendezvous_raft.system.callers import place_in_application
+from rendezvous_raft.system.tracing import Cause, Outcome
 from rendezvous_raft.tracking import missing_evidence, startup_reads, unprotected
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.checkpoints import GRACE_S, CheckpointQueue
 from rendezvous_raft.tracking.decision import Action, Evidence, EvidenceGap, Policy, Timing, decide
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
-from rendezvous_raft.tracking.missing_writes import Lacking, MissingWrites
+from rendezvous_raft.tracking.missing_writes import CAUSES, Lacking, MissingWrites
 from rendezvous_raft.tracking.read_limits import FREE_S, ReadLimits, age_s, is_optional
 from rendezvous_raft.tracking.read_source import AbsenceReason, RuleSettings, Source, policy_of
 from rendezvous_raft.tracking.required_checkpoints import (
@@ -93,6 +94,8 @@ class ReadWait:
     _memory: ServerMemory
     """Only `wait` sets these three, because `wait_for_monitors` uses no connection."""
     _known_missing: MissingWrites | None = None
+    _obstacle: tuple[RequiredWrites, EvidenceGap, Lacking] | None = None
+    """What has blocked the read last, for its span."""
 
     def __init__(
         self,
@@ -200,14 +203,27 @@ class ReadWait:
         evidence.count(reason or Reason.UNAVAILABLE, warning)
         self._shared.has_warned = True
 
-    def elapsed_s(self) -> float:
-        """Returns the time since the read began, including that of its checkpoint."""
-        return clock.monotonic() - self._began_s
-
-    def has_delayed(self) -> bool:
-        """Returns whether the read has waited for longer than a healthy replica needs."""
-        always_takes_time = self._checkpoint is not None or self._asks_monitors
-        return self.elapsed_s() >= GRACE_S if always_takes_time else self._has_paused
+    async def describe(self, delay: tracing.Delay, *, has_fallen_back: bool) -> None:
+        """Tells the read's span how the wait has ended, and why. Call it before `conclude`."""
+        elapsed_s = clock.monotonic() - self._began_s
+        if self._checkpoint is not None or self._asks_monitors:  # These always take some time.
+            has_delayed = elapsed_s >= GRACE_S
+        else:
+            has_delayed = self._has_paused or elapsed_s >= FREE_S
+        if has_fallen_back:
+            delay.note(Outcome.FALLBACK)
+        elif has_delayed:
+            delay.note(Outcome.VISIBLE)
+        elif not (self.problems and self._decides):
+            return
+        if self._has_tried_fallback and not has_fallen_back:
+            delay.note_failed_fallback()
+        cause = await self._cause(has_evidence=not (has_fallen_back or self.problems))
+        delay.note_cause(cause or self._slow_step(), is_guess=cause in {None, Cause.LAG})
+        # Another wait follows one that only prepares the read, unless nothing is left to do.
+        is_last = self._decides or self._asks_monitors
+        if has_fallen_back or not (is_last or self._is_settled()):
+            delay.postpone()
 
     async def _seek_evidence(self) -> bool:
         """Waits on the read's own server, and fills `problems`. Raises `_FellBack`.
@@ -419,6 +435,7 @@ class ReadWait:
 
         Without `lacking`, the gap concerns no particular branch, so no monitor can close it.
         """
+        self._obstacle = required, gap, lacking or {}
         has_monitors = lacking is not None and required.monitors_can_confirm(lacking)
         known = Evidence(
             gap=gap, is_cookie=self._limits.is_cookie(required), has_monitors=has_monitors
@@ -503,6 +520,38 @@ class ReadWait:
         # the read's second wait would not count the read.
         if self._decides:
             self._checks.seen.foreign.update(nameless, unclear)
+
+    # The span
+
+    async def _cause(self, *, has_evidence: bool) -> Cause | None:
+        """Returns what has blocked the read. None: nothing has, but one of its steps was slow."""
+        required, gap, lacking = self._obstacle or (None, None, {})
+        error = required.error if required else None
+        if self.problems:
+            lacking = lacking if self.problems[0].required is required else {}
+            required, gap, error = self.problems[0]
+        if required is None or gap is None:
+            # A read that has skipped its marker check falls back because of an earlier one.
+            return self._missing.progress.stall.cause if self._has_tried_fallback else None
+        cause, reason = CAUSES[gap], error and evidence.reason_of(error)
+        if cause is Cause.UNKNOWN_WRITES and reason in {Reason.UNAVAILABLE, Reason.TIMEOUT}:
+            cause = Cause.LAG if reason is Reason.TIMEOUT else Cause.CLUSTER  # a wait at a node
+        if lacking and cause in {Cause.LAG, Cause.LOST_WRITE, Cause.OPEN_TRANSACTION}:
+            cause = await self._missing.cause(required, gap, lacking, has_arrived=has_evidence)
+        is_cut_short = not has_evidence and self._limits.is_cut_short(required)
+        return Cause.DEADLINE if cause is Cause.LAG and is_cut_short else cause
+
+    def _is_settled(self) -> bool:
+        is_settled = self._checks.seen.is_settled(self._session, self._rule.service)
+        return is_settled and not self.problems
+
+    def _slow_step(self) -> Cause:
+        if self._asks_monitors:
+            return Cause.LAG
+        if self._checkpoint is not None:
+            return Cause.CHECKPOINT
+        has_asked_node = any(one.has_asked for one in self._required)
+        return Cause.CLUSTER if has_asked_node else Cause.MARKER_CHECK
 
     def _policy(self) -> Policy:
         return policy_of(self._rule, request_proceeds=self._session.proceeds)

@@ -123,14 +123,15 @@ class Reader:
         """
         session, has_fallen_back = current_session(), False
         if session is not None and not self.is_idle(session):
-            rules, shared = tuple(rules), read_state_of(session)
-            with tracing.delay(tracing.READ) as delay:
+            rules = tuple(rules)
+            read_state_of(session)
+            with tracing.delay(tracing.READ, session.request_id) as delay:
                 if delay.is_traced:
                     services = (one.service for one in rules)
                     region = _region(rules, self._clusters[is_async])
                     delay.describe(services, region, session.request_id)
-                    delay.extend(shared.undecided_s)
-                    shared.undecided_s = 0.0
+                    if source is not None:
+                        delay.name_server(source.system, source.server)
                 has_fallen_back = await self._wait_for_rules(
                     session, rules, source, delay, is_async=is_async, decides=decides
                 )
@@ -212,15 +213,14 @@ class Reader:
             read = ReadWait(session, rule, cluster, startup, is_async=is_async, decides=decides)
             if source is None:
                 await read.wait_for_monitors()
-            elif has_fallen_back := await read.wait(source, self._memory):
-                delay.note(tracing.Outcome.FALLBACK)
+            else:
+                has_fallen_back = await read.wait(source, self._memory)
+            if delay.is_traced:
+                await read.describe(delay, has_fallen_back=has_fallen_back)
+            if has_fallen_back:
                 break
             if read.problems and decides:
                 read.conclude()
-            elif read.problems:  # The read's next wait decides, and its span includes this time.
-                session.reads.undecided_s += read.elapsed_s()
-            elif delay.is_traced and read.has_delayed():
-                delay.note(tracing.Outcome.VISIBLE)
         if startup is not None:
             startup.end(rules, is_final=decides, has_fallen_back=has_fallen_back)
         return has_fallen_back

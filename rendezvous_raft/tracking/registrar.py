@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future, InvalidStateError
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
@@ -31,7 +31,7 @@ from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.errors import LimitExceeded, RendezvousError, UnknownName
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.markers import WITHDRAWN
-from rendezvous_raft.system import Logger, clock, process
+from rendezvous_raft.system import Logger, clock, process, tracing
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 RECORD_BYTES = 1_000
@@ -143,7 +143,8 @@ class Registration:
 def confirm(registration: Registration) -> None:
     """Blocks until the branch of an executed write is registered, or raises why it is not."""
     try:
-        registration.future().result()
+        with _span_for(registration):
+            registration.future().result()
     except RendezvousError as error:
         error.add_note(WRITTEN)
         raise
@@ -151,9 +152,15 @@ def confirm(registration: Registration) -> None:
 
 async def confirm_async(registration: Registration) -> None:
     """Waits until the branch of an executed write is registered, or raises why it is not."""
-    with suppress(RendezvousError):
-        await asyncio.wrap_future(registration.future())
-    confirm(registration)
+    with _span_for(registration):
+        with suppress(RendezvousError):
+            await asyncio.wrap_future(registration.future())
+        confirm(registration)
+
+
+def _span_for(registration: Registration) -> AbstractContextManager[object]:
+    request_id = registration.request.request_id
+    return nullcontext() if registration.is_over else tracing.registering(request_id)
 
 
 class _Queues:

@@ -301,6 +301,11 @@ class RequiredWrites:
         return is_closed or self.has_committed([branch_id])
 
     @property
+    def has_asked(self) -> bool:
+        """Whether the read has got an answer or an error from a node."""
+        return self._answer is not None or self.error is not None
+
+    @property
     def is_refused(self) -> bool:
         """Whether the node has refused the names of the rule."""
         return isinstance(self.error, UnknownName | InvalidArgument)

@@ -25,8 +25,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection
+from contextlib import suppress as ignore
 
 from rendezvous_raft.system import clock
+from rendezvous_raft.system.tracing import Cause
 from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX, Backoff
 from rendezvous_raft.tracking.blocks import suppress
@@ -37,6 +39,7 @@ from rendezvous_raft.tracking.lost_writes import Releases
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.missed_markers import Lag, MissedMarkers
 from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX, RuleSettings, Source
+from rendezvous_raft.tracking.sync_async import resolved
 
 STUCK_LIMITS = 2
 """A replica that stands still for this many time limits is *stuck*. A shorter stall usually ends
@@ -69,6 +72,7 @@ class ReplicaProgress:
         self.waiting = WaitingReads()
         self.primary = PrimaryAnswers()
         self.releases = Releases()
+        self.stall = Stall(timeout_s)
         self.is_moving = False
         """What the last check has shown. All reads must agree on it, to agree on who yields."""
         self._overdue_s: dict[float, float] = {}
@@ -123,6 +127,43 @@ class ReplicaProgress:
         since_s = clock.monotonic() - lag.least_s
         was_overdue = lag.most_s >= limit_s and since_s <= self._overdue_s.get(limit_s, -math.inf)
         return lag.least_s > 0 and (lag.least_s >= limit_s or was_overdue)
+
+
+class Stall:
+    """Tells a stuck replica from a lagging one, for spans. No wait depends on the answer.
+
+    A read that falls back, or ends at its caller's deadline, never learns whether its marker
+    arrives. So such reads leave their marker here, and one of them checks for it each second.
+    """
+
+    def __init__(self, timeout_s: float) -> None:
+        self.stuck_s = STUCK_LIMITS * max(timeout_s, REFRESH_S)
+        """How long a replica must lack a write to count as stuck."""
+        self._markers: list[str] = []
+        """The first and the latest missing marker. If only the first is missing, it may be lost."""
+        self._since_s = self._checked_s = -math.inf
+        self._lag_s = 0.0
+
+    @property
+    def cause(self) -> Cause:
+        """What the last check says about a marker that is missing now."""
+        is_current = clock.monotonic() < self._checked_s + TRUSTED_S
+        return Cause.STUCK_REPLICA if is_current and self._lag_s >= self.stuck_s else Cause.LAG
+
+    async def note_missing(self, checks: MarkerChecks, branch_id: str, since_s: float) -> None:
+        """Notes a committed marker that the replica has lacked from `since_s` until now."""
+        now_s, earlier = clock.monotonic(), self._markers
+        if now_s < self._checked_s + REFRESH_S:
+            return
+        # After a long pause, the markers may have been deleted.
+        is_recent, self._checked_s = now_s < self._checked_s + RECENT_S, now_s
+        self._markers = [branch_id]
+        with ignore(Exception), suppress():  # tidy: allow swallowing: the span then says "lag"
+            if is_recent and not list(await resolved(checks.source.look(checks.rule, earlier))):
+                self._markers = [earlier[0], branch_id]
+                self._lag_s = now_s - self._since_s
+                return
+        self._since_s, self._lag_s = since_s, 0.0
 
 
 class PrimaryAnswers:

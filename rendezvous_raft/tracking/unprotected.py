@@ -45,7 +45,13 @@ class ContextlessSession(Session):
     unprotected = Reason.NO_CONTEXT
 
 
-def note_read(rules: Sequence[RuleSettings], *, is_replica: bool, has_source: bool = True) -> None:
+def note_read(
+    rules: Sequence[RuleSettings],
+    *,
+    is_replica: bool,
+    has_source: bool = True,
+    server: tuple[str, str] | None = None,
+) -> None:
     """Increments the metric for a read, unless the current request protects the read.
 
     Args:
@@ -54,6 +60,7 @@ def note_read(rules: Sequence[RuleSettings], *, is_replica: bool, has_source: bo
             primary. So if an expected context is missing, the first read counts on any server.
         has_source: Whether the read can check for markers. `startup_reads.py` then protects or
             counts the reads of a script.
+        server: `Source.system` and `Source.server`, for the span.
     """
     session = current_session()
     # A fresh read waits for all earlier commits, so it needs no context.
@@ -70,10 +77,12 @@ def note_read(rules: Sequence[RuleSettings], *, is_replica: bool, has_source: bo
             finding, cause = observations.Finding.UNPROTECTED, f"it runs {_CAUSES[reason]}"
             observations.note(finding, service, place_in_application(), cause)
     elif not (starting and has_source):
-        count(reason, service)
+        count(reason, service, server=server)
 
 
-def count(reason: Reason, service: str, detail: str = "") -> None:
+def count(
+    reason: Reason, service: str, detail: str = "", *, server: tuple[str, str] | None = None
+) -> None:
     """Counts a read, and warns if it is the first one at its place in the application."""
     warning = ""
     if once.is_first(__name__, place := place_in_application(), causes_max=PLACES_MAX):
@@ -81,13 +90,17 @@ def count(reason: Reason, service: str, detail: str = "") -> None:
             f"the code at {place} reads {service!r} {_CAUSES[reason]}, and {detail or _UNKNOWN}."
             f" Further reads there are only counted; see {_PAGES.get(reason, _PAGE)}"
         )
-    count_in_trace(reason, service, warning)
+    count_in_trace(reason, service, warning, server=server)
 
 
-def count_in_trace(reason: Reason, service: str, warning: str = "") -> None:
+def count_in_trace(
+    reason: Reason, service: str, warning: str = "", *, server: tuple[str, str] | None = None
+) -> None:
     """Counts a read that does not wait, and gives it a span."""
     with tracing.delay(tracing.READ) as delay:
         if delay.is_traced:
             request_id = session.request_id if (session := current_session()) else ""
             delay.describe([service], tracing.own_region(), request_id)
+            if server is not None:
+                delay.name_server(*server)
         evidence.count(reason, warning)

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import cast
 
 from rendezvous_raft.context import Session
+from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import allowance_s, within_deadline
 from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
@@ -50,6 +51,12 @@ class WaitBudget:
         self._spent_s += now_s - max(began_s, self._counted_until_s)
         self._counted_until_s = now_s
 
+    def explain_failure(self, limit_s: float, end_s: float) -> None:
+        """Tells the span if a charged wait has reached its `end_s` because of the deadline."""
+        now_s = clock.monotonic()
+        if now_s >= end_s and self.spent_s(now_s) < limit_s - 0.001:
+            tracing.current().note_cause(tracing.Cause.DEADLINE)
+
 
 @dataclass(slots=True)
 class SharedReadState:
@@ -74,8 +81,6 @@ class SharedReadState:
     """Active after a fallback has failed slowly. Asking that primary again would only add delay."""
     may_release: bool = True
     """False for `doctor`, whose missing writes never existed, and must not be reported as lost."""
-    undecided_s: float = 0.0
-    """How long a read has waited in vain while it chose its server. Its span includes that time."""
     has_warned: bool = False
     """Whether the request has reported a read that may be stale. This limits its warnings."""
 

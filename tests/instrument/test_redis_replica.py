@@ -23,6 +23,7 @@ from support.redis_markers import marked
 from support.redis_users import user_options
 from support.retained import assert_retries_keep_no_request
 from support.slow_primary import hurry
+from support.spans import SERVER, traced
 from support.waiting import until_sync
 
 from rendezvous_raft import (
@@ -960,3 +961,12 @@ def test_a_silent_primary_is_not_tried_with_each_login(servers, instrument, monk
         monkeypatch.setattr(redis.Connection, "connect", time_out)
         assert servers.replica.get("key") is None
     assert len(logins) == 1
+
+
+def test_a_wait_gets_one_span_that_names_the_replica(servers, instrument, connect):
+    client, primary, replica = instrument(on_timeout="proceed"), connect(), connect(1)
+    servers.pause()
+    with traced() as trace, client.request():
+        servers.finish(primary.set("a", 1))
+        assert servers.finish(replica.get("a")) is None
+        assert trace.take(*SERVER) == [("unproven", "redis", HOST, servers.ports[1])]

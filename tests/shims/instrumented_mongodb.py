@@ -14,6 +14,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from unittest.mock import Mock
+from urllib.parse import urlsplit
 
 import pytest
 import pytest_asyncio
@@ -31,6 +32,7 @@ from pymongo.server_type import SERVER_TYPE
 from pymongo.synchronous.pool import Connection
 from support.generated_rules import Costs, fix_backoffs
 from support.slow_primary import hurry
+from support.spans import SERVER, traced
 from support.waiting import until_sync
 
 from rendezvous_raft import (
@@ -406,9 +408,13 @@ class InstrumentationContract:
             with members.paused(), use_session(new_request()):
                 members.run(both.blog.items.insert_one({"_id": 5}))
                 message = current_context().encode()
-                assert members.run(both.blog.items.find_one(5))
-                with pytest.raises(DeadlineExceeded):  # this client knows no primary
-                    members.run(members.secondary.find_one(5))
+                with traced() as trace:
+                    assert members.run(both.blog.items.find_one(5))
+                    with pytest.raises(DeadlineExceeded):  # this client knows no primary
+                        members.run(members.secondary.find_one(5))
+                    url, found = urlsplit(servers.uri("us")), trace.take(*SERVER)
+                    secondary = "mongodb", url.hostname, url.port
+                    assert found == [("fallback", *secondary), ("error", *secondary)], found
             with use_context(RendezvousContext.decode(message)):
                 assert members.run(both.blog.items.find_one(5))
         finally:

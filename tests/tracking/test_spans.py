@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from concurrent.futures import Future
 from contextlib import closing, suppress
+from dataclasses import replace
 from math import inf
+from threading import Event
 from types import SimpleNamespace
 
+import grpc
 import pytest
-from opentelemetry import trace
-from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.sdk.trace import SpanProcessor
+from support.spans import SERVER, traced
 from tracking_bench import (
     FALLBACK,
+    LENIENT,
     STRICT,
     answering,
     new_id,
@@ -24,11 +27,16 @@ from tracking_bench import (
 )
 
 from rendezvous_raft import DeadlineExceeded, current_context
-from rendezvous_raft.instrument import Rule, hold
+from rendezvous_raft.client import background
+from rendezvous_raft.context import use_session
+from rendezvous_raft.context.deadline import note_timeout
+from rendezvous_raft.instrument import Rule, confirm_writes, hold
 from rendezvous_raft.instrument.request import cluster_client
+from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.serverless import rendezvous_handler
+from rendezvous_raft.shims.tracking import WriteTracker
 from rendezvous_raft.tracking import unprotected
-from rendezvous_raft.tracking.read_source import Source
+from rendezvous_raft.tracking.read_source import SeenMarkers, Source
 from rendezvous_raft.tracking.reads import Reader
 from rendezvous_raft.tracking.sync_async import run_now
 
@@ -36,19 +44,9 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def page(monkeypatch):
-    """Runs the test within a span. `page.spans()` returns the finished ones."""
-    provider, exporter = TracerProvider(shutdown_on_exit=False), InMemorySpanExporter()
-    provider.add_span_processor(SimpleSpanProcessor(exporter))
-    monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)
-
-    def spans():
-        found = exporter.get_finished_spans()
-        assert all(one.parent.span_id == parent.get_span_context().span_id for one in found)
-        return found
-
-    with provider.get_tracer("shop").start_as_current_span("page") as parent:
-        yield SimpleNamespace(spans=spans, provider=provider)
+def page():
+    with traced() as trace:
+        yield trace
 
 
 def summary(page):
@@ -68,7 +66,7 @@ def seconds(span):
     ("lag_s", "rule", "source", "expected", "duration_s"),
     [
         (0.3, STRICT, {}, "visible", 0.3),
-        (0.3, FALLBACK, {"move": answering(True)}, "fallback", 0),
+        (0.3, FALLBACK, {"move": answering(False)}, "visible", 0.3),
         (inf, FALLBACK, {}, "unproven timeout", 1),
         (inf, STRICT, {}, "error DeadlineExceeded", 1),
     ],
@@ -84,6 +82,45 @@ def test_a_delayed_read_gets_one_span(server, page, lag_s, rule, source, expecte
         "r",
     )
     assert span.attributes["rendezvous.region"] == "".join(rule.regions)
+    assert span.attributes.get("rendezvous.fallback_failed", False) == bool(source)
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("db:5432/shop", ("db", 5432, "shop")),
+        ("::1:5432/shop", ("::1", 5432, "shop")),
+        ("/run/postgresql:5432/shop", ("/run/postgresql", 5432, "shop")),
+        ("/run/redis.sock", ("/run/redis.sock", None, None)),
+        ("/run/mongodb.sock:None", ("/run/mongodb.sock", None, None)),
+        ("app:secret@db:5432/shop", ("db", 5432, "shop")),
+        ("store://app:se/c@ret@db:7/shop?password=secret", ("db", 7, "shop")),
+    ],
+)
+def test_a_span_names_the_server_without_credentials(server, page, name, expected):
+    server.name = name
+    server.read(request(server.write(0.3)), system="postgresql")
+    assert page.take(*SERVER, "db.namespace") == [("visible", "postgresql", *expected)]
+
+
+def test_a_span_tells_lag_a_deadline_a_stuck_replica_and_a_lost_write_apart(server, world, page):
+    server.read(request(server.write(0.3)), LENIENT)
+    note_timeout(hurried := request(server.write(0.9)), 0.5)
+    server.read(hurried, LENIENT)
+    server.releases = True
+    server.read(request(new_id(age_s=5)), replace(LENIENT, timeout=3))
+    assert page.take("rendezvous.cause") == [
+        ("visible", "lag"),
+        ("unproven", "deadline"),
+        ("visible", "lost_write"),
+    ]
+    for lag_s, cause in ((1.5, "lag"), (inf, "stuck_replica"), (0.01, "lag")):
+        for _ in range(6):  # Reads that fall back at once never see their own marker arrive.
+            world.sleep(1)
+            session = request(server.write(lag_s))
+            server.read(session, FALLBACK, move=answering(True))
+            server.read(session, FALLBACK, look=lambda _, markers: markers, witness=SeenMarkers())
+        assert page.take("rendezvous.cause")[3:] == [("fallback", cause)] * 3
 
 
 def test_a_healthy_replica_gives_no_span(server, page):
@@ -210,6 +247,66 @@ def test_a_wait_that_proves_nothing_does_not_call_the_writes_visible(rendezvous_
         "rendezvous.wait unproven no_context",
         "rendezvous.wait unproven unannounced",
     ]
+
+
+@pytest.fixture
+def tracer(monkeypatch):
+    """Intercepts new channels as OpenTelemetry does. Returns the calls that it would trace."""
+    traced_calls, plain = [], grpc.insecure_channel
+
+    class Interceptor(grpc.UnaryUnaryClientInterceptor):
+        __module__ = "opentelemetry.instrumentation.grpc"
+
+        def intercept_unary_unary(self, continuation, details, request):
+            traced_calls.append(details.method.rpartition("/")[2])
+            return continuation(details, request)
+
+    monkeypatch.setattr(
+        grpc, "insecure_channel", lambda *to: grpc.intercept_channel(plain(*to), Interceptor())
+    )
+    return traced_calls
+
+
+def test_a_registration_in_the_background_starts_no_trace(tracer, rendezvous_server):
+    client = rendezvous_server.client("us")
+    with client.request():
+        with WriteTracker(client, "shop", regions=["us"]).track(bool) as branch_id:
+            pass
+        background.finish(client)
+        client.check_request()
+    assert (branch_id in rendezvous_server.open_branches(), tracer) == (True, ["CheckRequest"])
+
+
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_a_task_that_waits_for_its_registrations_gets_a_span(page, monkeypatch, is_answered):
+    session = request()
+    session.begin_write(branch_id := new_id())
+    monkeypatch.setattr(jobs, "RESULT_DELAY_S_MAX", 0.01)
+    monkeypatch.setattr(jobs, "_outage", type(jobs._outage)())
+    answers = [lambda: session.acknowledge([branch_id], revision=2)] * is_answered
+    monkeypatch.setattr("rendezvous_raft.propagation.calls.hurry_hooks", answers)
+    with use_session(session):
+        jobs.confirm_own_writes()
+        if is_answered:
+            jobs.confirm_own_writes()  # Nothing is left to wait for.
+    assert summary(page) == [
+        f"rendezvous.register {'registered' if is_answered else 'unproven unavailable'}"
+    ]
+
+
+def test_a_confirmed_write_gets_a_span(rendezvous_server, page, monkeypatch):
+    client, may_register, real = rendezvous_server.client("us"), Event(), Future.result
+
+    class Slow(type(client)):
+        def register_branch(self, *arguments, **options):
+            may_register.wait()
+            return super().register_branch(*arguments, **options)
+
+    client.__class__ = Slow
+    monkeypatch.setattr(Future, "result", lambda *some: (may_register.set(), real(*some))[1])
+    with client.request(), confirm_writes(), WriteTracker(client, "s", regions=["us"]).track(bool):
+        pass
+    assert summary(page) == ["rendezvous.register registered"]
 
 
 def test_rendezvous_never_imports_opentelemetry():

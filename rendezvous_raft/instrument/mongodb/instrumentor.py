@@ -67,7 +67,7 @@ from rendezvous_raft.instrument.patching import private_names
 from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
@@ -270,8 +270,9 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             observations.name_data(".".join(filter(None, place)))
         # An unprotected read of a secondary increments `rendezvous_reads_without_evidence_total`.
         if place and (request is None or request.unprotected):
-            is_replica = _is_replica(member, selector)
-            unprotected.note_read(self._rules_for(_address(member), place), is_replica=is_replica)
+            is_replica, address = _is_replica(member, selector), _address(member)
+            rules = self._rules_for(address, place)
+            unprotected.note_read(rules, is_replica=is_replica, server=("mongodb", address))
         if request is None:
             return member
         if session is not None and session.in_transaction:
@@ -279,8 +280,9 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         falls_back = await self._wait(call, client, member, session, selector)
         if falls_back:
             # The primary needs a check too, because a failover may have lost a write.
-            member = await primary_of(client)
-            await self._wait(call, client, member, session, selector)
+            with tracing.rest_of_read():
+                member = await primary_of(client)
+                await self._wait(call, client, member, session, selector)
         # A secondary refuses a write, unless it forwards the write to the primary, as for `$out`.
         if call.effects.written and (member.description.is_writable or call.effects.is_forwarded):
             await self._before_write(call, client, member, session)
@@ -395,6 +397,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         seen.is_primary = is_on_primary and not is_majority
         return Source(
             server=address,
+            system="mongodb",
             look=markers.find_markers,
             origin=markers.origin_text,
             witness=seen,

@@ -299,7 +299,8 @@ class RedisInstrumentor(OrderedInstrumentor):
         # A proxy may hang up on INFO, which would end a SELECT or a WATCH.
         if rules and call.borrowed.mode is DEFAULT_MODE and not call.is_watching:
             await self._role(call.borrowed, ROLE_S)
-        unprotected.note_read(rules, is_replica=self._peer(call.borrowed).role.is_replica)
+        is_replica = self._peer(call.borrowed).role.is_replica
+        unprotected.note_read(rules, is_replica=is_replica, server=("redis", call.borrowed.address))
 
     async def _hide_markers(self, call: _Call, result: Any) -> Any:
         """Returns the result that KEYS, SCAN, DBSIZE or RANDOMKEY would have without markers."""
@@ -488,6 +489,7 @@ class RedisInstrumentor(OrderedInstrumentor):
             upstream=checkpoint_writer,
             is_replica=lambda: self._peer(borrowed).role.is_replica,
             loss_advice="If Redis has evicted the marker, set maxmemory-policy to noeviction",
+            system="redis",
         )
 
     def _command_in_cluster(

@@ -42,6 +42,10 @@ NEEDS_CLUSTER = needs_cluster(WHY_CLUSTER)
 NO_REQUEST = "hold() was called outside of a request. In a thread, use bind_context"
 UNCOMMITTED = "its own transaction is still open. Commit before the response, the call or hold()"
 _INCOMPLETE = "the cookie or the context does not name all recent requests of the user"
+_CAUSES: dict[evidence.Reason | None, tracing.Cause] = {
+    evidence.Reason.TIMEOUT: tracing.Cause.LAG,
+    evidence.Reason.UNAVAILABLE: tracing.Cause.CLUSTER,
+}
 
 
 def hold(timeout: float = TIMEOUT_S) -> bool:
@@ -138,13 +142,17 @@ class Hold:
     async def _wait_within_budget(self, session: Session, *, is_async: bool) -> bool:
         self._changes, shared = session.changes, read_state_of(session)
         budget, began_s = shared.other_budgets.setdefault("", WaitBudget()), clock.monotonic()
+        deadline_s = budget.end_s(session, self._timeout_s, began_s, proceeds=True)
         try:
-            deadline_s = budget.end_s(session, self._timeout_s, began_s, proceeds=True)
             problem = await self._find_problem(session, deadline_s, is_async=is_async)
         except RendezvousError as error:
             problem = str(error)
+            if cause := _CAUSES.get(evidence.reason_of(error)):
+                tracing.current().note_cause(cause)
         finally:
             budget.charge(began_s, clock.monotonic())
+        if problem:
+            budget.explain_failure(self._timeout_s, deadline_s)
         # A streamed response waits several times, and only its first failure is counted.
         if problem and self._is_visible:
             warning = f"a hold has ended without evidence: {problem}"

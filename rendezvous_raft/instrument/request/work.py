@@ -224,18 +224,21 @@ class Work:
             # The cluster has recently failed to answer, so waiting would only delay the worker.
             return
         # Some workers end their process after each job, without waiting for threads.
-        if is_async:
-            # A thread measures the timeout, because a test may have stopped the event loop's clock.
-            await asyncio.to_thread(wait, [report], REPORT_S)
-        else:
-            wait([report], REPORT_S)
-        if not report.done():
-            # If the cluster is down, record that in `waiter.outage`, so that later jobs skip this
-            # wait. The check runs in the worker, whose event loop a synchronous client would block.
-            workers_client = cluster_client.close_waiter(is_async=is_async).client
-            await waiter.outage.check(workers_client, session)
-        elif error := report.exception():
-            _log.error("Readers wait for %s until they time out: %s", jobs[0], error)
+        with tracing.registering(session.request_id) as delay:
+            if is_async:
+                # A thread measures the timeout, because a test may have stopped the loop's clock.
+                await asyncio.to_thread(wait, [report], REPORT_S)
+            else:
+                wait([report], REPORT_S)
+            if not report.done():
+                delay.note(tracing.Outcome.UNPROVEN, evidence.Reason.UNAVAILABLE.value)
+                # If the cluster is down, record that in `waiter.outage`, so that later jobs skip
+                # this wait. A synchronous client would block the worker's event loop.
+                workers_client = cluster_client.close_waiter(is_async=is_async).client
+                await waiter.outage.check(workers_client, session)
+            elif error := report.exception():
+                delay.note(tracing.Outcome.UNPROVEN, evidence.Reason.UNAVAILABLE.value)
+                _log.error("Readers wait for %s until they time out: %s", jobs[0], error)
 
     @asynccontextmanager
     async def _await(self, *, is_async: bool) -> AsyncGenerator[bool]:
@@ -290,6 +293,7 @@ class Work:
             session.note_change()
         if problem is None:
             return True
+        budget.explain_failure(self._timeout_s, deadline_s)
         error, is_best_effort = problem
         is_late = _is_late(error)
         advice = LATE_JOB_ADVICE if is_late else f"The work is {self.name!r}"

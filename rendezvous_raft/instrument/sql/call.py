@@ -375,7 +375,8 @@ class Call:
         is_replica = await self._marker_check.is_replica()
         if is_replica and not all(rule.is_whole for rule in rules):
             rules = list((await internal.catalog.access_of(statement, rules, internal.ask)).read)
-        unprotected.note_read(rules, is_replica=is_replica)
+        server = internal.dialect.system, self.tracked.address.server
+        unprotected.note_read(rules, is_replica=is_replica, server=server)
 
     async def _begin(self, rules: Sequence[Rule], session: Session) -> None:
         """Begins a branch for each rule, unless the request has one in this transaction."""

@@ -173,6 +173,7 @@ class SqlMarkerCheck:
             has_lost=self._has_lost,
             upstream=self.checkpoint_writer,
             is_replica=self.is_replica,
+            system=self.link.dialect.system,
             **functions,
         )
 

@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from sql_applications import DJANGO, ORIGIN, Application, copy_of, request
 from sql_rig import (
     BUMP,
+    DRIVERS,
     INSERT,
     READ,
     ROWS,
@@ -30,6 +31,7 @@ from sql_rig import (
 from support.generated_rules import fix_backoffs
 from support.process_state import replace_constant
 from support.slow_primary import hurry
+from support.spans import SERVER, traced
 from support.waiting import until_sync
 
 from rendezvous_raft.context import use_session
@@ -169,6 +171,38 @@ def test_a_fallback_read_equals_the_same_read_of_a_replica_that_has_caught_up(ri
             assert on_primary == read(app)
 
     compare()
+
+
+@using([DJANGO, *ENGINES])
+def test_a_fallback_gets_one_span_whether_it_succeeds_or_fails(rig, application):
+    writer, reader = map(application().add, rig.servers.urls.values())
+    system = "mysql" if rig.servers.is_mysql else "postgresql"
+    replica = system, "127.0.0.1", urlsplit(rig.servers.urls["us"]).port
+    with traced() as trace, request():
+        writer(BUMP)
+        trace.take()
+        assert reader(READ)[0] == [(1, 1)]
+        assert reader("SELECT misspelt FROM items")[0] == "error"
+        assert (
+            trace.take(*SERVER, "rendezvous.fallback_failed") == [("fallback", *replica, None)] * 2
+        )
+        if not rig.servers.is_mysql:  # This query changes a setting, and must run on the replica.
+            reader("SELECT enter('red') FROM items")
+            assert trace.take(*SERVER, "rendezvous.fallback_failed") == [
+                ("unproven", *replica, True)
+            ]
+
+
+@using(DRIVERS)
+def test_the_wait_of_each_driver_gets_one_span_that_names_the_replica(rig):
+    rig.instrument(standalone=True, on_timeout="proceed")
+    writer, reader = rig.connect(), rig.connect("us")
+    system = "mysql" if rig.servers.is_mysql else "postgresql"
+    replica = system, "127.0.0.1", urlsplit(rig.servers.urls["us"]).port
+    with traced() as trace, request():
+        writer.execute(INSERT)
+        assert reader.execute(READ) == []
+        assert trace.take(*SERVER, "rendezvous.cause") == [("unproven", *replica, "lag")]
 
 
 @pytest.fixture

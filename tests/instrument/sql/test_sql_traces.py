@@ -24,7 +24,9 @@ def test_a_wait_a_fallback_and_a_timeout_get_a_span_and_a_healthy_replica_none(r
             assert span["attributes"].pop("rendezvous.request_id")
             assert span["attributes"].pop("rendezvous.service") == "shop"
             assert span["attributes"].pop("rendezvous.region") == "us"
-        return is_found, [list(one["attributes"].values()) for one in own]
+            assert span["attributes"]["db.system.name"] == "postgresql"
+        names = "rendezvous.outcome", "rendezvous.reason"
+        return is_found, [list(filter(None, map(one["attributes"].get, names))) for one in own]
 
     if not AGENTS.exists():
         pytest.skip("the monitoring agents are not installed")

@@ -15,6 +15,7 @@ from http.cookies import SimpleCookie
 from math import inf
 
 from outcome_servers import ANSWER_S, ORIGIN, Database, Node, elapsed_s, new_ulid
+from outcome_spans import check, spans_of_read
 from support.generated_rules import generated
 
 from chaos.benches.virtual_time import BEGIN_S, advance
@@ -69,6 +70,8 @@ class Application:
         self.is_async = True
         """False: the driver says that it is synchronous, and the work limits the threads."""
         self.outcomes, self.longest_s = Counter(), 0.0
+        self.causes = set()
+        """What the spans of the reads give as the cause of their delay."""
         self._rows, self._turns, self._counted = itertools.count(), itertools.count(), _counted()
         self._pool = asyncio.Queue()
         for _ in range(POOL_SIZE):
@@ -117,12 +120,19 @@ class Application:
         """Reads a row, and returns the outcome. A row that exists nowhere cannot be missed."""
         async with self._connection() as seen:
             source = self._source(seen, snapshot) if has_markers else None
+            spans_of_read.set(spans := [])
+            began_s, server, earlier = elapsed_s(), source and source.server, _counted()
             try:
-                found = await self._query(row, source)
+                found, has_fallen_back = await self._query(row, source)
             except RendezvousError:
+                self.causes |= check(spans, "error", elapsed_s() - began_s, server)
                 return "failed"
             before, self._counted = self._counted, _counted()
             is_counted, is_stale = self._counted > before, found != self.database.on_primary([row])
+            # A call with a damaged context is counted when it arrives, and not by its read.
+            is_unproven = is_counted and self._counted > earlier
+            outcome = "unproven" if is_unproven else "fallback" if has_fallen_back else "visible"
+            self.causes |= check(spans, outcome, elapsed_s() - began_s, server)
             await advance(QUERY_S)
         return "counted" if is_counted else "silent" if is_stale else "fresh"
 
@@ -193,6 +203,8 @@ class Application:
         )
 
     async def _query(self, row, source):
+        """Returns the rows that a read finds, and whether it has fallen back."""
+
         def wait(on, **options):
             return self._reader.wait([self.rule], on, is_async=self.is_async, **options)
 
@@ -200,12 +212,12 @@ class Application:
         may_fall_back = self.set_up.can_fall_back and source and not source.snapshot
         if may_fall_back and await wait(replace(source, move=self._primary.choose), decides=False):
             await wait(self._primary.source())
-            return self.database.on_primary([row])
+            return self.database.on_primary([row]), True
         await wait(source)
         if source and source.snapshot:  # It shows only what had arrived at its first read.
             taken_s = source.snapshot.taken_s - BEGIN_S
-            return [row] if self.database.arrivals_s.get(row, inf) <= taken_s else []
-        return self.database.on_replica([row])
+            return [row] if self.database.arrivals_s.get(row, inf) <= taken_s else [], False
+        return self.database.on_replica([row]), False
 
 
 class _Primary:
@@ -238,6 +250,7 @@ class _Primary:
         return True
 
     async def is_primary(self, _rule):
+        await advance(1e-6)  # As on a real clock, a checkpoint begins after its read.
         return self._is_of_primary
 
     async def commit(self, _rule, timeout_s):

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from types import SimpleNamespace
 
 import pytest
 from outcome_application import Application
 from outcome_rows import Row
+from outcome_spans import API
 from outcome_work import RARE_WORK, WORK
 
 from chaos.benches.virtual_time import advance, run_virtual
@@ -24,6 +26,7 @@ def run(row):
     async def steps():
         with pytest.MonkeyPatch.context() as patch:
             _follow(asyncio.get_running_loop(), patch)
+            patch.setitem(sys.modules, "opentelemetry.trace", API)
             application = Application(row.incident, row.set_up)
             await (WORK | RARE_WORK)[row.work](application)
             return application
@@ -55,15 +58,15 @@ def table(results):
         if row.incident != last.incident:
             lines += ["", f"incident: {row.incident.description}"]
         if row[1:] != last[1:]:
-            lines += ["", _line(row.set_up.description, [*OUTCOMES, *COSTS])]
+            lines += ["", _line(row.set_up.description, [*OUTCOMES, *COSTS], ["causes"])]
         figures = [application.outcomes[one] for one in OUTCOMES]
         database, delay = application.database, f"{application.longest_s:.1f} s"
         figures += [delay, database.primary_statements, database.replica_statements]
         figures += [application.node.calls if application.node else ""]
-        lines += [_line(f"  {row.work}", figures)]
+        lines += [_line(f"  {row.work}", figures, sorted(application.causes))]
         last = row
     return "\n".join(lines).lstrip() + "\n"
 
 
-def _line(name, cells):
-    return (f"{name:35}" + "".join(f"{one:>8}" for one in cells)).rstrip()
+def _line(name, cells, causes):
+    return "  ".join([f"{name:35}" + "".join(f"{one:>8}" for one in cells), *causes]).rstrip()

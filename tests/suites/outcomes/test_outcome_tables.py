@@ -23,6 +23,7 @@ def test_each_reader_gets_what_the_table_says(name, golden):
     for row, application in results.items():
         outcomes = application.outcomes
         assert outcomes.total() >= 20, row
+        assert row.incident.accident or "lost_write" not in application.causes, row
         if row.work != UNNAMED or row.set_up.has_cluster:
             assert not outcomes["silent"], row
         if not row.set_up.raises:

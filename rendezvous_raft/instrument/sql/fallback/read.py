@@ -48,7 +48,7 @@ from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnec
 from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
 from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer
 from rendezvous_raft.shims.sql_drivers import error_code
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.tracking.blocks import is_suppressed, suppress
 from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
 from rendezvous_raft.tracking.sync_async import resolved
@@ -124,6 +124,19 @@ class FallbackRead:
         rules = await self._wait(self._search.choose)
         if self._search.chosen is None:
             return None
+        with tracing.rest_of_read() as delay:
+            result = await self._run_on_primary(rules, send, streams=streams)
+            if result is None:
+                delay.note_failed_fallback()
+        if result is not None and result.error is not None:
+            raise result.error
+        return result
+
+    async def _run_on_primary(
+        self, rules: Sequence[Rule], send: Send, *, streams: bool
+    ) -> QueryResult | None:
+        """Returns the rows or the error of the chosen primary, or None if the fallback fails."""
+        assert self._search.chosen is not None  # noqa: S101 - `run` has checked it
         attempt, route, primary = self._search.chosen
         for is_first_try in (True, False):
             began_s = clock.monotonic()
@@ -145,8 +158,6 @@ class FallbackRead:
                 route.answered_s = clock.monotonic()
                 route.backoff.note_success()
                 await attempt.release(primary, rolls_back=result.error is not None)
-                if result.error is not None:
-                    raise result.error
                 return result
             # Retry on a new connection, because the other idle ones may be outdated too.
             shared_pool().close_idle(primary.address)
@@ -187,7 +198,8 @@ class FallbackRead:
         # SQLAlchemy's translation, and have another class than the application expects.
         stays_on_replica = self._search.chosen is None
         if internal.fatal is not None and stays_on_replica and not link.is_async:
-            raise internal.fatal
+            with tracing.rest_of_read():  # No further wait follows.
+                raise internal.fatal
         return rules
 
     async def _read(
@@ -268,7 +280,7 @@ class FallbackRead:
         return result
 
 
-class _FallbackDue(Exception):
+class _FallbackDue(tracing.Interruption):
     """Ends the wait of `is_due` at the moment when the read should fall back."""
 
 

@@ -62,6 +62,8 @@ class Dialect:
     """The statements, and parts of statements, for one kind of server."""
 
     is_mysql: bool
+    system: str
+    """OpenTelemetry's `db.system.name`."""
     quote: str
     on_duplicate: str
     """The clause with which inserting a marker again has no effect."""
@@ -180,6 +182,7 @@ _POSTGRES_ORIGIN = "(pg_control_system()).system_identifier || '/' || current_da
 
 POSTGRES = Dialect(
     is_mysql=False,
+    system="postgresql",
     quote='"',
     on_duplicate="ON CONFLICT DO NOTHING",
     # The second query leaves the origin empty, in case the server refuses `pg_control_system()`.
@@ -248,6 +251,7 @@ _MAY_SEE_TRIGGERS = "privilege_type = 'TRIGGER' AND REPLACE(grantee, '''', '') =
 
 MYSQL = Dialect(
     is_mysql=True,
+    system="mysql",
     quote="`",
     on_duplicate="ON DUPLICATE KEY UPDATE branch_id = branch_id",
     # Each tenant's catalog keeps these rows, so the LIMIT bounds the memory. The connection's own
