@@ -10,6 +10,8 @@ make no span, so a read that asks a node three times still has only one.
 One read may wait several times: to choose its server, on the primary, and on its replica again if
 the fallback fails. Each wait but the last calls `postpone`, and the next wait continues the same
 `Delay`. The span lasts as long as all of them together, and has the outcome of the whole read.
+
+If the application has imported `prometheus_client`, the same blocks feed `read_metrics.py`.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from collections.abc import Generator, Iterable
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import StrEnum
+from functools import cache
 from typing import Any, Self
 
 from rendezvous_raft.system import clock
@@ -65,6 +68,7 @@ class Delay:
 
     __slots__ = ()
     is_traced = False
+    """Whether a span or a metric records the block."""
 
     def __enter__(self) -> Self:
         return self
@@ -87,6 +91,12 @@ class Delay:
     def note_failed_fallback(self) -> None:
         """Says that the read stays on its replica, although it should have fallen back."""
 
+    def note_checked(self) -> None:
+        """Counts the read as fresh, unless the block gets an outcome."""
+
+    def note_lag(self, seconds: float) -> None:
+        """Says how long the read's server has at least lacked a write."""
+
     def postpone(self) -> None:
         """Leaves the span to the next wait of the same read."""
 
@@ -98,6 +108,7 @@ class _TracedDelay(Delay):
         self._name, self._began_ns, self._ended_ns = name, 0, 0
         self._attributes: dict[str, str | int | bool] = {}
         self._outcome: Outcome | None = None
+        self._server, self._lag_s, self._is_checked = ("", ""), 0.0, False
         self.is_open = self.is_postponed = self.is_kept = False
 
     def __enter__(self) -> Self:
@@ -108,8 +119,10 @@ class _TracedDelay(Delay):
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self.is_open = False
-        with suppress(ValueError):  # The garbage collector ends an abandoned task.
+        try:  # noqa: SIM105 - `suppress` would slow every read
             _current.reset(self._token)
+        except ValueError:  # tidy: allow swallowing: the garbage collector ends an abandoned task
+            pass
         self._ended_ns = clock.time_ns()
         if isinstance(error, Interruption):
             self.note(Outcome.VISIBLE)
@@ -124,8 +137,10 @@ class _TracedDelay(Delay):
         self._attributes["rendezvous.request_id"] = request_id
 
     def name_server(self, system: str, server: str) -> None:
-        if "server.address" in self._attributes:
-            return
+        if not self._server[1]:
+            self._server = system, server
+
+    def _describe_server(self, system: str, server: str) -> None:
         # An application's own `Source` may name its server by a URL with a password.
         place = re.sub(r"^\w[\w+]*://(.*@)?|^[^/]*@", "", server)
         parts = re.fullmatch(r"(.*?):(?:(\d+)|None)(?:/([^?]*).*)?", place)
@@ -158,6 +173,12 @@ class _TracedDelay(Delay):
             return
         self._attributes[_FALLBACK_FAILED] = True
 
+    def note_checked(self) -> None:
+        self._is_checked = True
+
+    def note_lag(self, seconds: float) -> None:
+        self._lag_s = max(self._lag_s, seconds)
+
     def postpone(self) -> None:
         self.is_postponed = True
         _postponed.set(self)
@@ -172,10 +193,33 @@ class _TracedDelay(Delay):
         if error is not None:
             self._outcome, self.is_postponed = Outcome.ERROR, False
             self._attributes["error.type"] = type(error).__qualname__
-        if self._outcome is not None and not (self.is_postponed or self.is_kept):
-            self._attributes["rendezvous.outcome"] = self._outcome.value
+        if self.is_postponed or self.is_kept:
+            return
+        if self._outcome is None:
+            if self._is_checked:
+                count_fresh_read(str(self._attributes["rendezvous.service"]))
+            return
+        self._attributes["rendezvous.outcome"] = self._outcome.value
+        self._describe_server(*self._server)
+        if _METRICS in sys.modules and self._name != WAIT:
+            self._count(self._outcome)
+        if _API in sys.modules:
             with suppress(Exception):  # tidy: allow swallowing: a processor must not fail a read
                 self._export(sys.modules[_API])
+
+    def _count(self, outcome: Outcome) -> None:
+        metrics, known = _metrics(), self._attributes
+        service, cause = known.get("rendezvous.service", ""), known.get("rendezvous.cause", "")
+        if self._name == READ:
+            metrics.count_read(service, outcome.value, cause)
+        if cause or self._name != READ:  # A read without a cause has not waited.
+            seconds = (self._ended_ns - self._began_ns) / 1e9
+            metrics.count_delay(service, self._name.partition(".")[2], seconds)
+        if cause == Cause.STUCK_REPLICA and self._lag_s:
+            address = (known[one] for one in ("server.address", "server.port") if one in known)
+            metrics.count_stuck_replica(service, ":".join(map(str, address)), self._lag_s)
+        if _FALLBACK_FAILED in known:
+            metrics.count_primary_call(service, "failed_fallback")
 
     def _export(self, api: Any) -> None:
         # Outside of a trace, as at a process's start, each of these would be a trace of its own.
@@ -190,6 +234,7 @@ class _TracedDelay(Delay):
 
 
 _API = "opentelemetry.trace"
+_METRICS = "prometheus_client"
 _FALLBACK_FAILED = "rendezvous.fallback_failed"
 _UNTRACED = Delay()
 _current: ContextVar[_TracedDelay | None] = ContextVar("rendezvous_delay", default=None)
@@ -201,12 +246,19 @@ def delay(name: str, request_id: str | None = None) -> Delay:
 
     With a `request_id`, the block continues the postponed delay of that request, if there is one.
     """
-    if _API not in sys.modules or current().is_traced:
+    # The nodes count the SDK's waits, which are too frequent to count twice.
+    is_wanted = _API in sys.modules or (name != WAIT and _METRICS in sys.modules)
+    if not is_wanted or current().is_traced:
         return _UNTRACED
     earlier = _postponed.get()
     return (
         earlier if request_id and earlier and earlier.continues(request_id) else _TracedDelay(name)
     )
+
+
+def has_spans() -> bool:
+    """Returns whether a block can get a span. The metrics need to know less about it."""
+    return _API in sys.modules
 
 
 def current() -> Delay:
@@ -251,6 +303,18 @@ def note_unproven(reason: str) -> None:
     current().note(Outcome.UNPROVEN, reason)
 
 
+def count_fresh_read(service: str) -> None:
+    """Counts a read that has found its writes at once. It gets no span."""
+    if _METRICS in sys.modules:
+        _metrics().count_read(service, "fresh", "")
+
+
+def count_primary_call(service: str, kind: str) -> None:
+    """Counts a `marker`, a `checkpoint` or a `question` that Rendezvous sends to a primary."""
+    if _METRICS in sys.modules:
+        _metrics().count_primary_call(service, kind)
+
+
 def without_tracers(channel: Any) -> Any:
     """Returns a gRPC channel without the interceptors that tracing libraries have put around it.
 
@@ -266,3 +330,10 @@ def own_region(regions: Iterable[str] = ()) -> str:
     """Returns the region of a process without a client: its variable, or the data's only region."""
     known = list(regions)
     return os.environ.get("RENDEZVOUS_REGION") or (known[0] if len(known) == 1 else "")
+
+
+@cache
+def _metrics() -> Any:
+    from rendezvous_raft.system import read_metrics  # noqa: PLC0415 - it would slow every start
+
+    return read_metrics

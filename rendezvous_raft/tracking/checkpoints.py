@@ -24,7 +24,7 @@ from contextlib import suppress as ignore
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.call_deadlines import asking_primary, primary_end_s
@@ -180,6 +180,7 @@ class CheckpointQueue:
     ) -> Checkpoint:
         """Commits a checkpoint, and shares the outcome with other reads."""
         began_s = clock.monotonic()
+        tracing.count_primary_call(rule.service, "checkpoint")
         try:
             with suppress():  # The instrumentation must not track the checkpoint's statements.
                 branch_id = await writer.commit(rule, timeout_s)

@@ -20,6 +20,7 @@ from functools import partial
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import UNCONFIRMED, Session, workload
 from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.system import tracing
 from rendezvous_raft.system.tracing import Cause
 from rendezvous_raft.tracking import missing_evidence
 from rendezvous_raft.tracking.decision import RECENT_S, EvidenceGap
@@ -181,6 +182,7 @@ class MissingWrites:
         lag_s = progress.missed.lag(checks.found).least_s if checks.has_checked_others else 0.0
         if is_committed or self._on_primary.get(required):
             await progress.stall.note_missing(checks, min(markers), self._limits.began_s)
+        tracing.current().note_lag(max(lag_s, progress.stall.lag_s))
         return Cause.STUCK_REPLICA if lag_s >= progress.stall.stuck_s else progress.stall.cause
 
     def end(self) -> None:

@@ -127,8 +127,8 @@ class Reader:
             read_state_of(session)
             with tracing.delay(tracing.READ, session.request_id) as delay:
                 if delay.is_traced:
-                    services = (one.service for one in rules)
-                    region = _region(rules, self._clusters[is_async])
+                    services = [one.service for one in rules]
+                    region = _region(rules, self._clusters[is_async]) if tracing.has_spans() else ""
                     delay.describe(services, region, session.request_id)
                     if source is not None:
                         delay.name_server(source.system, source.server)
@@ -177,6 +177,8 @@ class Reader:
         seen.serve(session)
         if is_shown := seen.found.issuperset(markers):
             seen.settled[rule.service] = changes
+            if markers:
+                tracing.count_fresh_read(rule.service)
         return is_shown
 
     async def check_ahead(
@@ -217,6 +219,12 @@ class Reader:
                 has_fallen_back = await read.wait(source, self._memory)
             if delay.is_traced:
                 await read.describe(delay, has_fallen_back=has_fallen_back)
+                # One read may wait several times, so only the first wait can count it as fresh.
+                checked = read_state_of(session).checked
+                if not read.problems and checked.get(rule.service) != session.changes:
+                    delay.note_checked()
+                if decides or not read.problems:
+                    checked[rule.service] = session.changes
             if has_fallen_back:
                 break
             if read.problems and decides:

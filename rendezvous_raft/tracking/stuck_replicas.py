@@ -27,7 +27,7 @@ import math
 from collections.abc import Callable, Collection
 from contextlib import suppress as ignore
 
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.system.tracing import Cause
 from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX, Backoff
@@ -130,7 +130,7 @@ class ReplicaProgress:
 
 
 class Stall:
-    """Tells a stuck replica from a lagging one, for spans. No wait depends on the answer.
+    """Tells a stuck replica from a lagging one, for spans and metrics. No wait depends on it.
 
     A read that falls back, or ends at its caller's deadline, never learns whether its marker
     arrives. So such reads leave their marker here, and one of them checks for it each second.
@@ -142,13 +142,13 @@ class Stall:
         self._markers: list[str] = []
         """The first and the latest missing marker. If only the first is missing, it may be lost."""
         self._since_s = self._checked_s = -math.inf
-        self._lag_s = 0.0
+        self.lag_s = 0.0
 
     @property
     def cause(self) -> Cause:
         """What the last check says about a marker that is missing now."""
         is_current = clock.monotonic() < self._checked_s + TRUSTED_S
-        return Cause.STUCK_REPLICA if is_current and self._lag_s >= self.stuck_s else Cause.LAG
+        return Cause.STUCK_REPLICA if is_current and self.lag_s >= self.stuck_s else Cause.LAG
 
     async def note_missing(self, checks: MarkerChecks, branch_id: str, since_s: float) -> None:
         """Notes a committed marker that the replica has lacked from `since_s` until now."""
@@ -161,9 +161,9 @@ class Stall:
         with ignore(Exception), suppress():  # tidy: allow swallowing: the span then says "lag"
             if is_recent and not list(await resolved(checks.source.look(checks.rule, earlier))):
                 self._markers = [earlier[0], branch_id]
-                self._lag_s = now_s - self._since_s
+                self.lag_s = now_s - self._since_s
                 return
-        self._since_s, self._lag_s = since_s, 0.0
+        self._since_s, self.lag_s = since_s, 0.0
 
 
 class PrimaryAnswers:
@@ -209,6 +209,7 @@ class PrimaryAnswers:
         asked = list(dict.fromkeys(branch_ids))[:MARKERS_PER_CHECK_MAX]
         timeout_s = checkpoints.ANSWER_S + rule.primary_after
         self._is_asking, began_s = True, clock.monotonic()
+        tracing.count_primary_call(rule.service, "question")
         try:
             # The instrumentation must not treat the question as a read.
             with suppress(), asking_primary(proceeds=True):

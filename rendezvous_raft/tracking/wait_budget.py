@@ -81,6 +81,8 @@ class SharedReadState:
     """Active after a fallback has failed slowly. Asking that primary again would only add delay."""
     may_release: bool = True
     """False for `doctor`, whose missing writes never existed, and must not be reported as lost."""
+    checked: dict[str, int] = field(default_factory=dict)
+    """For each service, `Session.changes` at the last read that the metrics have counted."""
     has_warned: bool = False
     """Whether the request has reported a read that may be stale. This limits its warnings."""
 

@@ -43,7 +43,7 @@ from rendezvous_raft.protocol.call_limits import LOCATOR_BYTES_MAX
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.protocol.shard_map import with_hint
-from rendezvous_raft.system import clock, once
+from rendezvous_raft.system import clock, once, tracing
 from rendezvous_raft.tracking.blocks import is_confirming, suppress
 from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.marker_retries import retries
@@ -355,8 +355,10 @@ class Write:
         if self._has_ended:
             return False
         self._has_ended, self.is_marked = True, is_marked
-        for _, branch_id in self.markers:
+        for rule, branch_id in self.markers:
             recent_writes.end(branch_id, identity, is_marked=is_marked)
+            if is_marked:
+                tracing.count_primary_call(rule.service, "marker")
         for session, branch_id, rule in self._replaces:
             # If other services may know the old marker, the context tells them to drop it too.
             if not session.is_unsent(branch_id):

@@ -19,6 +19,7 @@ from rendezvous_raft.propagation.dropped_contexts import dropped_contexts
 from rendezvous_raft.server.build import Metrics
 from rendezvous_raft.server.gateway.process import Gateway
 from rendezvous_raft.server.gateway.settings import GatewayConfig
+from rendezvous_raft.system import read_metrics
 
 PAGE = """\
 # All metrics
@@ -86,6 +87,8 @@ def of_applications() -> CollectorRegistry:
                 name, description, label = map(ast.literal_eval, node.args)
                 Counter(name, description, [label], registry=registry)
     dropped_contexts()
+    for family in read_metrics.FAMILIES:
+        read_metrics.create(family)
     for name, collector in REGISTRY._names_to_collectors.items():
         if name not in registry._names_to_collectors:
             registry.register(collector)

@@ -79,7 +79,7 @@ from rendezvous_raft.protocol.markers import (
     COUNTED,
     NO_CLUSTER,
 )
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
@@ -345,6 +345,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         if not counters.reach(needed, prepender.answers or ()):
             return _UNPROVEN
         seen.settle(session, rule.service, markers, changes)
+        tracing.count_fresh_read(rule.service)
         return result
 
     async def _write(self, call: _Call, session: Session, origin: str) -> Any:

@@ -24,6 +24,7 @@ OF_OTHERS = {
     "python_info",
 }
 """The metrics of Prometheus and of its client library."""
+SUFFIXES = {"histogram": ("_bucket", "_count", "_sum"), "summary": ("_count", "_sum")}
 NOT_A_NAME = re.compile(
     r"""
     "[^"]*" | \[[^]]*] | \{(?:"[^"]*"|[^}])*} | \$\w+  # strings, ranges, selectors, variables
@@ -42,7 +43,7 @@ def defined() -> set[str]:
     return OF_OTHERS | {
         name + suffix
         for name, kind in re.findall(r"^\| `(\w+)` \| (\w+) \|", page, re.MULTILINE)
-        for suffix in (("_bucket", "_count", "_sum") if kind == "histogram" else ("",))
+        for suffix in SUFFIXES.get(kind, ("",))
     }
 
 
