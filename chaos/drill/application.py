@@ -1,4 +1,4 @@
-"""Sets up `shop.py` as the README says: with `rendezvous init`, `rendezvous run` and real Redis."""
+"""Sets up `shop.py` as the README says: with `rendezvous init`, `rendezvous run`, real servers."""
 
 from __future__ import annotations
 
@@ -17,9 +17,11 @@ from chaos.drill.prometheus import ENDS_WITH_DRILL
 from chaos.running.nodes import READY_TIMEOUT_S
 from chaos.running.stage import Void, evidence
 from rendezvous_raft.devcluster.child_process import ChildProcess
+from rendezvous_raft.devcluster.directories import temporary_directory
 from rendezvous_raft.devcluster.node_process import fetch_page
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
 from rendezvous_raft.lab.stores.redis import RedisServer
+from rendezvous_raft.lab.stores.sql import PostgresStore
 
 JOB = "shop"
 """The application's job in Prometheus."""
@@ -35,24 +37,20 @@ class Application:
     address: str
     _primary: RedisServer
     _replica: RedisServer
+    postgres: PostgresStore
 
     def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
         self._directory = directory
         self._stack = stack
 
-    async def start(self, endpoints: str) -> None:
+    async def start(self, endpoints: str, *, has_postgres: bool) -> None:
         """Blocks until the shop answers. Without the endpoints of a cluster, it is standalone."""
-        self._primary = primary = await self._start_redis(
-            "primary", "--repl-diskless-sync-delay", "0"
-        )
-        self._replica = await self._start_redis(
-            "replica", "--replicaof", LOOPBACK, str(primary.port)
-        )
-        await self._replica.wait_info("replication", "master_link_status", "up")
-        urls, variables = (
-            (primary.url, self._replica.url),
-            {"PYTHONPATH": str(Path(__file__).parents[2])},
-        )
+        urls = await (self._start_postgres() if has_postgres else self._start_redis_pair())
+        (counts := self._directory / "metrics").mkdir()
+        variables = {
+            "PYTHONPATH": str(Path(__file__).parents[2]),
+            "PROMETHEUS_MULTIPROC_DIR": str(counts.absolute()),
+        }
         if endpoints:
             variables["RENDEZVOUS_ENDPOINTS"] = endpoints
         init = await self._start(variables, "init", *([] if endpoints else ["--standalone"]), *urls)
@@ -100,6 +98,19 @@ class Application:
                 await new.replicaof("no", "one")
                 await old.replicaof(LOOPBACK, promoted.port)
             await demoted.wait_info("replication", "master_link_status", "up")
+
+    async def _start_postgres(self) -> tuple[str, ...]:
+        directory = self._stack.enter_context(temporary_directory("rendezvous-chaos-"))
+        self.postgres = await self._stack.enter_async_context(PostgresStore(directory, one_way_s=0))
+        return tuple(map(self.postgres.url, self.postgres.regions))
+
+    async def _start_redis_pair(self) -> tuple[str, ...]:
+        self._primary = await self._start_redis("primary", "--repl-diskless-sync-delay", "0")
+        self._replica = await self._start_redis(
+            "replica", "--replicaof", LOOPBACK, str(self._primary.port)
+        )
+        await self._replica.wait_info("replication", "master_link_status", "up")
+        return self._primary.url, self._replica.url
 
     async def _start_redis(self, name: str, *options: str) -> RedisServer:
         (self._directory / name).mkdir()

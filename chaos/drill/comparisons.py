@@ -173,4 +173,18 @@ REFUSALS = (
 ORIGINALS = (
     Comparison("node", "Calls by clients of the original Rendezvous", "main .*", _rate("original")),
 )
-STALE_READS = (Comparison("overview", "Reads that may be stale", "shop .*", _rate("page", "404")),)
+_STALE = _rate(error="404")
+_PRIMARY = "Load that Rendezvous adds to the primary"
+STALE_READS = (
+    Comparison("overview", "Reads that may be stale", "shop .*", _STALE),
+    Comparison("applications", "Reads by outcome", ".* without evidence", _STALE),
+    Comparison("applications", "Reads by outcome", ".*", _rate()),
+    Comparison("applications", "Why reads were not fresh", ".* stuck_replica", _rate()),
+    Comparison("applications", _PRIMARY, ".* marker", _rate()),
+)
+"""For a shop whose replica is stuck. Each visit has one write and one read."""
+FALLBACKS = (
+    Comparison("applications", "Reads by outcome", ".* fell back", _rate("order")),
+    Comparison("applications", _PRIMARY, ".* fallback", _rate("order")),
+)
+HEALTHY_SHOP = (Comparison("applications", "Reads by outcome", ".* (fresh|waited)", _rate()),)

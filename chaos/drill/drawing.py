@@ -6,6 +6,7 @@ The drawing adds the time of the fault, and prints the descriptions that Grafana
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from xml.etree.ElementTree import Element
@@ -19,6 +20,8 @@ COLORS = (
     *("#1d5fb8", "#b86e00", "#17703a", "#7b3fa0", "#0b8a8f", "#c2449a"),
     *("#b3261e", "#4a5562", "#7d8a00", "#4f9be8", "#6b4226", "#12295c"),
 )
+NAMED_COLORS = {"blue": 0, "orange": 1, "green": 2, "purple": 3, "red": 6}
+"""The places of Grafana's colors in `COLORS`."""
 LEFT, WIDTH, HEIGHT = 70, 430, 110
 """Pixels of a graph that fills half of a dashboard: its labels, its time axis, and its height."""
 STYLE = """
@@ -117,7 +120,12 @@ def _draw_graph(cell: Element, record: Record, panel: Panel) -> None:
     for mark in marks:
         chart.level(amount(mark, panel.unit), share(mark) or 0)
     for number, (curve, own) in enumerate(zip(curves, panel.curves, strict=True)):
-        color, levels = f"c{number % len(COLORS)}", _levels(record, curve)
+        fixed = (
+            NAMED_COLORS[name]
+            for legends, name in panel.look.line_colors.items()
+            if re.fullmatch(legends, own.legend)
+        )
+        color, levels = f"c{next(fixed, number % len(COLORS))}", _levels(record, curve)
         chart.line(color, levels, lambda level: share(level.value))
         for level, value in zip(levels, own.values, strict=True):
             if panel.look.is_stacked and value:

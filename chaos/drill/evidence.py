@@ -89,6 +89,8 @@ class Look:
     """The axis reaches at least this value."""
     state_colors: Sequence[str] = ()
     """The colors of 0 and 1 in a timeline."""
+    line_colors: Mapping[str, str] = field(default_factory=dict)
+    """The colors of some lines, by a regular expression for their legends."""
     columns: Sequence[str] = ()
     """The labels that a table shows."""
 
@@ -104,7 +106,7 @@ class Panel:
     red_from: float | None
     curves: Sequence[Curve]
     dashboard: str = "overview"
-    look: Look = Look()
+    look: Look = field(default_factory=Look)
 
     @property
     def has_data(self) -> bool:

@@ -15,13 +15,14 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
+import aiohttp
 from cryptography import x509
 
 from chaos.drill import comparisons, loads
 from chaos.drill.application import JOB
 from chaos.drill.comparisons import Comparison
 from chaos.drill.evidence import SLICE_S
-from chaos.drill.prometheus import DEPLOY, FOR_S, SCRAPE_S
+from chaos.drill.prometheus import DEPLOY, FOR_S, RATE_S, SCRAPE_S
 from chaos.drill.site import REGIONS, SERVICE, TIMEOUT_S, Layout, Site
 from chaos.running.nodes import READY_TIMEOUT_S
 from chaos.running.stage import Void, evidence
@@ -253,6 +254,20 @@ async def _stall_shop(site: Site) -> Sequence[str]:
     if not site.calls or any(call.error for call in site.calls):
         raise Void("the application did not work before the fault")
     await site.application.stall_replica()
+    return (f"reads of {JOB}",)
+
+
+async def _delay_and_stall_postgres(site: Site) -> Sequence[str]:
+    link = site.application.postgres.link
+    await asyncio.sleep(RATE_S)
+    if not site.calls or any(call.error for call in site.calls):
+        raise Void("the application did not work before the fault")
+    link.one_way_s = 0.4
+    await asyncio.sleep(2 * RATE_S)
+    link.cut()
+    await asyncio.sleep(RATE_S)
+    with suppress(aiohttp.ClientError):  # the worker dies instead of answering
+        await site.http.post(f"http://{site.application.address}/crash")
     return (f"reads of {JOB}",)
 
 
@@ -691,6 +706,7 @@ _ALL = (
         "healthy: an application without a cluster",
         layout=STANDALONE,
         load=loads.order,
+        comparisons=comparisons.HEALTHY_SHOP,
     ),
     Incident(
         "slow-job",
@@ -716,6 +732,16 @@ _ALL = (
         layout=STANDALONE,
         longer_s=RANGE_S - 60,
         hurried=(),
+    ),
+    replace(
+        _STALE_READS,
+        name="stuck-postgres",
+        summary="without a cluster, a PostgreSQL replica lags and then stops, and a worker dies",
+        cause=_delay_and_stall_postgres,
+        expected=["ReplicaStuck", "ReadsUnprotected"],
+        layout=replace(STANDALONE, has_postgres=True),
+        load=loads.orders_and_receipt,
+        comparisons=(*comparisons.STALE_READS, *comparisons.FALLBACKS),
     ),
     Incident(
         "diverged-copy",

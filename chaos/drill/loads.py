@@ -68,15 +68,20 @@ async def original(site: Site, region: str) -> None:
         await site.call("original", region, register(b""))
 
 
-async def order(site: Site, region: str) -> None:
+async def order(site: Site, region: str, *, kind: str = "order") -> None:
     """Places an order in the shop, and follows the redirect. A stale read gives status 404."""
 
     async def visit() -> None:
-        path = f"/orders/{_IDS.branch_id('order')}"
+        path = f"/{kind}s/{_IDS.branch_id('order')}"
         async with site.application.browser() as browser, browser.post(path) as answer:
             await answer.read()
 
-    await site.call("page", region, visit())
+    await site.call(kind, region, visit())
+
+
+async def orders_and_receipt(site: Site, region: str) -> None:
+    """Places two orders, and asks for one receipt."""
+    await asyncio.gather(*(order(site, region, kind=one) for one in ("order", "order", "receipt")))
 
 
 async def log_line(site: Site, region: str) -> None:

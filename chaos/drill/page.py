@@ -60,7 +60,7 @@ def render(records: Sequence[Record]) -> str:
         body,
         "p",
         "Each incident ran on its own real nodes, monitors and Prometheus. The web application has"
-        " a real Redis, and other callers have a stand-in datastore."
+        " a real Redis or PostgreSQL, and other callers have a stand-in datastore."
         " The report draws the Grafana dashboards from their own JSON. Click a dashboard's title"
         " to open it. The alerts have the supplied expressions, but most fire after"
         f" {FOR_S} s instead of minutes. Orange shading marks the fault. {coverage(records)}.",
@@ -113,7 +113,7 @@ def _draw_incident(section: Element, record: Record) -> None:
     add(section, "h2", "Dashboards")
     for name, dashboard in dashboards().items():
         details = add(section, "details", id=f"{record.name}-{name}")
-        if name == "overview":
+        if name == ("overview" if record.health is not None else "applications"):
             details.set("open", "")
         choice = f" {record.node}" if name == "node" else ""
         add(details, "summary", dashboard["title"] + choice)

@@ -80,6 +80,10 @@ def panel_of(source: Mapping[str, Any], dashboard: str, curves: Sequence[Curve])
         lowest=defaults.get("min"),
         soft_max=custom.get("axisSoftMax", 0),
         state_colors=[step["color"] for step in steps],
+        line_colors={
+            one["matcher"]["options"]: one["properties"][0]["value"]["fixedColor"]
+            for one in source["fieldConfig"]["overrides"]
+        },
         columns=re.findall(r"\w+", " ".join(patterns)),
     )
     red_from = next((step["value"] for step in steps if step["color"] == "red"), None)
@@ -144,6 +148,7 @@ class Prometheus:
     async def panels(self, start_s: float, end_s: float, *, node: str) -> list[Panel]:
         """Evaluates every query in the JSON of every dashboard between two Unix times."""
         choices = {"cluster": self._cluster, "node": node, "__rate_interval": f"{RATE_S}s"}
+        choices |= {"job": ".*", "service": ".*"}
         panels = []
         for name, dashboard in dashboards().items():
             for panel in dashboard["panels"]:

@@ -48,7 +48,8 @@ class Drill:
     ) -> None:
         if not shutil.which("prometheus"):
             raise FileNotFoundError(NOT_INSTALLED)
-        needs_redis = any(INCIDENTS[name].layout.has_application for name in names)
+        layouts = (INCIDENTS[name].layout for name in names)
+        needs_redis = any(one.has_application and not one.has_postgres for one in layouts)
         if needs_redis and not shutil.which("redis-server"):
             raise FileNotFoundError(NO_REDIS)
         directory.mkdir(parents=True, exist_ok=True)

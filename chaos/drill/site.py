@@ -3,7 +3,7 @@
 The nodes n1, n2 and n3 run in eu, us and ap. Callers and monitors run in eu and us. The datastore
 is a stand-in: each replica is an SQLite file, to which callers copy their markers after a delay.
 For network faults, the replicas in us are two of the Redis-protocol servers of `rendezvous dev`.
-The incidents with an application have a real Redis instead (`application.py`).
+The incidents with an application have a real Redis or PostgreSQL instead (`application.py`).
 """
 
 from __future__ import annotations
@@ -71,6 +71,8 @@ class Layout:
     has_redis: bool = False
     has_cluster: bool = True
     has_application: bool = False
+    has_postgres: bool = False
+    """Whether the application uses PostgreSQL instead of Redis."""
     has_gateway: bool = False
     """Whether the callers in us know only a gateway."""
     has_scaler: bool = False
@@ -212,7 +214,7 @@ class Site:
 
     async def _start_application(self) -> None:
         endpoints = await self._endpoints(REGIONS[0]) if self.layout.has_cluster else []
-        await self.application.start(",".join(endpoints))
+        await self.application.start(",".join(endpoints), has_postgres=self.layout.has_postgres)
         self.targets[self.application.address] = {"job": JOB}
         if endpoints:
             await self._start_monitor("shop-monitor", endpoints, self.application.watch())

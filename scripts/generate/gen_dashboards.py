@@ -7,6 +7,7 @@ In the queries, `RATE` is the interval of `rate`, and every metric has a selecto
 The generator adds the cluster that the user has chosen to each selector. A further shard is a
 `cluster` such as shop/s2. On a dashboard with `all_shards`, the choice shop includes it. So a
 query there takes replicated values once for each `cluster`, and a node's name is not unique.
+The dashboard for applications has no cluster, and gets the chosen jobs and services instead.
 
 Missing data must never look healthy. A panel shows 0 only while somebody reports, and is empty
 otherwise.
@@ -19,7 +20,7 @@ import json
 import re
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -32,14 +33,31 @@ COLUMNS = 24
 """The width of a dashboard."""
 NODES_REPORT = "rendezvous_raft_has_leader{}"
 MONITORS_REPORT = "rendezvous_monitor_endpoint_up{}"
+BY_SERVICE = (
+    "rendezvous_reads_total",
+    "rendezvous_delay_seconds",
+    "rendezvous_stuck_replica_lag_seconds",
+    "rendezvous_moved_reads_total",
+    "rendezvous_primary_calls_total",
+    "rendezvous_lost_writes_total",
+    "rendezvous_failed_markers_total",
+)
+"""How the names of the applications' metrics with the label `service` begin."""
 APPLICATION_METRICS = (
+    *BY_SERVICE,
     "rendezvous_reads_without_evidence_total",
     "rendezvous_late_job_reads_total",
+    "rendezvous_context_dropped_total",
     "python_info",
 )
 """Applications belong to no cluster, so the user's choice does not apply to these metrics."""
-APPLICATIONS_REPORT = '(python_info{job!="rendezvous"} or rendezvous_reads_without_evidence_total)'
-"""The counter appears with its first event. `prometheus_client` itself exports `python_info`."""
+INSTRUMENTED = (
+    "rendezvous_context_dropped_total{} or rendezvous_reads_total{}"
+    " or rendezvous_reads_without_evidence_total{}"
+)
+"""Only the first counter exists before its first event, and only in a process with middleware."""
+APPLICATIONS_REPORT = f'(python_info{{job!="rendezvous"}} or {INSTRUMENTED})'
+"""`prometheus_client` itself exports `python_info`, except in its multiprocess mode."""
 NO_DATA = {APPLICATIONS_REPORT: "no application", MONITORS_REPORT: "no monitor"}
 """What a tile says instead of "no data" while these metrics are missing."""
 
@@ -67,6 +85,8 @@ class Panel:
     """Whether the axis begins at 0, which would hide small changes of a large number."""
     no_value: str = ""
     """Replaces Grafana's "No data". It must also hold for one line, and if nobody reports."""
+    colors: tuple[tuple[str, str], ...] = ()
+    """Pairs of a legend's last words and the color of those lines."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +101,8 @@ class Dashboard:
     """Whether the user chooses a node."""
     all_shards: bool = False
     """Whether the choice of a cluster includes its further shards."""
+    of_applications: bool = False
+    """Whether the user chooses jobs and services instead of a cluster."""
     time: str = "1h"
     refresh: str = "30s"
 
@@ -263,6 +285,12 @@ LIMITS = " or ".join(
     )
 )
 """The used share of every limit at which a node or gateway refuses clients."""
+
+STUCK_FOR = (
+    "max by (service, server) (rate(rendezvous_stuck_replica_lag_seconds_sum{}[RATE])"
+    " / (rate(rendezvous_stuck_replica_lag_seconds_count{}[RATE]) > 0))"
+)
+"""How long each stuck replica has lacked a write. A gauge would outlast a worker that has died."""
 
 WAIT_DURATION = Panel(
     "Duration of waits",
@@ -556,6 +584,8 @@ WAITS_AND_BRANCHES = Dashboard(
     all_shards=True,
 )
 
+PENDING_FOR = "max by (service, region) (rendezvous_monitor_oldest_pending_seconds{})"
+
 MONITORS = Dashboard(
     "monitors",
     "Rendezvous: monitors",
@@ -574,10 +604,13 @@ MONITORS = Dashboard(
             "Oldest write that has not arrived",
             "s",
             "A line that rises steadily: replication has stopped, or a writer has registered a"
-            " branch and then failed.",
+            " branch and then failed. Monitors see only registered writes, and most writes of an"
+            " instrumented application are not. So its stuck replicas have their own lines, if"
+            " Prometheus scrapes it.",
             {
-                "{{service}} in {{region}}": "max by (service, region)"
-                " (rendezvous_monitor_oldest_pending_seconds{})"
+                "registered: {{service}} in {{region}}": f"{PENDING_FOR} > 0"
+                f" or {PENDING_FOR} unless on (service) {STUCK_FOR}",
+                "seen by applications: {{service}} on {{server}}": STUCK_FOR,
             },
         ),
         Panel(
@@ -897,7 +930,169 @@ SCALING = Dashboard(
     time="6h",
 )
 
-DASHBOARDS = (OVERVIEW, WAITS_AND_BRANCHES, MONITORS, RAFT, NODE, CHAOS, SCALING)
+
+def application_alarm(title: str, unit: str, description: str, query: str, red: float) -> Panel:
+    """Returns a tile that is missing while Prometheus scrapes no instrumented application."""
+    tile = alarm(title, unit, description, query, red_from=red, reports=f"({INSTRUMENTED})")
+    return replace(tile, no_value="no application")
+
+
+def reads(by: str, outcomes: str) -> str:
+    """Returns the reads per second that have one of these outcomes, by labels."""
+    return events("reads_total", by, f'{{outcome=~"{outcomes}"}}')
+
+
+APPLICATIONS = Dashboard(
+    "applications",
+    "Rendezvous: applications",
+    "What Rendezvous does to your requests, with or without a cluster. Read docs/dashboard.md.",
+    [
+        application_alarm(
+            "Stuck replicas",
+            "short",
+            "Replicas that have lacked a write for twice the rule's timeout.",
+            f"count(count by (server) ({STUCK_FOR}))",
+            1,
+        ),
+        application_alarm(
+            "Reads without evidence, or failed",
+            "percentunit",
+            "Their share among the checked reads of the worst service.",
+            f"max(({reads('service', 'unproven|error')}) / ({reads('service', '.+')}))",
+            0.01,
+        ),
+        application_alarm(
+            "Delay of a delayed read, p99",
+            "s",
+            "In the worst service. The application's own query does not count.",
+            "max(" + quantile(0.99, "delay_seconds", "service", '{kind="read"}') + ")",
+            1,
+        ),
+        application_alarm(
+            "Services with lost writes",
+            "short",
+            "Reads need a write that even the primary lacks, as after a failover.",
+            "count("
+            + events("reads_total", "service", '{cause="lost_write"}')
+            + f" or {events('lost_writes_total', 'service')})",
+            1,
+        ),
+        application_alarm(
+            "Services whose markers fail",
+            "short",
+            "The primary rejects markers. Check the marker table, privileges and free space.",
+            f"count({events('failed_markers_total', 'service')})",
+            1,
+        ),
+        application_alarm(
+            "Targets that mix up workers",
+            "short",
+            "Several workers answer on one port with their own counts, so all rates here are wrong."
+            " Use the multiprocess mode of prometheus_client.",
+            f"count(resets(process_cpu_seconds_total{{}}[5m]) >= 3 and on (job) ({INSTRUMENTED}))",
+            1,
+        ),
+        Panel(
+            "Reads by outcome",
+            "ops",
+            "Reads that needed a write. fresh: the server had it (once for each request). waited:"
+            " it arrived. fell back: the primary answered. without evidence: the data may be"
+            " stale.",
+            {
+                f"{{{{service}}}} {legend}": reads("service", outcome)
+                for outcome, legend in {
+                    "fresh": "fresh",
+                    "visible": "waited",
+                    "fallback": "fell back",
+                    "unproven": "without evidence",
+                    "error": "failed",
+                }.items()
+            },
+            stacked=True,
+            no_value="No checked reads, or no data",
+            colors=(
+                *(("fresh", "green"), ("waited", "blue"), ("fell back", "orange")),
+                *(("without evidence", "red"), ("failed", "purple")),
+            ),
+        ),
+        Panel(
+            "Why reads were not fresh",
+            "ops",
+            "lag: the replica is behind. stuck_replica: it has stopped. deadline: the caller's"
+            " timeout ended the wait. lost_write: the primary lacks the write too. cluster: it is"
+            " slow or down. Spans have the same words, and docs/traces.md explains all.",
+            {"{{service}} {{cause}}": events("reads_total", "service, cause", '{cause!=""}')},
+            stacked=True,
+            no_value="No such reads, or no data",
+            colors=(("lag", "blue"), ("stuck_replica", "red")),
+        ),
+        Panel(
+            "Added delay",
+            "s",
+            "How long Rendezvous has held up a read that was not fresh, a response (hold), a wait"
+            " for a job (work), or a task that waits for the cluster (register).",
+            {
+                f"{{{{service}}}} {{{{kind}}}} {name}": quantile(
+                    share, "delay_seconds", "service, kind"
+                )
+                for name, share in (("p99", 0.99), ("median", 0.5))
+            },
+            no_value="No delays, or no data",
+        ),
+        Panel(
+            "How long a replica has been stuck",
+            "s",
+            "At least this long. Only reads notice a stuck replica, so the line has gaps while"
+            " nobody reads a recent write. Repair its replication, or stop reading it.",
+            {"{{service}} on {{server}}": STUCK_FOR},
+            no_value="No stuck replica, or no data",
+        ),
+        Panel(
+            "Load that Rendezvous adds to the primary",
+            "ops",
+            "fallback: a query of yours. marker: one more row or key with a write. checkpoint: a"
+            " commit for a fresh read. question: a search for markers that a replica lacks."
+            " failed_fallback: a read could not use the primary, and stayed on its replica.",
+            {
+                "{{service}} {{kind}}": events("primary_calls_total", "service, kind"),
+                "{{service}} fallback": events("moved_reads_total", "service"),
+            },
+            stacked=True,
+            no_value="No load, or no data",
+        ),
+        Panel(
+            "Reads that may be stale, by reason",
+            "ops",
+            "Of all services, with holds, slow jobs and the SDK's waits. cookie: a user may not see"
+            " their own write. docs/guarantees.md explains each reason.",
+            faults("reads_without_evidence_total", "job, reason", reports=f"({INSTRUMENTED})"),
+        ),
+        Panel(
+            "Requests that are being delayed",
+            "short",
+            "The mean number at one time. Each holds a thread or a connection, so compare it with"
+            " the size of your pools.",
+            {"{{job}}": events("delay_seconds_sum", "job")},
+            no_value="No delays, or no data",
+        ),
+        Panel(
+            "Lost writes, markers and contexts",
+            "ops",
+            "A lost write may have lost its data. The others leave later reads unprotected. The"
+            " application's log has the details.",
+            {
+                "lost write: {{service}}": events("lost_writes_total", "service"),
+                "failed marker: {{service}}": events("failed_markers_total", "service"),
+                "dropped branch: {{reason}}": events("dropped_branches_total", "reason"),
+                "dropped context: {{carrier}}": events("context_dropped_total", "carrier"),
+            },
+            no_value="None, or no data",
+        ),
+    ],
+    of_applications=True,
+)
+
+DASHBOARDS = (OVERVIEW, APPLICATIONS, WAITS_AND_BRANCHES, MONITORS, RAFT, NODE, CHAOS, SCALING)
 
 
 def with_cluster(query: str, dashboard: Dashboard) -> str:
@@ -906,7 +1101,10 @@ def with_cluster(query: str, dashboard: Dashboard) -> str:
     chosen += ', node="$node"' if dashboard.by_node else ""
 
     def select(match: re.Match[str]) -> str:
-        if match[1] in APPLICATION_METRICS:
+        if dashboard.of_applications:
+            service = ', service=~"$service"' if match[1].startswith(BY_SERVICE) else ""
+            return f'{match[1]}{{job=~"$job"{service}{match[2] or ", "}'
+        if match[1].startswith(APPLICATION_METRICS):
             return match[0]
         # The alerts about applications have no cluster.
         labels = chosen.replace(')?"', ')?|"') if match[1] == "ALERTS" else chosen
@@ -929,6 +1127,17 @@ def graph_style(panel: Panel) -> dict[str, Any]:
     if panel.unit == "percentunit":  # a few failures must not look like an outage
         custom["axisSoftMax"] = 0.1
     return style
+
+
+def color_overrides(panel: Panel) -> list[dict[str, Any]]:
+    """Returns the fixed colors of a graph in the format of Grafana."""
+    return [
+        {
+            "matcher": {"id": "byRegexp", "options": f".* {ending}"},
+            "properties": [{"id": "color", "value": {"mode": "shades", "fixedColor": color}}],
+        }
+        for ending, color in panel.colors
+    ]
 
 
 def panel_json(panel: Panel, number: int, x: int, y: int, dashboard: Dashboard) -> dict[str, Any]:
@@ -969,7 +1178,7 @@ def panel_json(panel: Panel, number: int, x: int, y: int, dashboard: Dashboard) 
     else:
         columns = (
             "alertname|severity|cluster|node|region|service|datastore|endpoint|job|reason|client"
-            "|limit"
+            "|limit|server"
         )
         shown = {"pattern": f"^({columns})$"}
         transformations = [{"id": "filterFieldsByName", "options": {"include": shown}}]
@@ -980,7 +1189,7 @@ def panel_json(panel: Panel, number: int, x: int, y: int, dashboard: Dashboard) 
         "description": panel.description,
         "datasource": SOURCE,
         "gridPos": {"x": x, "y": y, "w": panel.width, "h": panel.height},
-        "fieldConfig": {"defaults": field_defaults, "overrides": []},
+        "fieldConfig": {"defaults": field_defaults, "overrides": color_overrides(panel)},
         "options": options,
         "transformations": transformations,
         "targets": [
@@ -1023,10 +1232,18 @@ def variable(name: str, source: str) -> dict[str, Any]:
 
 def dashboard_json(dashboard: Dashboard) -> dict[str, Any]:
     """Returns a dashboard in the format of Grafana."""
-    variables = [
+    variables: list[dict[str, Any]] = [
         {"name": "datasource", "type": "datasource", "query": "prometheus", "label": "Prometheus"},
-        variable("cluster", 'up{job="rendezvous"}'),
     ]
+    if dashboard.of_applications:
+        everything = {"multi": True, "includeAll": True, "allValue": ".*"}
+        chosen = {"current": {"text": "All", "value": "$__all"}}
+        variables += [
+            variable("job", "rendezvous_reads_total") | everything | chosen,
+            variable("service", 'rendezvous_reads_total{job=~"$job"}') | everything | chosen,
+        ]
+    else:
+        variables.append(variable("cluster", 'up{job="rendezvous"}'))
     if dashboard.by_node:
         variables.append(variable("node", 'up{job="rendezvous", cluster="$cluster"}'))
     others = {

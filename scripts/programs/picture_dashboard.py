@@ -28,10 +28,18 @@ document.body.style.margin = "1em auto";
 """
 
 
-async def main(directory: Path, report: Path | None) -> None:
-    """Saves what the browser shows of a report. Without one, runs the incident first."""
+def save(incident: str, script: str, picture: Path) -> None:
+    """Saves what the script leaves of a report: that in the arguments, or one of a new run."""
+    report = Path(sys.argv[1]).resolve() if sys.argv[1:] else None
+    with tempfile.TemporaryDirectory() as scratch:
+        asyncio.run(_save(incident, script, picture, Path(scratch), report))
+
+
+async def _save(
+    incident: str, script: str, picture: Path, directory: Path, report: Path | None
+) -> None:
     if report is None:
-        drill = Drill([INCIDENT], directory, print)
+        drill = Drill([incident], directory, print)
         await drill.run()
         verdict, summary = drill.report()
         if verdict != "pass":
@@ -40,12 +48,11 @@ async def main(directory: Path, report: Path | None) -> None:
     async with chromium(directory / "browser") as page:
         await page.emulate(width=1000)
         await page.visit(report.as_uri())
-        await page.evaluate(KEEP_THE_TOP)
+        await page.evaluate(script)
         await page.screenshot(directory / "page.png")
     with Image.open(directory / "page.png") as image:
-        image.quantize(128, Image.Quantize.MAXCOVERAGE).save(PICTURE, optimize=True)
+        image.quantize(128, Image.Quantize.MAXCOVERAGE).save(picture, optimize=True)
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as scratch:
-        asyncio.run(main(Path(scratch), Path(sys.argv[1]).resolve() if sys.argv[1:] else None))
+    save(INCIDENT, KEEP_THE_TOP, PICTURE)

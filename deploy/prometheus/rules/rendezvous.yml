@@ -532,6 +532,22 @@ groups:
             Reads of application {{ $labels.job }} may return stale data ({{ $labels.reason }}).
           runbook_url: docs/alerts.md#rendezvousreadsunprotected
 
+      # Reads that fall back hide a stuck replica from every other alert. The value is the mean of
+      # what the reads of three minutes have seen.
+      - alert: RendezvousReplicaStuck
+        expr: |
+          max by (job, service, server) (
+            rate(rendezvous_stuck_replica_lag_seconds_sum[3m])
+              / rate(rendezvous_stuck_replica_lag_seconds_count[3m])
+          ) > 30
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            Replica {{ $labels.server }} of {{ $labels.service }} has been stuck for at least
+            {{ $value | humanizeDuration }}, as application {{ $labels.job }} has noticed.
+          runbook_url: docs/alerts.md#rendezvousreplicastuck
+
       - alert: RendezvousOpenRequestsExpired
         expr: max by (cluster) (increase(rendezvous_requests_expired_total{state="open"}[15m])) > 0
         labels: {severity: warning}

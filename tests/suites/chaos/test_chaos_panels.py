@@ -47,10 +47,10 @@ def axis_of(html):
 
 
 @pytest.mark.parametrize("values", [[], [None], [0], [1e-5, None, 7e9], [-3.5, 1]])
-def test_the_report_draws_every_panel_of_all_seven_dashboards(values):
+def test_the_report_draws_every_panel_of_all_dashboards(values):
     curves = [Curve("<b>", values, {"alertname": "<b>"})] if values else []
     text = page.render([record_with(lambda _panel: curves)])
-    assert len(dashboards()) == 7
+    assert len(dashboards()) == 8
     for name, dashboard in dashboards().items():
         board = re.search(f'<details id="test-{name}".*?</details>', text)[0]
         assert board.count("--place") == len(dashboard["panels"])

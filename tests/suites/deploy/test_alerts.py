@@ -125,6 +125,17 @@ def lagging(service: str, *, monitors: int) -> Series:
     }
 
 
+def stuck(lag_s: int, labels: str = 'instance="a"', *, until: int = 60) -> Series:
+    """Returns six reads a minute that find a replica stuck, in one process or several."""
+    labels = f'{{job="shop", service="s", server="db:2", {labels}}}'
+    return {
+        f"rendezvous_stuck_replica_lag_seconds_{part}{labels}": (
+            f"0+{step}x{until}" + f" {step * until}" * (60 - until)
+        )
+        for part, step in (("count", 6), ("sum", 6 * lag_s))
+    }
+
+
 def first_counts(counter: str, before: str = "_", after: str = "1") -> Series:
     """Returns a counter that appears or rises in another process every four minutes."""
     return {
@@ -192,6 +203,7 @@ CASES: dict[str, tuple[Series, Series]] = {
         {UNPROTECTED % "unavailable": "0+1x60"},
         {UNPROTECTED % "script": "0+9x60", UNPROTECTED % "timeout": "0x50 1x10"},
     ),
+    "ReplicaStuck": (stuck(31), stuck(29) | stuck(900, 'instance="b"', until=56)),
     "DigestMismatch": (digests(revision=7), digests(revision=8)),
     "ProposalsFailing": (
         by_outcome(PROPOSALS, applied=100, no_leader=2),
@@ -580,7 +592,9 @@ def test_no_panel_looks_healthy_when_nobody_reports(tmp_path: Path) -> None:
 
     def cluster(values: str) -> Series:
         reports = nodes("rendezvous_raft_has_leader", values) | {ENDPOINT: values}
-        return up("node", values) | reports | {'python_info{job="shop"}': values}
+        return (
+            up("node", values) | reports | {'rendezvous_context_dropped_total{job="shop"}': values}
+        )
 
     tiles, (table,) = queries("stat"), queries("table")
     rows = f"count({table})"
@@ -676,6 +690,46 @@ def test_graphs_show_what_happened(tmp_path: Path) -> None:
         ),
         shows("raft", "Members that work", unheard, {'{node="n1"}': 1, '{node="n2"}': 0}),
         shows("scaling", "Decisions of the scaler", steps, {'{action="add"}': 1}),
+    )
+
+
+@pytest.mark.slow
+def test_the_dashboard_for_applications_is_right_with_several_workers(tmp_path: Path) -> None:
+    def query(title: str, line: int = 0) -> str:
+        return query_of("applications", title, line)
+
+    fallbacks = 'rendezvous_reads_total{job="shop", service="s", outcome="fallback", instance="%s"}'
+    cpu = 'process_cpu_seconds_total{job="shop", instance="a"}'
+    # The workers have a port each. Worker c has died, and its replica has recovered since.
+    workers = {fallbacks % "a": "0+60x60", fallbacks % "b": "0+120x60", fallbacks % "c": GONE}
+    recovered, mixed_up = stuck(900, 'instance="c"', until=50), "Targets that mix up workers"
+    workers[fallbacks.replace("fallback", "unproven") % "a"] = "0+60x60"
+    lag = {'{service="s", server="db:2"}': 40}
+    monitor = {'rendezvous_monitor_oldest_pending_seconds{service="s", region="eu"}': "0x60"}
+    oldest_write = [query_of("monitors", "Oldest write that has not arrived", n) for n in (0, 1)]
+    check(
+        tmp_path,
+        expecting(
+            workers | monitor | recovered | {cpu: "0+1x57 0 1 2"},
+            {
+                query("Reads by outcome", 2): {'{service="s"}': 3},
+                query("Reads without evidence, or failed"): {"{}": 0.25},
+                query("Stuck replicas"): {"{}": 0},
+                query(mixed_up): {"{}": 0},
+                f"sum({oldest_write[0]})": {"{}": 0},
+            },
+        ),
+        expecting(
+            workers | monitor | recovered | stuck(40) | stuck(10, 'instance="b"'),
+            {
+                query("Stuck replicas"): {"{}": 1},
+                f"round({query('How long a replica has been stuck')})": lag,
+                oldest_write[0]: {},
+                f"round({oldest_write[1]})": lag,
+            },
+        ),
+        expecting(workers | {cpu: "9 8 7 6 " * 15 + "5"}, {query(mixed_up): {"{}": 1}}),
+        only="ReplicaStuck",
     )
 
 

@@ -33,6 +33,10 @@ EVENTS = {
     "rendezvous_limits_exceeded_total",
     "rendezvous_reads_without_evidence_total",
     "rendezvous_late_job_reads_total",
+    "rendezvous_reads_total",
+    "rendezvous_context_dropped_total",
+    "rendezvous_stuck_replica_lag_seconds_sum",
+    "rendezvous_stuck_replica_lag_seconds_count",
     "rendezvous_tls_client_certificate_expiry_timestamp_seconds",
 }
 """Metrics that do not exist before their first event."""
@@ -41,11 +45,12 @@ EVENTS = {
 def panels(*, scaling: bool = False) -> dict[str, list[str]]:
     """Returns the queries of panels, for the cluster `shop` and all of its nodes.
 
-    The dashboard for scaling needs a scaler, so test_autoscaling.py checks it.
+    The dashboard for scaling needs a scaler, so test_autoscaling.py checks it. The drill checks
+    the dashboard for applications.
     """
     found: dict[str, list[str]] = {}
     for file in (ROOT / "deploy/grafana/dashboards").glob("*.json"):
-        if (file.stem == "scaling") != scaling:
+        if (file.stem == "scaling") != scaling or file.stem == "applications":
             continue
         for panel in json.loads(file.read_text(encoding="utf-8"))["panels"]:
             for target in panel["targets"]:
@@ -81,6 +86,7 @@ async def empty_panels(server: Prometheus) -> dict[str, str]:
         for title, queries in panels().items()
         for query in queries
         if "wal_pending_sync" not in query  # this line appears when a disk hangs
+        and "stuck_replica" not in query.partition(" unless ")[0]  # and this with an application
         and not has_data(await server.query(query))
     }
 
