@@ -28,6 +28,7 @@ from support.cluster import start_server
 from support.patient_nodes import patient_node
 
 from rendezvous_raft.client import AsyncClient
+from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
 from rendezvous_raft.devcluster.node_process import fetch_status
@@ -236,6 +237,18 @@ async def follow(page: Page, selector: str, text: str) -> None:
     await page.evaluate(f"{found}.find(link => link.innerText === {text!r}).click()")
 
 
+async def press_link(page: Page, selector: str, text: str) -> None:
+    """Follows the link that has this text with the keyboard."""
+    await page.text(selector, text)
+    found = f"[...document.querySelectorAll({selector!r})]"
+    await page.evaluate(f"{found}.find(link => link.innerText === {text!r}).focus()")
+    await page.press("Enter")
+
+
+async def focused(page: Page) -> str:
+    return await page.evaluate("document.activeElement.innerText")
+
+
 async def choose(page: Page, *, service: str, state: str) -> None:
     """Fills in the filter of the list, and submits it."""
     await page.evaluate(f"document.querySelector('#state').value = {state!r}")
@@ -282,8 +295,9 @@ async def test_the_list_has_the_newest_requests_of_two_shards_and_filters_them(
     await page.text("#requests", "No request matches")
     await choose(page, service="mail", state="open")
     await page.text("#requests", "No request or monitor uses the service mail. Did you mean mails?")
-    await follow(page, "#requests a", "mails")
+    await press_link(page, "#requests a", "mails")
     await listed(page, ids[2], ids[1])
+    assert await focused(page) == "Recent requests"
 
     # The address keeps the filter and the request.
     await follow(page, "#requests a", ids[1])
@@ -303,6 +317,32 @@ async def test_the_list_has_the_newest_requests_of_two_shards_and_filters_them(
     await shard.close()
     await listed(page, ids[2])
     await page.text("#requests", "Requests of the shard s2 may be missing")
+
+
+async def test_the_keyboard_pages_through_requests_and_branches(
+    page: Page, stack: AsyncExitStack
+) -> None:
+    config = NodeConfig(grpc_address="127.0.0.1:0", http_address="127.0.0.1:0", drain_timeout_s=0)
+    server = await start_server(stack, config)
+    client = await stack.enter_async_context(AsyncClient(server.grpc_address))
+    ids = [f"publish-{n:02}" for n in range(45)]
+    for request_id in ids:
+        await client.register_request(request_id)
+    regions = [f"r{n}" for n in range(10)]  # A page has 100 such branches.
+    for first in range(0, 250, 50):
+        specs = [BranchSpec("posts", regions, f"b{n:03}") for n in range(first, first + 50)]
+        await client.register_branches(specs, request_id=ids[0])
+    await page.visit(f"http://{server.http_address}/console/#request={ids[0]}")
+    await press_link(page, "#requests a", "Older")
+    await listed(page, *ids[24:4:-1])
+    assert await focused(page) == "Older"
+    await page.press("Enter")
+    await listed(page, *ids[4::-1])
+    assert await focused(page) == "Newest"
+
+    await press_link(page, "#request a", "Next branches")
+    await page.text("#request", "b100", "First branches")
+    assert await focused(page) == "Next branches"
 
 
 async def test_names_stay_text_and_links_work_by_keyboard_behind_a_prefix(

@@ -48,7 +48,21 @@ function patch(parent, wanted) {
   while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
 }
 
-const draw = (id, ...parts) => patch($(id), [...el("div", ...parts).childNodes]);
+/**
+ * Draws a part of the page. `patch` may remove the link that has the focus, or make another link of
+ * it. The focus then follows that link. If it is gone, a link beside it or the heading gets it.
+ */
+function draw(id, ...parts) {
+  const focused = $(id).contains(document.activeElement) && document.activeElement;
+  const { href, textContent: text, parentNode: parent } = focused;
+  patch($(id), [...el("div", ...parts).childNodes]);
+  if (!focused || (focused.isConnected && (!href || focused.textContent === text))) return;
+  const same = href && [...$(id).querySelectorAll("a")].find((a) => a.textContent === text);
+  const beside = parent.matches(".note") && parent.isConnected && parent.querySelector("a");
+  const next = same || (focused.isConnected ? focused : beside || $(`${id}-title`));
+  next?.focus({ preventScroll: true });
+}
+
 const named = (text) => el("bdi", text); // a right-to-left name must not reorder its neighbours
 const count = (n, one, many = `${one}s`) => `${n.toLocaleString("en")} ${n === 1 ? one : many}`;
 const clock = (date) => `${date.toISOString().slice(11, 19)} UTC`;
@@ -545,7 +559,8 @@ for (const type of ["submit", "change"]) {
 addEventListener("hashchange", ({ oldURL }) => {
   const before = new URLSearchParams(new URL(oldURL).hash.slice(1));
   const differs = (name) => before.get(name) !== chosen().get(name);
-  if (differs("request") || differs("from")) $("request-title").focus();
+  if (differs("request")) $("request-title").focus();
+  else if (differs("from")) $("request-title").scrollIntoView({ block: "nearest" });
   if (differs("page")) $("requests").querySelector(".scroll")?.scrollTo(0, 0);
   showFilter();
   if (last) for (const show of [drawServices, drawWaits, showRequests, showRequest]) show(last);
