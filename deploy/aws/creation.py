@@ -41,7 +41,7 @@ from deploy.aws.launching import DISK, Size, explain, start, wanted_size
 from deploy.aws.layout import Layout
 from deploy.aws.network import check_zone, firewall, network, peering
 from deploy.aws.permissions import permissions, policy, role_name
-from rendezvous_raft.admin.machines import UNITS, packaged, shell_script
+from rendezvous_raft.admin.machines import UNITS, packaged, python_choice, shell_script
 
 ROOT = Path(__file__).resolve().parents[2]
 PARAMETER_BYTES_MAX = 8192
@@ -321,7 +321,7 @@ def installation(account: Account, machine: Machine) -> str:
             "parameters": f"{account.path}{machine.name}",
             "secrets": " ".join(secret_names(account, machine)),
             "wheel": account.cluster.wheel.name,
-            "python": python_for(account.cluster.wheel),
+            **python_choice(account.cluster.wheel.name),
         }
     here = Path(__file__).parent
     parts = [(here / name).read_text(encoding="utf-8") for name in ("install.sh", own)]
@@ -332,11 +332,6 @@ def installation(account: Account, machine: Machine) -> str:
         port = str(account.cluster.http_port)
         values |= {"group": account.cluster.gateway_group, "hook": HOOK, "http_port": port}
     return shell_script(parts, values)
-
-
-def python_for(wheel: Path) -> str:
-    """Returns the interpreter that a wheel was released with, so that a downgrade restores both."""
-    return "python3.11" if re.match(r"rendezvous_raft-0\.[1-8]\.", wheel.name) else "python3.14"
 
 
 def release_tags(account: Account, machine: Machine, script: str) -> dict[str, str]:

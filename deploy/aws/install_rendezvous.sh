@@ -1,9 +1,9 @@
 # Continues install.sh on a machine with a node, a monitor or a gateway. It fetches what only this
 # machine may read. rendezvous_raft/admin/files/install_service.sh follows.
-pythons=("$python")
+python=${pythons%% *}
+pythons=$python # dnf installs the best one, so no other may stand in
 install_python() {
-  dnf install --quiet --assumeyes "$@" "$python" "$python-pip" &&
-    "$python" -c 'import sys; sys.exit((3, 14) <= sys.version_info < (3, 14, 5))' # long GC pauses
+  dnf install --quiet --assumeyes "$@" "$python" "$python-pip" && "$python" -c "$python_check"
 }
 # dnf is locked to the release of the machine's image, which may lack a suitable Python. A newer
 # Python may need a newer expat without declaring that.

@@ -6,7 +6,6 @@
 set -euo pipefail
 VALUES
 work=$(cd "$(dirname "$0")" && pwd)
-pythons=(python3.{11..14} python3)
 
 # `rendezvous cert revoke` changes only the CA's own list. An older copy would undo a revocation.
 if [ -e "$work/../certs/ca.crl" ] && [ -e "$work/../certs/ca-key.pem" ] &&

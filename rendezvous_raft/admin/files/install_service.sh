@@ -4,7 +4,7 @@
 #   unit      the name of the service
 #   identity  the name of the certificate, without .pem
 #   wheel     the file of the package
-#   pythons   the interpreters to try, as an array
+#   pythons   the interpreters to try, the best first; python_check fails on an unsuitable one
 # Exit status: 0 if the service works, 1 if the installation has failed and is undone, and 3 if the
 # service runs with the new files but is not ready.
 umask 022
@@ -31,7 +31,11 @@ flock --wait 900 9 || fail "another installation still runs here, and nothing wa
 pins=$(awk '{ name = tolower($1); sub(/[^a-z0-9._-].*/, "", name); gsub(/[._]/, "-", name) }
   !(name in file) { file[name] = FILENAME }
   file[name] == FILENAME' "$work"/{,default-}constraints.tx[t] </dev/null)
-release=$(cat "$work/$wheel" - <<<"$pins ${pythons[*]}" | sha256sum | cut -c 1-16)
+suitable=()
+for python in $pythons; do
+  if "$python" -c "$python_check" 2>/dev/null; then suitable+=("$python"); fi
+done
+release=$(cat "$work/$wheel" - <<<"$pins ${suitable[0]:-}" | sha256sum | cut -c 1-16)
 
 # An upgrade of the system may have replaced the Python of a release.
 runs() {
@@ -39,10 +43,11 @@ runs() {
     "$1/bin/python" -c 'import rendezvous_raft.server.main, rendezvous_raft.monitor.runner'
 }
 build() {
-  for python in "${pythons[@]}" ''; do
-    [ -n "$python" ] || { echo "install Python 3.11 or later, with venv" && return 1; }
+  for python in "${suitable[@]}" ''; do
+    [ -n "$python" ] ||
+      { echo "install Python 3.11 or later, with venv, but not 3.14.0 to 3.14.4" && return 1; }
     rm -rf "$target"
-    if command -v "$python" >/dev/null && "$python" -m venv "$target"; then break; fi
+    if "$python" -m venv "$target"; then break; fi
   done
   echo "$pins" >"$target/constraints.txt" || return
   # With --quiet, pip does not say which pins are in conflict.

@@ -15,6 +15,7 @@ from deploy.aws import creation
 from deploy.aws.account import Account
 from deploy.aws.cluster import read_cluster
 from deploy.aws.simulation import SimulatedMachine
+from rendezvous_raft.admin import machines
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
 
@@ -43,8 +44,7 @@ STAND_INS = {
           *) [ -e installed-python3.14 ] || cp in-image installed-python3.14 ;;
         esac
     """,
-    "python3.11": PYTHON,
-    "python3.14": PYTHON,
+    **dict.fromkeys(["python3", *(f"python3.{minor}" for minor in range(11, 15))], PYTHON),
     "pip": "[ ! -e no-index ]",
     "systemctl": """
         case $1/$2 in
@@ -85,6 +85,19 @@ class Node:
             )
         return self._machine.run(script.replace("\n", "\nset -- once\n", 1))
 
+    def install_by_hand(self, wheel):
+        """Runs the `install.sh` of `rendezvous cluster create`, with the files of the bucket."""
+        work = self.directory / "bucket"
+        settings = self.directory / "etc/rendezvous/rendezvous.toml"
+        (work / "settings.toml").write_bytes(settings.read_bytes())
+        for name in ("ca.pem", "n.pem", "n-key.pem", wheel):
+            (work / name).write_text(name, "utf-8")
+        values = {"unit": "rendezvous", "identity": "n", "wheel": wheel}
+        parts = [machines.packaged(part) for part in ("install.sh", "install_service.sh")]
+        script = machines.shell_script(parts, values | machines.python_choice(wheel))
+        script = script.replace('$(dirname "$0")', "$MACHINE/bucket").replace('"$(id -u)"', "0")
+        return self._machine.run(script)
+
     def starts(self):
         """Returns the version of Python at each start of the service."""
         return (self.directory / "starts").read_text("utf-8").replace(",", ".").split()
@@ -108,6 +121,15 @@ def test_an_update_changes_the_python_once_and_can_go_back(node, in_image, chose
         assert done.returncode == 0, done.stderr
     assert node.update(OLD, by_old_scripts=by_old_scripts).returncode == 0
     assert node.starts() == ["3.11.17", chosen, "3.11.17"]
+
+
+@pytest.mark.parametrize(("newest", "chosen"), [("3,14,5", "3.14.5"), ("3,14,4", "3.12.1")])
+def test_install_sh_takes_the_newest_python_that_ec2_would_accept(node, newest, chosen):
+    for name, version in {"python3": newest, "python3.14": newest, "python3.12": "3,12,1"}.items():
+        (node.directory / f"installed-{name}").write_text(version + "\n")
+    done = node.install_by_hand(NEW)
+    assert done.returncode == 0, done.stderr
+    assert node.starts() == ["3.11.17", chosen]
 
 
 def test_a_failed_update_keeps_the_previous_python_and_can_be_repeated(node):
