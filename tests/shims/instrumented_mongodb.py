@@ -412,9 +412,11 @@ class InstrumentationContract:
                     assert members.run(both.blog.items.find_one(5))
                     with pytest.raises(DeadlineExceeded):  # this client knows no primary
                         members.run(members.secondary.find_one(5))
-                    url, found = urlsplit(servers.uri("us")), trace.take(*SERVER)
-                    secondary = "mongodb", url.hostname, url.port
-                    assert found == [("fallback", *secondary), ("error", *secondary)], found
+                    (secondary,), url = members.run(both.secondaries), urlsplit(servers.uri("us"))
+                    assert trace.take(*SERVER) == [
+                        ("fallback", "mongodb", *secondary),
+                        ("error", "mongodb", url.hostname, url.port),
+                    ]
             with use_context(RendezvousContext.decode(message)):
                 assert members.run(both.blog.items.find_one(5))
         finally:
