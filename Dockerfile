@@ -7,10 +7,11 @@ ARG PYTHON=python:3.14-slim
 FROM ${PYTHON} AS build
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 WORKDIR /source
-COPY pyproject.toml constraints.txt README.md LICENSE ./
+COPY pyproject.toml constraints.txt README.md CHANGELOG.md SECURITY.md LICENSE ./
 COPY rendezvous_raft rendezvous_raft
 COPY docs docs
-COPY deploy/README.md deploy/
+COPY deploy deploy
+COPY proto proto
 # The versions that CI tests. The first command brings a pip that knows --build-constraint.
 RUN python -m venv /opt/rendezvous \
     && /opt/rendezvous/bin/pip install --constraint constraints.txt pip \

@@ -28,6 +28,7 @@ from pydantic import ValidationError
 
 from rendezvous_raft.admin import machines
 from rendezvous_raft.admin.layout import OPERATOR, Client, Layout, Member, Monitor
+from rendezvous_raft.admin.manual_pages import packed_pages
 from rendezvous_raft.admin.watch_files import WatchFiles
 from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig
 from rendezvous_raft.protocol.shard_map import HOME
@@ -37,7 +38,6 @@ from rendezvous_raft.settings.datastores import MONITOR_FILE
 from rendezvous_raft.settings.loader import describe_faults
 from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.settings.toml import to_toml
-from rendezvous_raft.system import manual
 from rendezvous_raft.system.installation import NAME
 from rendezvous_raft.tls.authority import LOCAL_HOSTS, Authority, CertificateSpec
 from rendezvous_raft.tls.certificates import read_certificates
@@ -332,11 +332,7 @@ def installed_wheel() -> tuple[str, bytes]:
         if file.is_file() and file.parent.name != "__pycache__"
     }
     if (package.parent / "pyproject.toml").exists():  # a checkout has the manual beside the package
-        for shipped in map(package.parent.joinpath, manual.SHIPPED):
-            for file in (shipped, *sorted(shipped.rglob("*"))):
-                if file.is_file() and file.suffix != ".png":
-                    place = file.relative_to(package.parent).as_posix()
-                    files[f"{package.name}/manual/{place}"] = file.read_bytes()
+        files |= packed_pages(package.parent)
     for name in ("METADATA", "WHEEL", "entry_points.txt", "licenses/LICENSE"):
         if (text := installed.read_text(name)) is not None:
             files[f"{stem}.dist-info/{name}"] = text.encode()
@@ -407,6 +403,7 @@ def _write_directory(
         # The name constraints.txt is left to the operator, whose pins win.
         files["default-constraints.txt"] = machines.packaged("constraints.txt").encode()
         values = {"unit": plan.unit, "identity": name, "wheel": wheel_name}
+        values |= machines.python_choice(wheel_name)
         parts = [machines.packaged(part) for part in ("install.sh", "install_service.sh")]
         files["install.sh"] = machines.shell_script(parts, values).encode()
         files[f"{plan.unit}.service"] = machines.packaged(f"{plan.unit}.service").encode()

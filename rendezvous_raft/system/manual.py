@@ -13,9 +13,7 @@ import re
 
 # ruff: noqa: PTH110, PTH118, PTH120 - pathlib would slow down every start of the SDK
 DIRECTORY = os.path.join(os.path.dirname(os.path.dirname(__file__)), "manual")
-"""Exists only where a wheel was installed."""
-SHIPPED = ("docs", "deploy/README.md")
-"""What pyproject.toml puts into that directory, without the PNG files."""
+"""Exists only where a wheel was installed. `admin/manual_pages.py` says what it contains."""
 _CITATION = r"(?<![\w/.-])((?:docs|deploy)/[\w/-]+(?:\.[a-z]+)?)(?:#[\w-]+)?"
 
 

@@ -69,6 +69,22 @@ def test_the_wheel_has_every_cited_page_and_heading(site):
     assert broken == []
 
 
+def test_every_link_of_the_installed_manual_leads_to_an_installed_page_and_heading(site):
+    manual, links, dead = site / "rendezvous_raft/manual", 0, []
+    for page in manual.rglob("*.md"):
+        text = re.sub(r"(?ms)^```.*?^```", "", page.read_text(encoding="utf-8"))
+        for path, anchor in re.findall(r"\]\((?!\w+:)([^)#]*)#?([^)]*)\)", text):
+            target, links = (page.parent / path).resolve() if path else page, links + 1
+            link = {"page": str(target), "anchor": anchor, "heading": ""}
+            if not (target.is_relative_to(manual) and leads_somewhere(link, manual)):
+                dead.append((page.name, path, anchor))
+    assert links > 600
+    assert dead == []
+    index = (manual / "docs/index.md").read_text(encoding="utf-8")
+    assert "(../CHANGELOG.md)" in index
+    assert "(`ARCHITECTURE.md` in the repository)" in index
+
+
 @pytest.mark.parametrize(
     ("text", "is_right"),
     [
@@ -126,5 +142,6 @@ def test_logs_errors_findings_and_help_name_the_installed_file(site):
 def test_the_wheel_that_a_checkout_packs_for_a_cluster_has_the_same_pages(site):
     built = (file for file in (site / "rendezvous_raft/manual").rglob("*") if file.is_file())
     with zipfile.ZipFile(io.BytesIO(installed_wheel()[1])) as packed:
-        pages = {name for name in packed.namelist() if name.startswith("rendezvous_raft/manual/")}
-    assert pages == {file.relative_to(site).as_posix() for file in built}
+        names = [name for name in packed.namelist() if name.startswith("rendezvous_raft/manual/")]
+        pages = {name: packed.read(name) for name in names}
+    assert pages == {file.relative_to(site).as_posix(): file.read_bytes() for file in built}
