@@ -40,5 +40,7 @@ def test_each_release_addresses_applications_and_operators_and_says_what_to_chec
     readers = ["For applications", "For operators"]
     assert len(later) == len(LISTED)
     for section in later:
-        assert re.findall(r"^### (.*)", section, re.MULTILINE) == [*readers, "What to check"]
+        is_recent = Version(section.split()[1]) >= Version("0.10.0")
+        expected = ["What to check", *readers] if is_recent else [*readers, "What to check"]
+        assert re.findall(r"^### (.*)", section, re.MULTILINE) == expected
     assert re.findall(r"^### (.*)", first, re.MULTILINE) == readers
