@@ -218,6 +218,7 @@ def _control_group() -> Iterator[Path]:
         )
     group.mkdir()
     try:
+        (group / "cpu.shares").write_text("100000")  # other programs must not take the quotas
         yield group
     finally:
         for one in (*filter(Path.is_dir, group.iterdir()), group):
