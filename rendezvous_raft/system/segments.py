@@ -15,7 +15,6 @@ import os
 import socket
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from pathlib import Path
 
 SEGMENT_BYTES_MAX = 1280 - 40 - 20
 """The smallest MTU that IPv6 allows, less the IPv6 and TCP headers. TCP options count as data."""
@@ -26,19 +25,6 @@ def limit_segments(sockets: Iterable[socket.socket]) -> None:
     for one in sockets:
         with suppress(OSError):  # macOS and some sandboxes refuse the option
             one.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES_MAX)
-
-
-def limit_segments_of_port(port: int) -> None:
-    """Limits the MSS of this process's listeners on a port. gRPC does not expose its sockets."""
-    for entry in Path("/dev/fd").iterdir():
-        with suppress(OSError):  # the descriptor is not a socket, or has closed
-            borrowed = socket.socket(fileno=int(entry.name))
-            try:
-                is_ip = borrowed.family in {socket.AF_INET, socket.AF_INET6}
-                if is_ip and borrowed.getsockname()[1] == port:
-                    limit_segments([borrowed])
-            finally:
-                borrowed.detach()
 
 
 async def connect(factory: Callable[[], asyncio.Protocol], ip: str, port: int) -> asyncio.Transport:

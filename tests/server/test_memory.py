@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from rendezvous_raft.server.process.control_groups import cpu_quota
 from rendezvous_raft.server.process.memory import ADDRESSES_RESERVED, STATE_SHARE, room_for_state
 
 MB = 1 << 20
@@ -82,3 +83,21 @@ def test_a_node_does_not_start_without_memory_for_data(tmp_path: Path) -> None:
     root = machine(tmp_path, f"0::{GROUP}", {"sys/fs/cgroup/pods/node/memory.max": f"{50 * MB}"})
     with pytest.raises(OSError, match="50 MB are left for data, and a node needs 64 MB"):
         room_for_state(root)
+
+
+@pytest.mark.parametrize(
+    ("groups", "limits", "cores"),
+    [
+        (f"0::{GROUP}", {"pods/cpu.max": "50000 100000", "pods/node/cpu.max": "max 100000"}, 0.5),
+        (
+            f"3:cpu,cpuacct:{GROUP}\n0::/",
+            {"cpu/cpu.cfs_quota_us": "2000", "cpu/cpu.cfs_period_us": "20000"},
+            0.1,
+        ),
+        ("3:cpu:/", {"cpu/cpu.cfs_quota_us": "-1", "cpu/cpu.cfs_period_us": "1000"}, float("inf")),
+        ("", {}, float("inf")),
+    ],
+)
+def test_the_smallest_cpu_quota_counts(tmp_path, groups, limits, cores):
+    files = {f"sys/fs/cgroup/{name}": text for name, text in limits.items()}
+    assert cpu_quota(machine(tmp_path, groups, files)) == cores

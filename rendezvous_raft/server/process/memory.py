@@ -8,6 +8,7 @@ import resource
 from collections.abc import Iterator
 from pathlib import Path
 
+from rendezvous_raft.server.process.control_groups import control_groups, text_of
 from rendezvous_raft.settings.node import NodeConfig
 
 STATE_SHARE = 0.4
@@ -79,7 +80,7 @@ def free_bytes(root: Path = Path("/")) -> int:
 
     Call it before gRPC starts its threads, or their address space counts twice.
     """
-    pages = _text_of(root / "proc/self/statm").split() or ["0", "0"]  # only Linux has the file
+    pages = text_of(root / "proc/self/statm").split() or ["0", "0"]  # only Linux has the file
     addresses, resident = (int(count) * os.sysconf("SC_PAGE_SIZE") for count in pages[:2])
     physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     left = min([physical, *_control_group_limits(root)]) - resident
@@ -90,30 +91,8 @@ def free_bytes(root: Path = Path("/")) -> int:
 
 
 def _control_group_limits(root: Path) -> Iterator[int]:
-    """Yields the memory limits of the control groups around this process, from the inside out.
-
-    In a container, the path of the group may only be valid outside. The limit of the container is
-    then at the top of the mounted hierarchy.
-    """
-    for line in _text_of(root / "proc/self/cgroup").splitlines():
-        _, controllers, path = line.split(":", 2)
-        if not controllers:
-            top, name = root / "sys/fs/cgroup", "memory.max"
-        elif "memory" in controllers.split(","):
-            top, name = root / "sys/fs/cgroup/memory", "memory.limit_in_bytes"
-        else:
-            continue
-        group = top / path.strip("/")
-        for directory in (group, *group.parents):
-            if not directory.is_relative_to(top):
-                break
-            text = _text_of(directory / name)
-            if text.isdigit():  # otherwise it is `max`
-                yield int(text)
-
-
-def _text_of(file: Path) -> str:
-    try:
-        return file.read_text(encoding="utf-8").strip()
-    except OSError:
-        return ""
+    """Yields the memory limits of the control groups around this process."""
+    for group in control_groups("memory", root):
+        text = text_of(group / "memory.max") or text_of(group / "memory.limit_in_bytes")
+        if text.isdigit():  # otherwise it is `max`
+            yield int(text)

@@ -14,6 +14,7 @@ import grpc
 import grpc.aio
 
 from rendezvous_raft.observability.logs import get_logger
+from rendezvous_raft.server.process.handshakes import HandshakePace
 
 TESTED_GRPCIO = tuple(f"1.{minor}" for minor in range(72, 87))
 """Release series. CI runs `tests/server/test_grpc_contract.py` with the first and the last."""
@@ -30,14 +31,6 @@ class GrpcServer(Protocol):
         """Adds services."""
         ...
 
-    def add_insecure_port(self, address: str, /) -> int:
-        """Binds a port without TLS and returns it. Raises `RuntimeError` if that fails."""
-        ...
-
-    def add_secure_port(self, address: str, credentials: grpc.ServerCredentials, /) -> int:
-        """Binds a port with TLS and returns it. Raises `RuntimeError` if that fails."""
-        ...
-
     async def start(self) -> None:
         """Begins to accept calls."""
         ...
@@ -47,7 +40,40 @@ class GrpcServer(Protocol):
         ...
 
 
-async def new_server(setting: str, options: Sequence[tuple[str, int]]) -> GrpcServer:
+class UnboundServer(GrpcServer, Protocol):
+    """A server that still takes ports."""
+
+    def add_insecure_port(self, address: str, /) -> int:
+        """Binds a port without TLS and returns it. Raises `RuntimeError` if that fails."""
+        ...
+
+    def add_secure_port(self, address: str, credentials: grpc.ServerCredentials, /) -> int:
+        """Binds a port with TLS and returns it. Raises `RuntimeError` if that fails."""
+        ...
+
+
+class PacedServer:
+    """A gRPC server that ends the pacing of its handshakes before it closes its listeners."""
+
+    def __init__(self, server: GrpcServer, pace: HandshakePace) -> None:
+        self.server, self._pace = server, pace
+
+    def add_generic_rpc_handlers(self, services: Iterable[grpc.GenericRpcHandler], /) -> None:
+        """Adds services."""
+        self.server.add_generic_rpc_handlers(services)
+
+    async def start(self) -> None:
+        """Begins to accept calls."""
+        self._pace.start()
+        await self.server.start()
+
+    async def stop(self, grace: float | None, /) -> None:
+        """Refuses new calls, and cancels the others after `grace` seconds."""
+        self._pace.close()
+        await self.server.stop(grace)
+
+
+async def new_server(setting: str, options: Sequence[tuple[str, int]]) -> UnboundServer:
     """Returns a server without ports or services, as the setting `grpc_server` asks."""
     if setting == "auto" and await _can_use_queue_server():
         return _queue_server(options)
@@ -56,6 +82,8 @@ async def new_server(setting: str, options: Sequence[tuple[str, int]]) -> GrpcSe
 
 def name_of(server: GrpcServer) -> str:
     """Returns `queue` or `aio`, for operators."""
+    if isinstance(server, PacedServer):
+        server = server.server
     return "aio" if isinstance(server, grpc.aio.Server) else "queue"
 
 
@@ -111,7 +139,7 @@ async def _make_test_call() -> None:
             await server.stop(None)
 
 
-def _queue_server(options: Sequence[tuple[str, int]]) -> GrpcServer:
+def _queue_server(options: Sequence[tuple[str, int]]) -> UnboundServer:
     # With an unknown release of grpcio, even the import may fail.
     from rendezvous_raft.server.process.queue_server import QueueServer  # noqa: PLC0415
 
