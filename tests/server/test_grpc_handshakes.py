@@ -9,6 +9,7 @@ import ssl
 import sys
 from contextlib import AsyncExitStack, suppress
 
+import aiohttp
 import pytest
 from access.secured import Secured
 
@@ -66,6 +67,15 @@ async def test_a_handshake_without_a_place_waits_and_then_succeeds(start):
     waiting = (await start()).first_unanswered()
     await asyncio.to_thread(waiting.do_handshake)  # no further connection wakes gRPC
     assert waiting.selected_alpn_protocol() == "h2"
+
+
+async def test_the_metrics_show_that_no_place_is_left(start):
+    node = await start()
+    node.first_unanswered()
+    assert node.secured.server.grpc_servers[0].limit_usage()["grpc_handshakes_max"] >= 1
+    url = f"http://{node.secured.server.http_address}/metrics"
+    async with aiohttp.ClientSession() as http, http.get(url) as page:
+        assert 'usage_ratio{limit="grpc_handshakes_max"}' in await page.text()
 
 
 async def test_silent_connections_keep_no_client_out(start):

@@ -88,6 +88,10 @@ class HandshakePace:
                 with suppress(RuntimeError):  # the loop was closed
                     self._loop.call_soon_threadsafe(self._refill_later)
 
+    def limit_usage(self) -> dict[str, float]:
+        """Returns the share of the places that is taken, if the port is paced."""
+        return {"grpc_handshakes_max": self._taken / self._places} if self._listeners else {}
+
     def close(self) -> None:
         """Gives gRPC its listeners back for good."""
         with self._lock:

@@ -57,6 +57,7 @@ class PacedServer:
 
     def __init__(self, server: GrpcServer, pace: HandshakePace) -> None:
         self.server, self._pace = server, pace
+        self.limit_usage = pace.limit_usage
 
     def add_generic_rpc_handlers(self, services: Iterable[grpc.GenericRpcHandler], /) -> None:
         """Adds services."""

@@ -41,8 +41,8 @@ OF_NODES = OF_GATEWAYS | {
     "subscription_queue_len_max",
     "request_watches_max",
 }
-OPTIONAL = {*Quota, "disk", "http_requests_max", "idempotency_keys_max"}
-"""These need a setting, a data directory or `rendezvous replicate`."""
+OPTIONAL = {*Quota, "grpc_handshakes_max", "disk", "http_requests_max", "idempotency_keys_max"}
+"""These need a setting, TLS, a data directory or `rendezvous replicate`."""
 OWN_ALERTS = {
     "grpc_connections_max": "RendezvousConnectionsNearLimit",
     "state_bytes_max": "RendezvousStateNearLimit",
