@@ -34,6 +34,8 @@ class Version:
     def python(self, *arguments, variables=None, **pipes):
         """Runs Python with this version's code, and kills it at the end of the block."""
         own = {"PYTHONPATH": str(self.tree), "PYTHONDONTWRITEBYTECODE": ""}
+        if self.tree == ROOT:  # Python finds it anyway, and the variables would prevent a fork.
+            own = {}
         with subprocess.Popen(
             [sys.executable, *map(str, arguments)],
             cwd=self.tree,

@@ -7,9 +7,10 @@ import os
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
-from support.forked_starts import TEMPLATES, Templates
+from support.fork_template import TEMPLATES, Templates
 
 from rendezvous_raft.devcluster import cluster
 
@@ -75,6 +76,19 @@ def test_a_signal_reaches_the_child(templates):
     with templates.in_use(), subprocess.Popen(command, stdin=subprocess.PIPE) as child:
         child.terminate()
     assert child.returncode == -signal.SIGTERM
+
+
+def test_dev_forks_its_nodes_and_adopts_them(templates):
+    flags = "--nodes", "1", "--no-store", "--base-port", "0", "--json"
+    command = [sys.executable, "-m", "rendezvous_raft", "dev", *flags]
+    with templates.in_use(), subprocess.Popen(command, stdout=subprocess.PIPE) as dev:
+        try:
+            (node,) = json.loads(dev.stdout.readline())["nodes"]
+            assert "fork_template" in Path(f"/proc/{node['pid']}/cmdline").read_text()
+            assert f"PPid:\t{dev.pid}\n" in Path(f"/proc/{node['pid']}/status").read_text()
+        finally:
+            dev.terminate()
+    assert dev.returncode == 0
 
 
 def test_what_a_fork_cannot_follow_gets_a_real_start(templates):
