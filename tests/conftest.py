@@ -34,10 +34,12 @@ settings.register_profile("long", _UNTIMED, max_examples=10_000)
 settings.load_profile("dev")
 
 pytest_plugins = [
+    "support.early_removal",
     "support.forked_starts",
     "support.isolation",
     "support.late_registrations",
     "support.parts",
+    "support.postgres_template",
     "support.quick_limit",
     "support.released",
     "support.shared_compilation",
@@ -117,9 +119,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.fixturenames.insert(0, "_no_task_is_left")
 
 
-def pytest_collection_finish(session: pytest.Session) -> None:
-    if session.config.option.part == "quick":
-        gc.set_threshold(20_000)  # Most objects of a short test then end before any collection.
+def pytest_collection_finish() -> None:
+    gc.set_threshold(20_000)  # Most objects of a test then end before any collection.
     gc.enable()
     gc.collect()
     gc.freeze()  # Otherwise every full collection visits thousands of tests and their modules.

@@ -1,8 +1,7 @@
 """MariaDB whose files are copies, so that `mariadb-install-db` runs only once in a process.
 
 Two such servers are as unrelated as any others. The files of a new MariaDB contain no identity and
-no binary log, and the server id is an option of the command. The same is not true of PostgreSQL,
-whose files contain the system identifier, so each of its stores runs `initdb`.
+no binary log, and the server id is an option of the command.
 """
 
 from __future__ import annotations

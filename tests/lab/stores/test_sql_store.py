@@ -64,6 +64,23 @@ async def test_a_start_that_is_cancelled_early_leaves_no_process(
         assert await asyncio.to_thread(output.read) == ""
 
 
+async def test_two_stores_of_postgres_are_unrelated(tmp_path_factory):
+    """With `--part=slow`, the second one is a copy: see support/postgres_template.py."""
+    try:
+        find_postgres("postgres")
+    except GeoStoreError as error:
+        pytest.skip(str(error))
+    identifiers = set()
+    for _ in range(2):
+        async with PostgresStore(tmp_path_factory.mktemp("postgres"), one_way_s=0) as store:
+            for region in store.regions:
+                server = store.connect(region)
+                ((one,),) = await server.run("SELECT system_identifier FROM pg_control_system()")
+                await server.close()
+                identifiers.add(one)
+    assert len(identifiers) == 2
+
+
 @pytest.mark.timeout(300)
 async def test_a_failover_loses_only_what_the_standby_has_not_received(tmp_path):
     try:
