@@ -154,7 +154,10 @@ class MemoryFiles:
 
     def kill(self) -> MemoryFiles:
         """Returns what the next process finds after a kill: every write, synced or not."""
-        return MemoryFiles(room_bytes=self.room_bytes, disk=copy.deepcopy(self._disk))
+        disk = self._disk
+        paths = (*disk.names, *disk.stable_names, *disk.directories)
+        shared = {id(path): path for path in paths}  # Paths are immutable, and slow to copy.
+        return MemoryFiles(room_bytes=self.room_bytes, disk=copy.deepcopy(disk, shared))
 
     def power_loss(self, rng: random.Random) -> MemoryFiles:
         """Returns what the next process finds after a power loss.

@@ -24,6 +24,7 @@ async def until(condition, what="the condition", *, timeout_s=120):
     An awaitable result is awaited first. `what` names the condition in the failure. The default
     limit ends before that of the test. With `timeout_s=None`, only the test's limit applies.
     """
+    pauses_s = _pauses_s(0.005)
     try:
         async with asyncio.timeout(timeout_s) as limit:
             while True:
@@ -32,7 +33,7 @@ async def until(condition, what="the condition", *, timeout_s=120):
                     result = await result
                 if result:
                     return result
-                await asyncio.sleep(0.005)
+                await asyncio.sleep(next(pauses_s))
     except TimeoutError:
         if not limit.expired():
             raise  # The condition itself has raised it.
@@ -44,12 +45,19 @@ def until_sync(condition, what="the condition", *, timeout_s=120):
 
     The arguments are those of `until`.
     """
-    began_s = time.monotonic()
+    began_s, pauses_s = time.monotonic(), _pauses_s(0.01)
     while not (result := condition()):
         if timeout_s is not None and time.monotonic() - began_s >= timeout_s:
             raise WaitedInVain(what, timeout_s)
-        time.sleep(0.01)
+        time.sleep(next(pauses_s))
     return result
+
+
+def _pauses_s(pause_s):
+    """Yields growing pauses. A long wait then leaves the CPU to the process that it waits for."""
+    while True:
+        yield pause_s
+        pause_s = min(1.05 * pause_s, 0.05)
 
 
 def new_task(function, *arguments):

@@ -200,6 +200,7 @@ class Crowd:
                 follow_redirects=True,
                 timeout=PATIENCE_S,
                 trust_env=False,
+                verify=False,  # noqa: S501 - no TLS, and the CAs load slowly
                 event_hooks={"request": [self._count]},
             )
             stack.enter_context(browser)

@@ -92,7 +92,8 @@ def call(key: str, request: fastapi.Request):
     write(key)
     url = str(request.url_for("accept", key=key))
     headers = {"x-envoy-expected-rq-timeout-ms": "1000"}
-    httpx.get(url, headers=headers, timeout=PATIENCE_S, trust_env=False).raise_for_status()
+    plain = {"trust_env": False, "verify": False}  # no TLS, and the CAs load slowly
+    httpx.get(url, headers=headers, timeout=PATIENCE_S, **plain).raise_for_status()
 
 
 @web.get("/accept/{key}")

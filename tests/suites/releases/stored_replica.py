@@ -60,7 +60,8 @@ class Replica(Node):
 
     def _call(self, method, **options):
         url = f"http://{self.listen}/"
-        answer = httpx.request(method, url, timeout=PATIENCE_S, trust_env=False, **options)
+        options |= {"trust_env": False, "verify": False}  # no TLS, and the CAs load slowly
+        answer = httpx.request(method, url, timeout=PATIENCE_S, **options)
         return answer.raise_for_status().json()
 
 

@@ -35,9 +35,24 @@ def command_versions_of(version):
 
 
 def unpack(archive, directory):
-    with tarfile.open(archive) as files:
+    with _SparseTarFile.open(archive) as files:
         files.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4 on
         files.extractall(directory)  # noqa: S202 - the archives are part of this repository
+
+
+class _SparseTarFile(tarfile.TarFile):
+    """Extracts zeros as holes. An archive has up to 500 MB of them, at the ends of its logs."""
+
+    def makefile(self, tarinfo, targetpath):
+        zeros = bytes(2**16)
+        self.fileobj.seek(tarinfo.offset_data)
+        with Path(targetpath).open("wb") as file:
+            file.truncate(tarinfo.size)
+            for start in range(0, tarinfo.size, len(zeros)):
+                chunk = self.fileobj.read(min(len(zeros), tarinfo.size - start))
+                if chunk != zeros:
+                    file.seek(start)
+                    file.write(chunk)
 
 
 def pack(archive, *directories):
@@ -64,7 +79,10 @@ class Daemon:
 
     @contextmanager
     def run(self, version, *more, launch=("-m", "rendezvous_raft")):
-        with version.python(*launch, *self.command, "--config", self.config, *more) as self.process:
+        # Linux shares the CPU among sessions, and each process of a PostgreSQL has its own. In the
+        # session of the tests, the nodes of a cluster would starve and hold elections.
+        arguments = *launch, *self.command, "--config", self.config, *more
+        with version.python(*arguments, start_new_session=True) as self.process:
             yield self
 
     def stop(self):
