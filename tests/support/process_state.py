@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _imp
 import ctypes
 import os
 import traceback
@@ -32,9 +33,12 @@ def fork_with(hooks):
     """
     if hooks == "all":
         return os.fork()
+    _imp.acquire_lock()  # From Python 3.13 on, the child's hooks abort unless they can release it.
     child = ctypes.PyDLL(None).fork()
     if not child and hooks == "child's":
         ctypes.pythonapi.PyOS_AfterFork_Child()
+    else:
+        _imp.release_lock()
     return child
 
 

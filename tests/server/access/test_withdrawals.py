@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from front_end import CLOCK_STOPPED
 from secured import DAY
 from support.waiting import until
 from test_close_rights import BOTH, Lag, is_untouched, parked
@@ -86,7 +87,7 @@ async def test_instrumented_reads_believe_only_the_notice_of_the_writer(secured,
 
 async def test_with_an_older_member_no_writer_is_stored_and_the_node_warns(secured, monkeypatch):
     monkeypatch.setattr(type(STORE), "command_version", WRITERS_VERSION - 1)
-    await secured.start()
+    await secured.start(limits=CLOCK_STOPPED)  # so the leader activates no version by itself
     await register(await secured.sdk("client"), "old")
     assert secured.state.version == WRITERS_VERSION - 1
     assert "any client may withdraw" in str(secured.server.checks.security.status().warnings)
