@@ -92,12 +92,13 @@ show_latest_line() {
   printf '\r\033[K' >&2
 }
 
-stamp=.venv/.installed
+venv=.venv
 inputs="$(cat pyproject.toml constraints.txt | cksum) $PWD"
 
 # New requirements or versions, a moved directory, and a removed Python make .venv outdated.
 is_current() {
-  .venv/bin/python -c '' 2>/dev/null && [ "$(head -n 1 "$stamp" 2>/dev/null)" = "$inputs" ]
+  "$venv/bin/python" -c '' 2>/dev/null &&
+    [ "$(head -n 1 "$venv/.installed" 2>/dev/null)" = "$inputs" ]
 }
 
 environment() { prepare all "$@"; }
@@ -105,9 +106,9 @@ small_environment() { prepare server,monitor,redis "$@"; }
 
 # prepare EXTRAS [GROUP...]: installs those that the stamp does not list yet.
 prepare() {
-  local group wanted=()
+  local group wanted=() stamp=$venv/.installed
   if ! is_current; then
-    new_venv .venv || return 1
+    new_venv "$venv" || return 1
     printf '%s\n' "$inputs" >"$stamp"
   fi
   grep -qxF -e ".[$1]" -e '.[all]' "$stamp" || wanted+=(--editable ".[$1]")
@@ -115,13 +116,26 @@ prepare() {
     grep -qx "$group" "$stamp" || wanted+=(--group "$group")
   done
   if [ ${#wanted[@]} != 0 ]; then
-    say "installing into .venv, only once: ${wanted[*]}"
-    install .venv "${wanted[@]}" || return 1
+    say "installing into $venv, only once: ${wanted[*]}"
+    install "$venv" "${wanted[@]}" || return 1
     # The tests instrument arq (MIT). It asks for an older redis-py, so it cannot be in their group.
-    [[ " ${wanted[*]} " != *" test "* ]] || install .venv --no-deps arq==0.28.0 || return 1
+    [[ " ${wanted[*]} " != *" test "* ]] || install "$venv" --no-deps arq==0.28.0 || return 1
     printf '%s\n' ".[$1]" "${@:2}" >>"$stamp"
   fi
-  export PATH="$PWD/.venv/bin:$PATH"
+  export PATH="$PWD/$venv/bin:$PATH"
+}
+
+# Makes later calls prepare a second environment, with the Python version of the Dockerfile. Fails
+# if neither the system nor conda-forge has that version.
+use_python_of_image() {
+  local version python
+  version=$(sed -nE 's/^ARG PYTHON=python:([0-9.]+).*/\1/p' Dockerfile)
+  python=python$version
+  if ! "$python" -c 'import ensurepip' 2>/dev/null; then
+    python=$PWD/build/python$version/bin/$python
+    [ -x "$python" ] || conda_install "build/python$version" "$python:python=$version" >&2 || return
+  fi
+  PYTHON=$python venv=.venv-$version
 }
 
 # Puts the programs of `conda_install` on the PATH, after those of the system.
@@ -172,6 +186,6 @@ without_services() (
 # A sourced file sees the arguments of the script.
 for argument in "$@"; do
   if [[ $argument = --help || $argument = -h ]]; then
-    { is_current && grep -qxF '.[all]' "$stamp"; } || usage
+    { is_current && grep -qxF '.[all]' .venv/.installed; } || usage
   fi
 done

@@ -102,6 +102,14 @@ def test_each_supported_python_is_found_by_its_name(checkout: Path, version: str
     assert done.stdout == f"python{version}\n"
 
 
+def test_the_python_of_the_image_gets_its_own_environment(checkout: Path) -> None:
+    (checkout / "Dockerfile").write_text("ARG PYTHON=python:3.99-slim\n")
+    line = ". scripts/_environment.sh && use_python_of_image && echo $PYTHON $venv"
+    assert "needs micromamba" in run(checkout, "bash", "-c", line).stderr
+    (checkout / "bin" / "python3.99").symlink_to(shutil.which("true"))
+    assert run(checkout, "bash", "-c", line).stdout == "python3.99 .venv-3.99\n"
+
+
 def test_a_python_that_cannot_install_packages_is_named(checkout: Path) -> None:
     python = checkout / "python"
     python.write_text(
@@ -173,6 +181,7 @@ def test_a_layer_needs_no_newer_glibc_than_its_runtime_has(
         ("core::test_it", ["full"], "ROOT/tests/core::test_it"),
         ("--quick tests/core", ["small"], "tests/core --part=quick"),
         ("--changed", ["small"], "--testmon --testmon-forceselect --part=quick"),
+        ("--image-python tests/core", ["image", "small"], "tests/core --part=quick"),
         (
             "--changed core",
             ["small"],
@@ -187,6 +196,7 @@ def test_the_arguments_choose_what_is_installed_and_tested(
     (checkout / "tests" / "core").mkdir(parents=True)
     with (checkout / "scripts" / "_environment.sh").open("a") as script:
         script.write("environment() { echo full; }\nsmall_environment() { echo small; }\n")
+        script.write("use_python_of_image() { echo image; }\n")
     (checkout / "scripts" / "install_servers").write_text("#!/bin/sh\necho servers; exit 1\n")
     (checkout / "bin" / "python").symlink_to(shutil.which("echo"))
     done = run(checkout, "bash", "-c", f"cd tests && ../scripts/test {line}")
@@ -225,14 +235,19 @@ def test_changed_code_selects_no_slow_tests(checkout: Path) -> None:
 
 @pytest.mark.parametrize(
     "failing",
-    ["", "test --seed", "test --slow", "-n 0", "check", "test_sdk", "dashboards", "--scenario ci"],
+    [
+        *("", "test --seed", "--image-python", "test --slow", "-n 0"),
+        *("check", "test_sdk", "dashboards", "--scenario ci"),
+    ],
 )
 def test_ci_runs_every_stage_and_fails_if_one_does(checkout: Path, failing: str) -> None:
     """The scripts are stand-ins."""
     shutil.copytree(ROOT / ".ci", checkout / ".ci")
     for script in filter(Path.is_file, (checkout / "scripts").rglob("*")):
         script.write_text('#!/bin/sh\ncase "${0##*/} $*" in *"$FAILING"*) exit 1 ;; esac\n')
-    (checkout / "scripts" / "_environment.sh").write_text("environment() { :; }\n")
+    (checkout / "scripts" / "_environment.sh").write_text(
+        'environment() { :; }\nuse_python_of_image() { [ "$FAILING" != "test --seed" ]; }\n'
+    )
     path = f"{checkout / 'bin'}:{os.environ['PATH']}"
     done = run(checkout, ".ci/run", PATH=path, FAILING=failing or "nothing")
     stages = re.findall(r"== (\w+) +\d+ s  (.*)", done.stdout.partition(".ci/run took")[2])
