@@ -96,6 +96,7 @@ async def world():
             await scaler._abandon()
 
 
+@pytest.mark.slow
 async def test_two_scalers_take_each_step_once(world):
     both = world.scaler(), world.scaler()
     world.load = 150

@@ -8,6 +8,7 @@ from rendezvous_raft.core import model
 from rendezvous_raft.lab import state
 
 
+@pytest.mark.slow
 async def test_a_request_stays_small(monkeypatch):
     monkeypatch.setattr(model, "UNPACKED_MAX", 0)
     # Between two steps of their growth, the dicts of the state take 20 to 45 bytes for an entry.

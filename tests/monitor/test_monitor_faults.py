@@ -359,6 +359,7 @@ CHAOS = st.lists(
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(CHAOS)
 def test_whatever_fails_every_visible_branch_is_closed_and_no_other(steps: list[str]) -> None:

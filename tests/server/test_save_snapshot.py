@@ -72,6 +72,7 @@ async def test_the_file_contains_the_state(
     assert saved.membership.names() == (server.node.name,)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ["memory"], indirect=True)
 async def test_a_client_that_stops_reading_ends_the_transfer(
     server: Server, channel: grpc.aio.Channel, monkeypatch: pytest.MonkeyPatch
@@ -94,6 +95,7 @@ async def test_a_client_that_stops_reading_ends_the_transfer(
     assert "the backup is incomplete" in str(error.details())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ["memory"], indirect=True)
 async def test_a_client_that_leaves_ends_the_transfer(
     server: Server, channel: grpc.aio.Channel

@@ -284,6 +284,7 @@ def test_waits_time_out_in_their_order(server: TestServer) -> None:
         assert [round(wait.result()) for wait in waits] == [60, 30]
 
 
+@pytest.mark.slow
 def test_requests_expire(server: TestServer) -> None:
     with server.client("us") as direct, Client(server.address, region="us") as by_port:
         clients = {"r1": direct, "r2": by_port}

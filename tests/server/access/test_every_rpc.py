@@ -299,6 +299,7 @@ async def test_a_role_has_the_same_rights_over_http(secured, process, caller):
     assert is_open(secured) == (caller not in ALLOWED["CloseBranch"])
 
 
+@pytest.mark.slow
 @PROCESSES
 @pytest.mark.parametrize("mode", ["off", "enforce"])
 async def test_http_refuses_whom_the_grpc_port_refuses(secured, process, mode):

@@ -84,6 +84,7 @@ async def lists_that_cause_work(address, service, path=None):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("process", ["node", "shard", "gateway"])
 async def test_no_list_of_a_grpc_call_is_walked_before_it_is_counted(world, process):
     node = (await world.shards("s2"))[0] if process == "shard" else await world.node()

@@ -8,6 +8,8 @@ import pytest
 from outcome_rows import TABLES
 from outcome_table import run, table
 
+pytestmark = pytest.mark.slow
+
 UNNAMED = "read of a parallel write"
 """Without a cluster, nothing names this write. docs/guarantees.md lists that gap."""
 BYSTANDER_S = 4.5

@@ -377,6 +377,7 @@ def _count_refusals(host: Host) -> list[dict[str, Any]]:
     return refusals
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("back_s", [0.0, 0.05, 1.0])
 def test_who_comes_back_under_load_catches_up(back_s: float) -> None:
     """Snapshots that are taken during a transfer must not restart it."""
