@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import select
 import socket
 import sys
 import threading
@@ -59,8 +60,7 @@ class HandshakePace:
 
     def take_over(self, descriptors: Iterable[int]) -> None:
         """Begins to pace gRPC's listeners, unless gRPC would not notice the end of a pause."""
-        uses_epoll = os.environ.get("GRPC_POLL_STRATEGY", "all") in {"all", "epoll1"}
-        if sys.platform == "linux" and uses_epoll:
+        if _can_resume():
             self._decoy = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
             self._decoy.bind("")  # Linux chooses a name, and creates no file
             self._decoy.listen(0)
@@ -137,3 +137,19 @@ class HandshakePace:
                 # gRPC looks only when the queue changes. This call leaves a listener as it is, but
                 # wakes those who poll it.
                 listener.shutdown(socket.SHUT_WR)
+
+
+def _can_resume() -> bool:
+    """Returns whether `shutdown` wakes gRPC. A sandbox that only imitates Linux may not do that."""
+    if sys.platform == "linux" and os.getenv("GRPC_POLL_STRATEGY", "all") in {"all", "epoll1"}:
+        with (
+            suppress(OSError),
+            socket.create_server(("127.0.0.1", 0)) as listener,
+            socket.create_connection(listener.getsockname(), timeout=1),
+            select.epoll() as poller,
+        ):
+            poller.register(listener, select.EPOLLIN | select.EPOLLET)
+            poller.poll(1)
+            listener.shutdown(socket.SHUT_WR)
+            return bool(poller.poll(0))
+    return False
