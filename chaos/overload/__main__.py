@@ -2,7 +2,7 @@
 
   curve        offers multiples of the capacity, and half of the capacity after each
   situations   offers 80 % of the capacity while something happens; fails if a node refuses
-  shards       measures the capacity of one, two and three shards
+  shards       compares the capacity of two and three shards with that of one cluster
 
 Exits with 1 after a refusal in a situation or an election in the curve, and with 3 if the machine
 has no CPU quotas or is too busy to offer the load.
@@ -18,6 +18,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 
 import structlog
 
@@ -69,7 +70,7 @@ def main(words: Sequence[str] | None = None) -> int:
     add("--outstanding", type=int, default=64, help="requests for each shard at full capacity")
     add("--factors", type=_positive, nargs="+", default=[0.8, 2, 3, 5], help="for curve")
     add("--only", nargs="+", choices=SITUATIONS, default=SITUATIONS, metavar="SITUATION")
-    add("--shards", type=int, nargs="+", default=[1, 2, 3], help="the first is the baseline")
+    add("--shards", type=int, nargs="+", default=[2, 3], help="default: 2 3")
     add("--runs", type=int, default=3, help="for shards; default: 3")
     options = parser.parse_args(words)
     if min(options.outstanding, options.runs, *options.shards) < 1:
@@ -151,35 +152,51 @@ async def _cause(situation: str, site: Site, load: Load, cores: float, capacity:
 
 
 async def _shards(options: argparse.Namespace) -> int:
-    """Prints the capacity and the gain for each number of shards."""
-    runs: list[dict[int, float]] = []
-    for number in range(1, options.runs + 1):  # a slow minute then affects all numbers alike
-        runs.append({count: await _measure(options, count) for count in options.shards})
-        print(f"run {number}:", ", ".join(f"{one:.0f}/s" for one in runs[-1].values()), flush=True)
-    _head("shards", "requests/s, median", "worst", "gain, median", "worst")
-    for count in options.shards:
-        rates = [run[count] for run in runs]
-        gains = [run[count] / run[options.shards[0]] for run in runs]
-        summaries = statistics.median, min
-        _line(
-            count, *(f"{f(rates):.0f}" for f in summaries), *(f"{f(gains):.2f}" for f in summaries)
-        )
+    """Prints the gain for each number of shards.
+
+    A single cluster runs at the same time, because the speed of a virtual machine varies by more
+    than the gain. If this process were the bottleneck, the gain would only mirror the load. The
+    last column shows that the nodes are the bottleneck.
+    """
+    _head("shards", "requests/s", "of one cluster", "gain", "quota used by the busiest nodes")
+    gains: dict[int, list[float]] = {count: [] for count in options.shards}
+    for count in options.shards * options.runs:
+        (rate, used), (single, single_used) = await _measure(options, count, 1)
+        gains[count].append(rate / single)
+        shares = ", ".join(f"{share:.0%}" for share in (*used, *single_used))
+        _line(count, f"{rate:.0f}", f"{single:.0f}", f"{rate / single:.2f}", shares)
+    for count, found in gains.items():
+        print(f"{count} shards gain {statistics.median(found):.2f} (worst: {min(found):.2f})")
     return 0
 
 
 async def _capacity(options: argparse.Namespace) -> float:
-    capacity: float = options.capacity or await _measure(options, 1)
+    capacity: float = options.capacity or (await _measure(options, 1))[0][0]
     print(f"capacity: {capacity:.0f} requests/s\n", flush=True)
     return capacity
 
 
-async def _measure(options: argparse.Namespace, shards: int) -> float:
-    """Returns the capacity of new nodes, with the same load for each shard."""
-    async with slow_site(options.cores, shards=shards) as site:
-        load = await _warm_load(site)
-        if rate := await load.capacity(shards * options.outstanding, options.seconds):
-            return rate
-    raise TooBusy(f"no request succeeded ({_failures(load.outcomes())}); raise --cores")
+async def _measure(options: argparse.Namespace, *counts: int) -> list[tuple[float, list[float]]]:
+    """Loads new sites with these numbers of shards at the same time.
+
+    Returns the capacity of each site, and the share of its quota that the busiest node of each
+    shard has used.
+    """
+
+    async def measure(site: Site, load: Load, shards: int) -> tuple[float, list[float]]:
+        before, began_s = site.cpu_seconds(), time.monotonic()
+        if not (rate := await load.capacity(shards * options.outstanding, options.seconds)):
+            raise TooBusy(f"no request succeeded ({_failures(load.outcomes())}); raise --cores")
+        quota_s = options.cores * (time.monotonic() - began_s)
+        used = [(cpu_s - before[name]) / quota_s for name, cpu_s in site.cpu_seconds().items()]
+        return rate, [max(used[first : first + 3]) for first in range(0, len(used), 3)]
+
+    async with AsyncExitStack() as stack:
+        sites = [
+            await stack.enter_async_context(slow_site(options.cores, shards=n)) for n in counts
+        ]
+        loads = await asyncio.gather(*map(_warm_load, sites))
+        return await asyncio.gather(*map(measure, sites, loads, counts))
 
 
 async def _warm_load(site: Site, *, gateway_callers: int = 0) -> Load:

@@ -79,6 +79,10 @@ class Site:
                 self._shed_by_pid[process.pid] = count
         return round(sum(self._shed_by_pid.values()))
 
+    def cpu_seconds(self) -> dict[str, float]:
+        """Returns the CPU time of each node."""
+        return {name: lab.cpu_seconds(process.pid) for name, process in self.processes.items()}
+
     async def term(self) -> int:
         """Returns the term of the home shard."""
         return (await self.nodes.leader())[1]
@@ -90,11 +94,12 @@ async def slow_site(
 ) -> AsyncIterator[Site]:
     """Runs three new nodes for each shard, each with this share of a core. Raises `NoQuota`."""
     async with AsyncExitStack() as stack:
-        group = stack.enter_context(_control_group())
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="overload-")))
+        group = stack.enter_context(_control_group(directory.name))
         settings = ClusterSettings(
             node_count=3,
             regions=NODE_REGIONS,
-            data_dir=Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="overload-"))),
+            data_dir=directory,
             latencies=latencies,
             ready_timeout_s=READY_TIMEOUT_S,
         )
@@ -208,9 +213,9 @@ class Load:
 
 
 @contextmanager
-def _control_group() -> Iterator[Path]:
+def _control_group(name: str) -> Iterator[Path]:
     """Provides a control group, which gets one child for each node."""
-    group = CGROUPS / f"rendezvous-overload-{os.getpid()}"
+    group = CGROUPS / f"{name}-{os.getpid()}"
     if not os.access(CGROUPS / "cpu.cfs_quota_us", os.W_OK):
         raise NoQuota(
             f"cannot limit the CPU time of the nodes, so nothing was started: {CGROUPS} is missing"
