@@ -67,12 +67,14 @@ def main(words: Sequence[str] | None = None) -> int:
     add("--cores", type=_positive, default=0.1, help="the quota of each node; default: 0.1")
     add("--seconds", type=_positive, default=16, help="the length of each load; default: 16")
     add("--capacity", type=_positive, help="requests per second; default: measured")
-    add("--outstanding", type=int, default=64, help="requests for each shard at full capacity")
+    add("--outstanding", type=int, help="for each shard; default: 64, and 256 for shards")
     add("--factors", type=_positive, nargs="+", default=[0.8, 2, 3, 5], help="for curve")
     add("--only", nargs="+", choices=SITUATIONS, default=SITUATIONS, metavar="SITUATION")
     add("--shards", type=int, nargs="+", default=[2, 3], help="default: 2 3")
     add("--runs", type=int, default=3, help="for shards; default: 3")
     options = parser.parse_args(words)
+    if options.outstanding is None:  # 256 get more through, but take about a second each
+        options.outstanding = 256 if options.measurement == "shards" else 64
     if min(options.outstanding, options.runs, *options.shards) < 1:
         parser.error("--outstanding, --runs and --shards must be at least 1")
     try:

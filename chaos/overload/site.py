@@ -38,6 +38,8 @@ RTT_MS = 200
 """The nodes have Raft's timers for this round trip, because a slow node misses those of a LAN."""
 GOOD_S, PROMPT_S = 5.0, 1.0
 """A request is *good* if it succeeds within the first time, and *prompt* within the second."""
+FAILURE_PAUSE_S = 0.2
+"""A failed request stays outstanding for so long, or a refusal would cause a flood."""
 TICK_S = 0.005
 GOOD = "good"
 
@@ -205,6 +207,8 @@ class Load:
         except RendezvousError as error:
             outcome = type(error).__name__
         self.ended.append(Ended(due_s, time.monotonic(), outcome))
+        if outcome != GOOD:
+            await asyncio.sleep(FAILURE_PAUSE_S)
 
     def _write(self, writer: AsyncClient) -> Awaitable[object]:
         if self.branches == 1:
