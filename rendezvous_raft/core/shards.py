@@ -82,7 +82,7 @@ def owns(sharding: Sharding | None, request_id: str) -> bool:
 
 def retired_of(sharding: Sharding | None, request_id: str) -> Retired | None:
     """Returns the retired shard that a request id names."""
-    return None if sharding is None else sharding.retired.get(shard_of(request_id))
+    return sharding.retired.get(shard_of(request_id)) if sharding and sharding.retired else None
 
 
 def refusal_of_put(sharding: Sharding, new: Shard) -> Refusal | None:

@@ -26,12 +26,21 @@ ANY_REQUEST = "01000000000000000000000000"
 """A ULID that no client generates. In a close, `request_id_in` of it names only the shard."""
 HINT_LENGTH = 3
 _SHARDED_ID = re.compile(f"{ULID_PATTERN}{re.escape(SHARD_MARK)}({SHARD_NAME_PATTERN})")
+_REMEMBERED_LENGTH_MAX = 256
+"""Longer than any id with a shard. Invalid input must not fill the cache with large texts."""
 _GENERATED_END = re.compile(f"-{ULID_PATTERN}")
 
 
 def shard_of(request_id: str) -> str:
     """Returns the name of the shard that a request id names."""
-    found = SHARD_MARK in request_id and _SHARDED_ID.fullmatch(request_id)
+    is_candidate = SHARD_MARK in request_id and len(request_id) <= _REMEMBERED_LENGTH_MAX
+    return _shard_named_in(request_id) if is_candidate else HOME
+
+
+@lru_cache(maxsize=1_024)
+def _shard_named_in(request_id: str) -> str:
+    """Remembers its answers, because a node asks about a dozen times for each request."""
+    found = _SHARDED_ID.fullmatch(request_id)
     return found[1] if found else HOME
 
 
