@@ -22,7 +22,7 @@ from contextlib import AsyncExitStack
 
 import structlog
 
-from chaos.overload.site import GOOD, RTT_MS, Load, NoQuota, Site, slow_site
+from chaos.overload.site import GOOD, RTT_MS, Load, NoQuota, Site, check_quotas, slow_site
 from chaos.running.hooks import hooks_of
 from rendezvous_raft.devcluster.shards import running_gateway
 from rendezvous_raft.devcluster.topology import RegionLatencies
@@ -78,6 +78,7 @@ def main(words: Sequence[str] | None = None) -> int:
     if min(options.outstanding, options.runs, *options.shards) < 1:
         parser.error("--outstanding, --runs and --shards must be at least 1")
     try:
+        check_quotas()
         return 1 if asyncio.run(measurements[options.measurement](options)) else 0
     except (NoQuota, TooBusy) as error:
         print(f"invalid: {error}", file=sys.stderr)

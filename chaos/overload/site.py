@@ -48,6 +48,15 @@ class NoQuota(Exception):
     """This machine does not let the process limit the CPU time of others."""
 
 
+def check_quotas() -> None:
+    """Raises `NoQuota` unless this process can create control groups with CPU quotas."""
+    if not os.access(CGROUPS / "cpu.cfs_quota_us", os.W_OK):
+        raise NoQuota(
+            f"cannot limit the CPU time of the nodes, so nothing was started: {CGROUPS} is missing"
+            " or read-only. Run this command as root, on Linux with cgroup v1"
+        )
+
+
 class Site:
     """The nodes of all shards, and their monitors. In each shard, the node in `eu` leads."""
 
@@ -94,7 +103,7 @@ class Site:
 async def slow_site(
     cores: float, *, shards: int = 1, latencies: RegionLatencies = NO_DISTANCE
 ) -> AsyncIterator[Site]:
-    """Runs three new nodes for each shard, each with this share of a core. Raises `NoQuota`."""
+    """Runs three new nodes for each shard, each with this share of a core."""
     async with AsyncExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="overload-")))
         group = stack.enter_context(_control_group(directory.name))
@@ -220,11 +229,6 @@ class Load:
 def _control_group(name: str) -> Iterator[Path]:
     """Provides a control group, which gets one child for each node."""
     group = CGROUPS / f"{name}-{os.getpid()}"
-    if not os.access(CGROUPS / "cpu.cfs_quota_us", os.W_OK):
-        raise NoQuota(
-            f"cannot limit the CPU time of the nodes, so nothing was started: {CGROUPS} is missing"
-            " or read-only. Run this command as root, on Linux with cgroup v1"
-        )
     group.mkdir()
     try:
         (group / "cpu.shares").write_text("100000")  # other programs must not take the quotas
