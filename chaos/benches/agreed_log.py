@@ -34,7 +34,7 @@ from rendezvous_raft.node.ports import (
     SnapshotInfo,
     SnapshotPart,
 )
-from rendezvous_raft.protocol.consensus import Submitted
+from rendezvous_raft.protocol.consensus import Load, Submitted
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.membership import MembershipChange
 from rendezvous_raft.replication.codec import COMMAND_VERSION, decode_entry, encode_command
@@ -510,6 +510,18 @@ class LogReplicator:
     def parked_elsewhere(self) -> tuple[RequestId, ...]:
         """See `Replicator.parked_elsewhere`."""
         return self.parked.recent()
+
+    @property
+    def apply_delay_s(self) -> float:
+        """Always 0: entries are applied when they commit."""
+        return 0.0
+
+    def report_load(self, load: Load) -> None:
+        """Does nothing: simulated members need no CPU time."""
+
+    def loads_elsewhere(self) -> dict[NodeName, Load]:
+        """See `Replicator.loads_elsewhere`."""
+        return {}
 
 
 def soon_on_the_running_loop(callback: Callable[[], object]) -> asyncio.Handle:

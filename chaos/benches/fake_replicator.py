@@ -18,6 +18,7 @@ from rendezvous_raft import errors
 from rendezvous_raft.core.commands import Command
 from rendezvous_raft.core.results import Applied
 from rendezvous_raft.node.ports import AppliedListener, Clock, ClusterStatus, MemberStatus
+from rendezvous_raft.protocol.consensus import Load
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.membership import MembershipChange
 from rendezvous_raft.replication.codec import COMMAND_VERSION, encode_command
@@ -49,6 +50,7 @@ class FakeReplicator(LogReplicator):
 
     # Plain attributes replace these properties, so that a test can set them.
     identity = 1
+    apply_delay_s = 0.0
     state_bytes_max = NodeLimits().state_bytes_max
 
     def __init__(self, clock: Clock) -> None:
@@ -67,6 +69,8 @@ class FakeReplicator(LogReplicator):
         self.others: list[FakeReplicator] = []
         """The replicators of the other nodes, which get the commands that are committed here."""
         self.parked_by_others: tuple[RequestId, ...] = ()
+        self.reported_load: Load | None = None
+        self.loads_of_others: dict[NodeName, Load] = {}
 
         # What the status shows
         self.role = Role.LEADER
@@ -237,6 +241,14 @@ class FakeReplicator(LogReplicator):
     def parked_elsewhere(self) -> tuple[RequestId, ...]:
         """See `Replicator.parked_elsewhere`."""
         return self.parked_by_others
+
+    def report_load(self, load: Load) -> None:
+        """See `Replicator.report_load`."""
+        self.reported_load = load
+
+    def loads_elsewhere(self) -> dict[NodeName, Load]:
+        """See `Replicator.loads_elsewhere`."""
+        return self.loads_of_others
 
 
 def _at_once(callback: Callable[[], object]) -> None:

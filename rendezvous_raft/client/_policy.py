@@ -20,6 +20,9 @@ returns the next one, which begins after `pause_s`, or raises the error for the 
    unknown outcome, because the first attempt may have changed something.
 7. Reads and calls that block avoid a node that is cut off from its cluster; see `_rerouting.py`.
 8. A wait whose node is silent moves to an endpoint that has answered a ping; see `_standby.py`.
+9. If a node sheds the call, the first pause is the one that the node asks for, and each further one
+   is twice as long. These retries are free, because `_throttle.py` limits them. They end while as
+   much time as the pause is left, because the request has further calls to make.
 """
 
 from __future__ import annotations
@@ -40,6 +43,7 @@ from rendezvous_raft.errors import (
     Unreachable,
     VisibilityUnknown,
 )
+from rendezvous_raft.protocol.pushback import pause_s_of
 from rendezvous_raft.types import value
 
 if TYPE_CHECKING:
@@ -56,6 +60,8 @@ ANY = ""
 """Stands for a shard in a call that concerns several. Every node passes it on to the others."""
 OUTAGE_ROUNDS = 2
 """A cluster counts as down when a call has failed so many times on each endpoint."""
+SHED_PAUSE_S_MAX = 1.5
+"""The pause of a shed call stops doubling here. New calls therefore get most of the capacity."""
 _EXPONENT_MAX = 32  # 2 to this power exceeds every limit, but does not overflow
 
 
@@ -331,7 +337,8 @@ class Retries:
         if now + pause_s >= deadline:
             raise final
         # Leave time for another endpoint, if there is one and the call can be repeated there.
-        if len(endpoints.names) > 1 and kind is not _NON_IDEMPOTENT:
+        # Shed calls then have equal timeouts too, so that they can share a command again.
+        if (len(endpoints.names) > 1 or pause_s_of(error)) and kind is not _NON_IDEMPOTENT:
             deadline = self._attempt_deadline(now + pause_s, deadline, blocked_until)
         return Attempt(endpoint, deadline, pause_s, failed.number + 1, final, tried, pauses)
 
@@ -353,11 +360,14 @@ class Retries:
         if not error.definite:
             return error.retryable and kind is not CallKind.NON_IDEMPOTENT
         # An attempt to connect costs the cluster nothing.
-        is_free |= isinstance(error, Unreachable)
+        is_free |= isinstance(error, Unreachable) or pause_s_of(error) > 0
         return error.retryable and (is_free or self.budget.withdraw(now))
 
     def _pause_s(self, rounds: int, error: RendezvousError, left_s: float) -> float:
-        del error, left_s  # only the subclass for relays uses them
+        if asked_s := pause_s_of(error):
+            pause_s = max(asked_s, min(asked_s * 2.0 ** min(rounds, 8), SHED_PAUSE_S_MAX))
+            pause_s *= 1 + 0.5 * self.chance()
+            return pause_s if 2 * pause_s < left_s else math.inf
         full = min(
             self.policy.pause_s_max, self.policy.pause_s_base * 2.0 ** min(rounds, _EXPONENT_MAX)
         )

@@ -48,6 +48,7 @@ from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.client.queue_budget import FULL, WeakSession, budget
 from rendezvous_raft.context import Session, variables_of
 from rendezvous_raft.errors import Overloaded, RendezvousError, Unavailable, UnknownName
+from rendezvous_raft.protocol.pushback import pause_s_of
 from rendezvous_raft.protocol.window import Window
 from rendezvous_raft.system import clock, process
 
@@ -193,6 +194,12 @@ class _Lane(Generic[BranchT]):
                 return True
             self._alone.update(branches)  # the node may have refused only one of them
             self._put_back(branches)
+            return False
+        if pause_s := pause_s_of(error):  # The shard is up, and only asks for a lower rate.
+            self.silent_since, self._failing_since = now_s, math.inf
+            self._put_back(branches)
+            if self.window.refused(now_s, sent_s=sent_s):
+                self.probe_at(now_s + pause_s * (1 + 0.5 * self.retries.chance()))
             return False
         self._failed_at, self._failing_since = now_s, min(self._failing_since, now_s)
         self._put_back(branches)
@@ -538,6 +545,9 @@ class _Sending(Generic[BranchT]):
                 )
                 return False
         except RendezvousError as error:
+            if self._lane is not None and pause_s_of(error):
+                call.end_attempt(error)
+                raise
             # A call with a lane needs no retry budget, and leaves an outage to its lane.
             pause_s = call.retry(error, transport, is_free=self._lane is not None)
             if self._lane is not None and call.attempt.pauses >= OUTAGE_ROUNDS:

@@ -5,18 +5,22 @@ because their data may still arrive. They must never keep new requests out, so t
 oldest of them when the state fills up. It uses the limits on which the voters agree, not its own.
 It spares the last writes that a region lacks, because their arrival proves the evicted ones (T9.3).
 
+A state that is nearly full would soon refuse registrations. So it keeps settled requests only for
+`SHORTEST_STAY_MS`, and likewise the open requests of the service that has the most (L2.4).
+
 Every member applies a command without a pause, so the leader expires requests in small commands,
 and yields to its callers between them. The commands grow when small ones cannot keep up.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 
 from rendezvous_raft.core import backlogs, queries
 from rendezvous_raft.core.commands import Command, EvictRequests, ExpireRequests
 from rendezvous_raft.core.model import State
-from rendezvous_raft.core.request import BRANCH_BYTES, REQUEST_BYTES
+from rendezvous_raft.core.request import BRANCH_BYTES, REQUEST_BYTES, Request
 from rendezvous_raft.core.results import RequestsExpired
 from rendezvous_raft.node.parked_waits import ParkedWaits
 from rendezvous_raft.node.ports import PARKED_REPORTED_MAX, Clock, IdSource, Replicator
@@ -35,6 +39,11 @@ CROWDED = 0.75
 """The share of the state's limits above which overdue requests are evicted."""
 NEARLY_FULL = 0.9
 """Above this share, an open request stays no longer than a settled one."""
+SHORTEST_STAY_MS = 30_000
+"""For so long, a request stays in any case. Its calls and their retries are over by then."""
+TOMBSTONES_SHARE = 0.25
+"""No request leaves early while tombstones take this share. They cannot leave early themselves, so
+an endless flood would otherwise fill the state with them."""
 LOST_SHARE = 0.05
 LOST_BYTES_MAX = 32 * 1024 * 1024
 """The share of the state, and the most memory, for the ids of lost requests: up to a million."""
@@ -97,8 +106,9 @@ class Expiry:
 
     def _expiry(self, state: State, count: int) -> Command | None:
         limits, keep = self._limits, self._waited_for(state)
+        settled_ttl_ms = self._shortest_stay_ms(state)
         if not (
-            _has_idle(state, state.settled_order, limits.settled_ttl_ms, keep)
+            _has_idle(state, state.settled_order, settled_ttl_ms, keep)
             or _has_idle(state, state.open_order, limits.open_ttl_ms, keep)
             or queries.remembers_from(state, state.time_ms - limits.tombstone_ttl_ms)
         ):
@@ -107,7 +117,7 @@ class Expiry:
             count = limits.expire_requests_max
         return ExpireRequests(
             command_id=self._ids.command_id(),
-            settled_ttl_ms=limits.settled_ttl_ms,
+            settled_ttl_ms=settled_ttl_ms,
             open_ttl_ms=limits.open_ttl_ms,
             tombstone_ttl_ms=limits.tombstone_ttl_ms,
             keep=tuple(keep),
@@ -138,19 +148,39 @@ class Expiry:
             count = min(self._excess(state, share), limits.expire_requests_max)
             if count <= 0:
                 continue
-            idle = queries.inactive_requests(
-                state,
-                queries.open_requests(state),
-                state.time_ms - idle_ms,
-                keep,
-                count + backlogs.SPARED_MAX,
-                self._replicator.machine.limits.expire_branches_max,
-            )
+            idle = self._oldest_open(state, idle_ms, keep, count)
             spared = backlogs.last_writes(state.past, idle)
             if len(idle) > len(spared):
                 return evict(idle_ms, min(count, len(idle) - len(spared)), spared)
+        if (idle_ms := self._shortest_stay_ms(state)) < limits.settled_ttl_ms:
+            count = min(self._excess(state, NEARLY_FULL), limits.expire_requests_max)
+            idle = self._oldest_open(state, idle_ms, keep, limits.expire_requests_max)
+            spared = {*_of_light_services(idle), *backlogs.last_writes(state.past, idle)}
+            if len(idle) > len(spared):
+                return evict(idle_ms, min(count, len(idle) - len(spared)), sorted(spared))
         can_shrink = state.past.can_shrink(lost_bytes_max, state.expired_requests)
         return evict(0, 0) if can_shrink or backlogs.can_prove(state) else None
+
+    def _oldest_open(
+        self, state: State, idle_ms: int, keep: dict[RequestId, None], count: int
+    ) -> list[Request]:
+        """Returns so many idle open requests, and a few more in case some must be spared."""
+        return queries.inactive_requests(
+            state,
+            queries.open_requests(state),
+            state.time_ms - idle_ms,
+            keep,
+            count + backlogs.SPARED_MAX,
+            self._replicator.machine.limits.expire_branches_max,
+        )
+
+    def _shortest_stay_ms(self, state: State) -> int:
+        """Returns the time without activity after which a request may leave, at present."""
+        usual_ms = self._limits.settled_ttl_ms
+        tombstones_bytes = state.expired_requests.size_bytes + state.expired_branches.size_bytes
+        has_room = tombstones_bytes < TOMBSTONES_SHARE * self._replicator.state_bytes_max
+        is_early = state.past is not None and has_room and self._excess(state, NEARLY_FULL) > 0
+        return min(usual_ms, SHORTEST_STAY_MS) if is_early else usual_ms
 
     def _excess(self, state: State, share: float) -> int:
         """Returns by how many small requests the state exceeds a share of its limits."""
@@ -164,7 +194,7 @@ class Expiry:
         Younger requests are left out to keep the command below the maximum size.
         """
         limits = self._limits
-        ttl_ms = min(limits.settled_ttl_ms, limits.open_ttl_ms)
+        ttl_ms = min(self._shortest_stay_ms(state), limits.open_ttl_ms)
         # The pulse of another leader may be applied before this command.
         old_ms = state.time_ms + limits.pulse_elapsed_ms_max - ttl_ms
         here = self._waits.request_ids(PARKED_REPORTED_MAX)
@@ -174,6 +204,17 @@ class Expiry:
             if request is not None and request.last_activity_ms <= old_ms:
                 found[request_id] = None
         return found
+
+
+def _of_light_services(requests: list[Request]) -> list[RequestId]:
+    """Returns the requests with an open branch of any service but the one that has the most."""
+    counts = Counter(branch.service for one in requests for branch in one.open_branches.values())
+    heaviest = max(counts, key=counts.__getitem__, default=None)
+    return [
+        one.request_id
+        for one in requests
+        if any(branch.service != heaviest for branch in one.open_branches.values())
+    ]
 
 
 def _has_idle(

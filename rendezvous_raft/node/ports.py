@@ -111,6 +111,10 @@ class NodeObserver(Protocol):
         """Reports that a call was refused because of a limit in `limits.py`."""
         ...
 
+    def registration_shed(self, service: str, cause: str, count: int = 1) -> None:
+        """Reports that the admission control has refused a registration."""
+        ...
+
     def digest_made(self, revision: int, digest: str) -> None:
         """Reports the digest of this node's state at a revision, in hex digits."""
         ...
@@ -138,6 +142,9 @@ class SilentObserver:
         """Ignored."""
 
     def limit_exceeded(self, limit: str) -> None:
+        """Ignored."""
+
+    def registration_shed(self, service: str, cause: str, count: int = 1) -> None:
         """Ignored."""
 
     def digest_made(self, revision: int, digest: str) -> None:

@@ -16,7 +16,6 @@ from rendezvous_raft.core import batches
 from rendezvous_raft.core.commands import (
     BATCHES_VERSION,
     WRITERS_VERSION,
-    Command,
     NewBranch,
     RegisterBranches,
     RegisterMany,
@@ -26,6 +25,7 @@ from rendezvous_raft.node.admission import Admission
 from rendezvous_raft.node.calls import BranchRegistration, NumberedRegistration
 from rendezvous_raft.node.ports import Clock, IdSource, Replicator
 from rendezvous_raft.node.shards import Shards
+from rendezvous_raft.node.shedding import Shedding
 from rendezvous_raft.node.writes import Write, Writes
 from rendezvous_raft.protocol.limits import REGIONS_PER_CALL_MAX, NodeLimits
 from rendezvous_raft.types import RequestId
@@ -33,6 +33,7 @@ from rendezvous_raft.types import RequestId
 Batch: TypeAlias = Sequence[BranchRegistration] | tuple[NumberedRegistration]
 """A numbered registration comes alone, because a `RegisterMany` needs all ids."""
 _Admitted: TypeAlias = list[BranchRegistration | NumberedRegistration]
+_Registering: TypeAlias = RegisterBranches | RegisterMany | RegisterNumbered
 Begun: TypeAlias = Iterator[Write | errors.RendezvousError]
 """The writes, each for the next `count` registrations, and the error of each refused one."""
 
@@ -46,6 +47,7 @@ class Registrations:
     ids: IdSource
     limits: NodeLimits
     admission: Admission
+    shedding: Shedding
     shards: Shards
     writes: Writes
 
@@ -65,7 +67,9 @@ class Registrations:
         """Returns the caller if a command may name it, else an empty string."""
         return caller if caller and self.stores_callers else ""
 
-    def admit(self, request_id: RequestId, branches: Sequence[NewBranch]) -> None:
+    def admit(
+        self, request_id: RequestId, branches: Sequence[NewBranch], *, may_delay: bool = False
+    ) -> None:
         """Raises `LimitExceeded`, `WrongShard` or `Overloaded` if the node refuses the branches."""
         count = 0
         for branch in branches:
@@ -74,6 +78,8 @@ class Registrations:
             raise _too_many_regions(count)
         self.shards.refuse_foreign(request_id)
         self.admission.refuse_growth(self.replicator)
+        service = branches[0].service if branches else ""
+        self.shedding.admit(service, len(branches) or 1, may_delay=may_delay)
 
     def begin(self, registrations: Batch, deadline_s: float) -> Begun:
         """Serves `Node.begin_registrations`."""
@@ -82,7 +88,9 @@ class Registrations:
             if admitted and admitted[0].caller != registration.caller:
                 yield from self._propose(admitted, deadline_s)
             try:
-                self.admit(registration.request_id, registration.branches)
+                self.admit(
+                    registration.request_id, registration.branches, may_delay=registration.may_delay
+                )
             except errors.RendezvousError as error:
                 yield from self._propose(admitted, deadline_s)
                 yield error
@@ -107,9 +115,10 @@ class Registrations:
                     yield error
             else:
                 del admitted[: write.count]
+                self.shedding.note_proposed(write.answer, _count_branches(command))
                 yield write
 
-    def _command_for(self, registrations: _Admitted) -> Command:
+    def _command_for(self, registrations: _Admitted) -> _Registering:
         """Returns a command with as many of the first registrations as fit into a log entry."""
         first, command_id, at_ms = registrations[0], self.ids.command_id(), self.clock.wall_ms()
         caller, most = self.storable(first.caller), self.limits.entry_bytes_max
@@ -124,6 +133,10 @@ class Registrations:
                 branches = tuple(map(batches.with_id, branches, first.branch_ids))
             return RegisterBranches(command_id, first.request_id, branches, at_ms, caller)
         return batches.merge(command_id, registrations, at_ms=at_ms, caller=caller, bytes_max=most)
+
+
+def _count_branches(command: _Registering) -> int:
+    return len(command.branch_ids if isinstance(command, RegisterMany) else command.branches)
 
 
 def _too_many_regions(count: int) -> errors.LimitExceeded:

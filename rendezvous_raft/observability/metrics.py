@@ -378,6 +378,11 @@ class NodeMetrics:
         self._limits = registry.counter(
             "limits_exceeded", "Calls rejected because of a limit, by limit.", ["limit"]
         )
+        self._shed = registry.counter(
+            "registrations_shed",
+            "Registrations refused because of a standing `queue` or a lack of `memory`.",
+            ["service", "cause"],
+        )
         self._digest_revision = registry.gauge(
             "digest_revision",
             "Revision of the last digest that `rendezvous cluster digest` requested.",
@@ -430,6 +435,10 @@ class NodeMetrics:
     def limit_exceeded(self, limit: str) -> None:
         """A call was rejected because of a limit."""
         self._limits.labels(limit).inc()
+
+    def registration_shed(self, service: str, cause: str, count: int = 1) -> None:
+        """The admission control has refused a registration."""
+        self._shed.labels(self._services.label(service), cause).inc(count)
 
     def digest_made(self, revision: int, digest: str) -> None:
         """A digest of the state was computed."""

@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Protocol, TypeVar
 
@@ -150,6 +150,16 @@ class ClusterStatus:
     def member_with(self, limit: str) -> NodeName:
         """Returns a member whose value of a limit is in force."""
         return next((one.member for one in self.adopted_limits if one.name == limit), self.name)
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """How busy a member is."""
+
+    delay_s: float
+    """How long its work waits for its CPU."""
+    waits_per_s: float
+    """How many readers depend on it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -403,6 +413,22 @@ class Replicator(Protocol[_MachineT_co, _CommandT_contra, _ResultT]):
 
     def parked_elsewhere(self) -> tuple[RequestId, ...]:
         """Returns the requests that other nodes have reported to this leader recently."""
+        ...
+
+    @property
+    def apply_delay_s(self) -> float:
+        """How long the oldest committed entry has waited to be applied here. Cheap."""
+        ...
+
+    def report_load(self, load: Load) -> None:
+        """Tells the other members how busy this one is. The report may be lost.
+
+        Members of 0.9.0 and earlier close the connection when they get one.
+        """
+        ...
+
+    def loads_elsewhere(self) -> Mapping[NodeName, Load]:
+        """Returns what the other members have reported in the last second. Cheap."""
         ...
 
 

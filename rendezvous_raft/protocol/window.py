@@ -9,6 +9,7 @@ window, as TCP does:
 | none yet | is fully open, so that a distant cluster gets the full rate at once |
 | a prompt answer | grows by one call, which doubles it with each round trip |
 | a slow answer | halves, once for all the calls that were in flight together |
+| a call that the cluster has shed | halves likewise, and closes until a success or for a pause |
 | an attempt that one endpoint has lost | halves |
 | a call that has failed on all endpoints | closes for a pause, and then allows one call |
 
@@ -77,6 +78,12 @@ class Window:
             if self._slow_rounds >= SLOW_ROUNDS_MAX:
                 # Only just prompt, or the senders would raise each other's measure.
                 self._fastest_s = took_s - self._queueing_s_max / 2
+
+    def refused(self, now_s: float, *, sent_s: float) -> bool:
+        """Notes that the cluster has shed a call. Returns whether the sender must set a pause."""
+        if sent_s >= self._halved_s:
+            self.size, self._halved_s = max(self.size // 2, 1), now_s
+        return now_s >= self.opens_s
 
     def lost(self) -> None:
         """Notes that an attempt has failed, while another endpoint may still answer."""

@@ -15,6 +15,7 @@ from rendezvous_raft import errors
 from rendezvous_raft.protocol.consensus import (
     Clock,
     ClusterStatus,
+    Load,
     MemberStatus,
     SnapshotInfo,
     SnapshotPart,
@@ -227,6 +228,18 @@ class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
     def parked_elsewhere(self) -> tuple[RequestId, ...]:
         """See `Replicator.parked_elsewhere`."""
         return ()
+
+    @property
+    def apply_delay_s(self) -> float:
+        """Always 0: entries are applied when they commit."""
+        return 0.0
+
+    def report_load(self, load: Load) -> None:
+        """Does nothing: there is no other node."""
+
+    def loads_elsewhere(self) -> dict[NodeName, Load]:
+        """See `Replicator.loads_elsewhere`."""
+        return {}
 
     def _submit(self, batch: Batch) -> bool:
         if not self._open or self._halted:

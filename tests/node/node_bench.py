@@ -150,6 +150,9 @@ class Book(SilentObserver):
     def limit_exceeded(self, limit: str) -> None:
         self.limits.append(limit)
 
+    def registration_shed(self, service: str, cause: str, count: int = 1) -> None:
+        self.limit_exceeded(f"{cause} of {service}")
+
     def digest_made(self, revision: int, digest: str) -> None:
         self.digests.append((revision, digest))
 

@@ -6,6 +6,7 @@ import asyncio
 import re
 import sys
 import threading
+import time
 from collections import Counter
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -95,7 +96,7 @@ async def serve(stack, handler, kind=grpc.unary_unary_rpc_method_handler):
 @pytest.mark.parametrize(("cost_s", "most"), [(0.4 * queue_server.SLICE_S, 3), (1, 1)])
 async def test_a_flood_leaves_turns_for_heartbeats(monkeypatch, cost_s, most):
     started, turn = Counter(), 0
-    clock = SimpleNamespace(monotonic=lambda: started.total() * cost_s)
+    clock = SimpleNamespace(time=time.time, monotonic=lambda: started.total() * cost_s)
     monkeypatch.setattr(queue_server, "time", clock)
 
     async def work(request, context):
@@ -115,7 +116,7 @@ async def test_a_flood_leaves_turns_for_heartbeats(monkeypatch, cost_s, most):
 @pytest.mark.parametrize(
     ("size", "count", "most"),
     [
-        (4, 300, queue_server.READ_AHEAD_MESSAGES_MAX),
+        (4, 3_000, queue_server.READ_AHEAD_BYTES_MAX // queue_server.MESSAGE_BYTES + 1),
         (queue_server.READ_AHEAD_BYTES_MAX // 4, 12, 4),
     ],
 )

@@ -1,7 +1,8 @@
 """Carries the work of a node's clients to the leader (F15).
 
 Any node accepts commands. The leader appends them to its log, and a follower forwards them. The
-relay also reports parked waits to the leader, and asks other members to send delayed commands.
+relay also reports parked waits to the leader, asks other members to send delayed commands, and
+tells them how busy this one is.
 The Raft rules check the sender and the term of these messages, and then pass them on.
 """
 
@@ -10,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import assert_never
 
+from rendezvous_raft.protocol.consensus import Load
 from rendezvous_raft.replication.raft.links import wire
 from rendezvous_raft.replication.raft.log.files import DiskFull, StorageError
 from rendezvous_raft.replication.raft.rules.raft import Raft
@@ -25,6 +27,7 @@ class ClientRelay:
         on_refused: gets the number of a forwarded batch that is certainly in no log.
         on_hurry: is called when a client of another node depends on delayed commands.
         on_parked: gets the name of another node, and the requests with waits parked there.
+        on_load: gets the name of another node, and how busy it is.
     """
 
     def __init__(
@@ -35,12 +38,14 @@ class ClientRelay:
         on_refused: Callable[[int], None],
         on_hurry: Callable[[], None],
         on_parked: Callable[[NodeName, Sequence[str]], None],
+        on_load: Callable[[NodeName, Load], None],
     ) -> None:
         self._raft = raft
         self._origin = origin
         self._on_refused = on_refused
         self._on_hurry = on_hurry
         self._on_parked = on_parked
+        self._on_load = on_load
         self._sent_to: tuple[int, NodeName] | None = None
         """The term and leader that got the batches in flight, on the open connections."""
 
@@ -101,6 +106,17 @@ class ClientRelay:
         for peer in self._raft.peers:
             self._send_if_room(peer, {"type": "hurry", "term": self._raft.term})
 
+    def report_load(self, load: Load) -> None:
+        """Tells the other members how busy this one is. It is not repeated if it gets lost."""
+        message: wire.Busy = {
+            "type": "busy",
+            "term": self._raft.term,
+            "delay_ms": round(1000 * load.delay_s),
+            "waits_per_s": round(load.waits_per_s),
+        }
+        for peer in self._raft.peers:
+            self._send_if_room(peer, message)
+
     def _send_if_room(self, peer: NodeName | None, message: wire.ClientMessage) -> bool:
         links = self._raft.links
         if peer is None or not links.is_open(peer) or not links.has_room(peer):
@@ -122,6 +138,8 @@ class ClientRelay:
                 self._on_parked(sender, message["request_ids"])
             case "hurry":
                 self._on_hurry()
+            case "busy":
+                self._on_load(sender, Load(message["delay_ms"] / 1000, message["waits_per_s"]))
             case _:
                 assert_never(message)
 

@@ -12,6 +12,7 @@ most turns are *brief*: they leave the timers and the work that is not urgent to
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -98,6 +99,13 @@ class Turns:
         self._slow_disk_timer: asyncio.TimerHandle | None = None
         self._disk_check_due_s = 0.0
         self._turn_ended: asyncio.Future[None] | None = None
+        self._unapplied: deque[tuple[int, float]] = deque()
+        """The commit indexes that a slice has not reached, each with the time of that slice."""
+
+    @property
+    def apply_delay_s(self) -> float:
+        """How long the oldest committed entry has waited to be applied."""
+        return self._clock.monotonic_s() - self._unapplied[0][1] if self._unapplied else 0.0
 
     def wake(self) -> None:
         """Schedules a turn at the end of this loop iteration."""
@@ -162,9 +170,19 @@ class Turns:
             self._help_slow_disks(0)
         raft.store_commit_index()
         if self._apply_slice():
+            self._note_unapplied()
             self.wake()
+        elif self._unapplied:
+            self._unapplied.clear()
         if raft.is_leader:
             raft.replicate_all()
+
+    def _note_unapplied(self) -> None:
+        raft, unapplied = self._raft, self._unapplied
+        while unapplied and unapplied[0][0] <= raft.last_applied:
+            unapplied.popleft()
+        if not unapplied or unapplied[-1][0] < raft.commit_index:
+            unapplied.append((raft.commit_index, self.last_s))
 
     def _schedule(self, due_s: float) -> None:
         """Sets the timer for the next turn. A timer that rings earlier sets the next one then."""

@@ -13,6 +13,7 @@ import grpc
 
 from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.protocol.pushback import pause_s_of
 from rendezvous_raft.protocol.shard_map import HOME, shard_of
 from rendezvous_raft.types import identity_text
 
@@ -112,11 +113,7 @@ class FailureReporter:
     ) -> tuple[tuple[str, str], ...]:
         """Returns what a client needs to decide whether and where to retry."""
         hints = self._hints(error, request)
-        metadata = [
-            ("rendezvous-code", error.code),
-            ("rendezvous-definite", _flag(error.definite)),
-            ("rendezvous-retryable", _flag(error.retryable)),
-        ]
+        metadata: list[tuple[str, str]] = []
         if hints.revision is not None:
             metadata.append(("rendezvous-revision", str(hints.revision)))
         if hints.cluster_identity:
@@ -125,7 +122,7 @@ class FailureReporter:
             metadata.append(("rendezvous-leader", _encode(hints.leader)))
         if hints.leader_address:
             metadata.append(("rendezvous-leader-address", _encode(hints.leader_address)))
-        return (*metadata, *_details(error))
+        return trailers_of(error, *metadata)
 
     def failure(self, error: errors.RendezvousError, request: object = None) -> pb.Failure:
         """Returns the same for one item of a stream, which has no trailing metadata."""
@@ -162,6 +159,21 @@ class FailureReporter:
 def message_of(error: errors.RendezvousError) -> str:
     """Returns the message for people, shortened if it is too long."""
     return _shorten(error.message)
+
+
+def trailers_of(
+    error: errors.RendezvousError, *hints: tuple[str, str]
+) -> tuple[tuple[str, str], ...]:
+    """Converts an error to trailing metadata. gRPC's own retries obey its pause too."""
+    pause_ms = round(1000 * pause_s_of(error))
+    return (
+        ("rendezvous-code", error.code),
+        ("rendezvous-definite", _flag(error.definite)),
+        ("rendezvous-retryable", _flag(error.retryable)),
+        *hints,
+        *_details(error),
+        *([("grpc-retry-pushback-ms", str(pause_ms))] if pause_ms else ()),
+    )
 
 
 def to_failure(error: errors.RendezvousError) -> pb.Failure:

@@ -19,6 +19,7 @@ from rendezvous_raft.server.api.execute import ExecuteMethod
 from rendezvous_raft.server.api.forwarding import accept_batches
 from rendezvous_raft.server.api.registrations import Registrations
 from rendezvous_raft.server.api.rpcs import WAIT_MARGIN_S, Rpc, WaitSteps
+from rendezvous_raft.server.api.screening import Screen
 from rendezvous_raft.types import BranchId, Revision
 
 if TYPE_CHECKING:
@@ -111,6 +112,7 @@ def rpcs(
         metrics=metrics,
         shards=routing,
         routed=guarded(routing.wrap(pipelined, are_items=True)) if routing else None,
+        screen=Screen(node),
     )
     methods = routing.wrap(methods) if routing else methods
     return {**methods, "Execute": Rpc(execute.execute, math.inf)}

@@ -36,7 +36,7 @@ class Series:
         """Returns one call as a single item."""
         item = pb.ExecuteItem()
         item.CopyFrom(self.template)
-        request, branches = _registration_in(item)
+        request, branches = registration_in(item)
         item.sequence, request.request_id = self.sequences[place], self.request_ids[place]
         for at, branch in enumerate(branches, place * len(branches)):
             branch.branch_id = self.branch_ids[at]
@@ -75,7 +75,7 @@ def calls_of(batch: pb.ExecuteRequest) -> list[SentCall]:
         ids, length = item.series, len(item.series.sequences)
         count += length - 1
         check_count(count, "items", count_max=BRANCHES_PER_CALL_MAX)
-        width = len(_registration_in(item)[1])
+        width = len(registration_in(item)[1])
         if not (0 < length == len(ids.request_ids) and 0 < length * width == len(ids.branch_ids)):
             raise InvalidArgument.for_field(
                 "items.series",
@@ -98,7 +98,7 @@ def item_of(call: SentCall) -> pb.ExecuteItem:
     return call[0].item(call[1]) if isinstance(call, tuple) else call
 
 
-def _registration_in(item: pb.ExecuteItem) -> tuple[Any, Any]:
+def registration_in(item: pb.ExecuteItem) -> tuple[Any, Any]:
     """Returns the request and the branches of an item. Other operations have no branches."""
     if item.register_branch.HasField("branch"):
         return item.register_branch, [item.register_branch.branch]

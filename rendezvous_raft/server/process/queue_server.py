@@ -12,6 +12,9 @@ One thread reads the queue at a time. While completions keep coming, that is the
 never blocks on the queue. When the queue stays empty, the loop hands it to the *watcher* thread.
 The watcher blocks until the next completion, and gives the queue back together with it. All other
 code runs on the event loop, except for two calls of the shutdown.
+
+Calls and messages that cannot begin yet wait here, and not in gRPC's core. So their delay is known
+to the admission control, operators' calls go first, and a call whose time is over costs nothing.
 """
 
 from __future__ import annotations
@@ -23,11 +26,11 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from queue import SimpleQueue
 from types import SimpleNamespace
-from typing import Any, NoReturn, Self
+from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 import grpc
 import grpc.aio
@@ -36,15 +39,25 @@ from grpc._cython import cygrpc  # type: ignore[attr-defined]  # noqa: TID251
 from rendezvous_raft.observability.logs import get_logger
 from rendezvous_raft.protocol.slices import ENDINGS_MAX, SLICE_S
 
+if TYPE_CHECKING:
+    from rendezvous_raft.server.api.screening import Refusal, Screen
+
 CALLS_PER_TURN_MAX = 64
-"""New calls in one turn of the event loop. The others wait in gRPC's core."""
+"""Calls that begin in one turn of the event loop."""
+QUEUED_CALLS_MAX = 5_000
+"""Calls that wait for such a turn. Further ones wait in gRPC's core."""
 COMPLETIONS_PER_TURN_MAX = 4 * CALLS_PER_TURN_MAX
 """A unary call has up to four. Thousands arrive at once when a client with parked waits leaves."""
 QUIET_TURNS = 2
 """Turns without a completion before the watcher takes over. Most answers leave within them."""
-READ_AHEAD_MESSAGES_MAX = 64
-READ_AHEAD_BYTES_MAX = 16_384
-"""A stream stops reading at either limit, until its handler has taken all that it has read."""
+READ_AHEAD_BYTES = 16_384
+READ_AHEAD_BYTES_MAX = 512 * 1024
+ALL_READ_AHEAD_BYTES_MAX = 16 * 1024 * 1024
+"""A stream reads ahead of its handler up to the first limit, and up to the second while all streams
+together stay within the third."""
+MESSAGE_BYTES = 256
+"""The memory of a message that was read ahead, apart from its content."""
+_OPERATORS_PATHS = (b"/rendezvous.v1.AdminService/", b"/grpc.health.v1.Health/Check")
 _NO_DEADLINE_S = 1e12
 """gRPC gives a call without a deadline one that is even later."""
 _core: Any = cygrpc
@@ -61,6 +74,13 @@ class QueueServer:
         """Operations whose completion has not been read."""
         self.endings = 0
         """Blocked calls whose client has left, in this turn."""
+        self.screen: Screen | None = None
+        self.read_ahead_bytes = 0
+        self.looked_s = time.monotonic()
+        """When the queue was last read. What it has now may have waited since then."""
+        self._queued: deque[_Call] = deque()
+        self._begun = self._refused = 0
+        """Calls that have begun in this turn, and calls that were refused unread."""
         self._queue = _core.CompletionQueue()
         self._server = _core.Server(tuple(options), xds=False)
         self._server.register_completion_queue(self._queue)
@@ -144,7 +164,9 @@ class QueueServer:
     def _watch(self, variables: contextvars.Context) -> None:
         with suppress(RuntimeError):  # the loop was closed
             while self._should_watch.get():
-                self.loop.call_soon_threadsafe(self._turn, self._queue.poll(), context=variables)
+                event = self._queue.poll()
+                self.looked_s = time.monotonic()
+                self.loop.call_soon_threadsafe(self._turn, event, context=variables)
 
     def _turn(self, event: Any = None, quiet_turns: int = 0) -> None:
         """Handles the completions that are ready, and decides who reads the queue next."""
@@ -152,6 +174,8 @@ class QueueServer:
             self._slice_end_s, self.endings = None, 0
             self._follow_blocked_calls()
             self._send_finished()
+            self._begun, self._refused = self._postponed, 0
+            self._begin_queued()
             self._accept_more()
             for _ in range(COMPLETIONS_PER_TURN_MAX):
                 event = event or self._queue.poll(0)
@@ -161,10 +185,12 @@ class QueueServer:
                 quiet_turns = 0
                 event.tag(event)
                 event = None
-                if self.endings >= ENDINGS_MAX:
+                if self.endings >= ENDINGS_MAX or self._refused >= CALLS_PER_TURN_MAX:
                     break
+            if self._refused < CALLS_PER_TURN_MAX:  # Otherwise older calls are left in the core.
+                self.looked_s = time.monotonic()
         finally:
-            if quiet_turns < QUIET_TURNS or self._postponed:
+            if quiet_turns < QUIET_TURNS or self._postponed or self._queued:
                 self.loop.call_soon(self._turn, None, quiet_turns + 1)
             elif self.operations:
                 self._should_watch.put(item=True)
@@ -175,7 +201,8 @@ class QueueServer:
                     self._server.destroy()
 
     def _accept_more(self) -> None:
-        while self._accepting + self._postponed < CALLS_PER_TURN_MAX and not self._is_stopping:
+        room = min(CALLS_PER_TURN_MAX, QUEUED_CALLS_MAX - len(self._queued))
+        while self._accepting < room and not self._is_stopping:
             self._server.request_call(self._queue, self._queue, self._accepted)
             self._accepting += 1
             self.operations += 1
@@ -184,7 +211,25 @@ class QueueServer:
         self._accepting -= 1
         if event.success:
             path = event.call_details.method
-            _Call(self, event, self._handlers.get(path) or self._find_handler(path)).begin()
+            call = _Call(self, event, self._handlers.get(path) or self._find_handler(path))
+            screen = self.screen
+            if screen and screen.is_active and (refusal := screen.refuse_unread(path, call.peer())):
+                self._refused += 1
+                call.refuse(refusal)
+            elif self._begun < CALLS_PER_TURN_MAX:
+                self._begun += 1
+                call.begin()
+            elif path.startswith(_OPERATORS_PATHS):
+                self._queued.appendleft(call)
+            else:
+                self._queued.append(call)
+        if not self._accepting:
+            self._accept_more()
+
+    def _begin_queued(self) -> None:
+        while self._queued and self._begun < CALLS_PER_TURN_MAX:
+            self._begun += 1
+            self._queued.popleft().begin()
 
     def _find_handler(self, path: bytes) -> Any:
         details = SimpleNamespace(method=path.decode(errors="replace"), invocation_metadata=())
@@ -245,13 +290,18 @@ class _Call:
     """
 
     __slots__ = (
-        "_call", "_deadline_s", "_handler", "_has_headers", "_is_over", "_metadata", "_request",
-        "_server", "_task", "_trailers",
+        "_arrived_s", "_call", "_deadline_s", "_handler", "_has_headers", "_is_over", "_metadata",
+        "_path", "_request", "_server", "_task", "_trailers", "queued_s",
     )  # fmt: skip
 
     def __init__(self, server: QueueServer, event: Any, handler: Any) -> None:
         self._server, self._call, self._handler = server, event.call, handler
-        self._deadline_s: float = event.call_details.deadline
+        details = event.call_details
+        self._path: bytes = details.method
+        self._deadline_s: float = details.deadline
+        self._arrived_s = server.looked_s
+        self.queued_s = 0.0
+        """How long the latest message of a stream has waited for the handler."""
         self._metadata = event.invocation_metadata
         self._request: bytes | None = None
         self._task: asyncio.Task[None] | None = None
@@ -263,17 +313,32 @@ class _Call:
         """Reads the request, and then runs the handler."""
         if self._handler is None:
             self._finish(_Status.unimplemented, "Method not found!")
+        elif self._deadline_s < time.time():
+            self._finish(_Status.deadline_exceeded, "the call has waited beyond its deadline")
         elif self._handler.request_streaming:
             self._server.run_handler(self)
         else:
+            if screen := self._server.screen:
+                screen.note_calls(time.monotonic() - self._arrived_s, 1)
             self.start([_core.ReceiveMessageOperation(0)], self._received)
 
     def _received(self, event: Any) -> None:
-        self._request = event.batch_operations[0].message()
+        self._request, screen = event.batch_operations[0].message(), self._server.screen
         if self._request is None:  # also if gRPC has ended the call, whose status then stands
             self._finish(_Status.unimplemented, "the call has no request message")
+        elif (
+            screen
+            and screen.is_active
+            and (refusal := screen.refuse_call(self._path, self.peer(), self._request))
+        ):
+            self.refuse(refusal)
         else:
             self._server.run_handler(self)
+
+    def refuse(self, refusal: Refusal) -> None:
+        """Ends a call that the node sheds."""
+        code, details, self._trailers = refusal
+        self._finish(code.value[0], details)
 
     async def serve(self) -> None:
         """Runs the handler, and ends the call with its outcome."""
@@ -282,8 +347,8 @@ class _Call:
             if not self._server.has_time():
                 await self._server.wait_for_time()
             if self._request is None:
-                requests = _Requests(self, handler.request_deserializer)
-                response = await (handler.stream_stream or handler.stream_unary)(requests, self)
+                with closing(_Requests(self, self._server, handler.request_deserializer)) as stream:
+                    response = await (handler.stream_stream or handler.stream_unary)(stream, self)
             else:
                 request, self._request = handler.request_deserializer(self._request), None
                 response = await (handler.unary_unary or handler.unary_stream)(request, self)
@@ -398,44 +463,64 @@ class _Requests:
     many small messages, and work only on calls that the client has already given up.
     """
 
-    __slots__ = ("_arrived", "_call", "_inbox", "_is_reading", "_parse", "_read_bytes")
+    __slots__ = (
+        "_arrived", "_call", "_inbox", "_is_closed", "_is_reading", "_parse", "_read_bytes",
+        "_server",
+    )  # fmt: skip
 
-    def __init__(self, call: _Call, parse: Callable[[bytes], object]) -> None:
-        self._call, self._parse = call, parse
-        self._inbox: deque[bytes | None] = deque()
-        """None is the end of the stream."""
+    def __init__(self, call: _Call, server: QueueServer, parse: Callable[[bytes], object]) -> None:
+        self._call, self._server, self._parse = call, server, parse
+        self._inbox: deque[tuple[bytes | None, float]] = deque()
+        """The messages, and when they arrived. None is the end of the stream."""
         self._arrived: asyncio.Future[None]
-        self._is_reading = False
+        self._is_reading = self._is_closed = False
         self._read_bytes = 0
-        """Since the handler last had to wait."""
+        """Of the inbox."""
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> object:
         if not self._inbox:
-            self._arrived, self._read_bytes = asyncio.get_running_loop().create_future(), 0
-            if not self._is_reading:
-                self._read()
+            self._arrived = asyncio.get_running_loop().create_future()
+            self._read_if_room()
             await self._arrived
-        if (message := self._inbox.popleft()) is None:
+        message, arrived_s = self._inbox.popleft()
+        if message is None:
             raise StopAsyncIteration
+        self._call.queued_s = time.monotonic() - arrived_s
+        self._count(-len(message) - MESSAGE_BYTES)
+        self._read_if_room()
         return self._parse(message)
 
-    def _read(self) -> None:
-        self._is_reading = True
-        self._call.perform([_core.ReceiveMessageOperation(0)], self._received)
+    def close(self) -> None:
+        """Drops the messages that the handler has not taken."""
+        self._count(-self._read_bytes)
+        self._inbox.clear()
+        self._is_closed = True
+
+    def _count(self, size_bytes: int) -> None:
+        self._read_bytes += size_bytes
+        self._server.read_ahead_bytes += size_bytes
+
+    def _read_if_room(self) -> None:
+        is_crowded = self._server.read_ahead_bytes >= ALL_READ_AHEAD_BYTES_MAX
+        bytes_max = READ_AHEAD_BYTES if is_crowded else READ_AHEAD_BYTES_MAX
+        if not self._is_reading and self._read_bytes < bytes_max:
+            self._is_reading = True
+            self._call.perform([_core.ReceiveMessageOperation(0)], self._received)
 
     def _received(self, operation: Any) -> None:
-        self._is_reading = False
         _resolve(self._arrived, operation)
-        if operation is None:
+        if operation is None or self._is_closed:
+            self._is_reading = False
             return
-        self._inbox.append(message := operation.message())
-        if message is not None and len(self._inbox) < READ_AHEAD_MESSAGES_MAX:
-            self._read_bytes += len(message)
-            if self._read_bytes < READ_AHEAD_BYTES_MAX:
-                self._read()
+        message = operation.message()
+        self._inbox.append((message, self._server.looked_s))
+        if message is not None:
+            self._is_reading = False
+            self._count(len(message) + MESSAGE_BYTES)
+            self._read_if_room()
 
 
 def _resolve(done: asyncio.Future[None], operation: object) -> None:

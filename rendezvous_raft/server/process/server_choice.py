@@ -8,13 +8,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import grpc
 import grpc.aio
 
 from rendezvous_raft.observability.logs import get_logger
 from rendezvous_raft.server.process.handshakes import HandshakePace
+
+if TYPE_CHECKING:
+    from rendezvous_raft.server.api.screening import Screen
+    from rendezvous_raft.server.process.queue_server import QueueServer
 
 TESTED_GRPCIO = tuple(f"1.{minor}" for minor in range(72, 87))
 """Release series. CI runs `tests/server/test_grpc_contract.py` with the first and the last."""
@@ -86,6 +90,12 @@ def name_of(server: GrpcServer) -> str:
     if isinstance(server, PacedServer):
         server = server.server
     return "aio" if isinstance(server, grpc.aio.Server) else "queue"
+
+
+def add_screen(paced: PacedServer, screen: Screen) -> None:
+    """Connects a server to the admission control. `grpc.aio` hides its queue, so it gets none."""
+    if not isinstance(paced.server, grpc.aio.Server):
+        cast("QueueServer", paced.server).screen = screen
 
 
 async def _can_use_queue_server() -> bool:

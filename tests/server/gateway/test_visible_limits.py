@@ -67,6 +67,7 @@ REFUSALS = {
     "node/rejections.py": ["the limits of StateLimits"],
     "node/request_stream.py": ["request_watches_max"],
     "node/subscriptions.py": ["subscribers_per_key_max"],
+    "protocol/pushback.py": ["shedding, which has its own alert"],
     "replication/group_commit.py": ["one oversized request", "proposal_bytes_in_flight_max"],
     "replication/raft/status.py": ["a deadline that passes in the queue"],
     "server/access/quotas.py": ["the quotas"],
@@ -99,7 +100,7 @@ def test_every_limit_is_visible_or_has_a_reason():
 
 def test_every_refusal_in_the_code_is_listed():
     package, found = ROOT / "rendezvous_raft", {}
-    for part in ("node", "replication", "server", "interceptor"):
+    for part in ("node", "protocol", "replication", "server", "interceptor"):
         for file in (package / part).rglob("*.py"):
             if count := len(re.findall(r"\b(?:Overloaded|LimitExceeded)\(", file.read_text())):
                 found[str(file.relative_to(package))] = count

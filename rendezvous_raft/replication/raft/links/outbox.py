@@ -26,6 +26,7 @@ _STATES_ONLY_A_TERM: tuple[wire.Kind, ...] = (
     "read",
     "read_reply",
     "hurry",
+    "busy",
     "timeout_now",
 )
 """Messages that say nothing about this node's log, or only what is on disk already. All other types

@@ -1,0 +1,46 @@
+"""The refusal with which a node sheds load, and the pause that it asks of the caller (G8)."""
+
+from __future__ import annotations
+
+import enum
+
+from rendezvous_raft.errors import Overloaded
+
+PAUSE_KEY = "retry_after_ms"
+"""The detail of the error that has the pause."""
+PAUSE_S_MAX = 60.0
+"""A client pauses no longer, whatever an error says."""
+
+
+class Cause(enum.StrEnum):
+    """What a cluster lacks. The values are labels of a metric."""
+
+    QUEUE = "queue"
+    MEMORY = "memory"
+
+
+_REFUSALS = {
+    Cause.QUEUE: ("queue_delay", 250, "the cluster is overloaded, and {} is among its heaviest"),
+    Cause.MEMORY: (
+        "state_bytes_max",
+        1_000,
+        "the memory for requests (state_bytes_max) is filling up, and {} is among its heaviest",
+    ),
+}
+
+
+def refusal(service: str, cause: Cause) -> Overloaded:
+    """Returns the error for a registration that was shed."""
+    limit, pause_ms, why = _REFUSALS[cause]
+    who = f"the service {service}" if service else "this caller"
+    return Overloaded(
+        f"{why.format(who)} users; nothing was changed. Retry after {pause_ms} ms, and register"
+        " more slowly",
+        details={"limit": limit, "service": service, PAUSE_KEY: str(pause_ms)},
+    )
+
+
+def pause_s_of(error: BaseException) -> float:
+    """Returns the pause that an error asks for. 0: it is no refusal of this kind."""
+    text = error.details.get(PAUSE_KEY, "") if isinstance(error, Overloaded) else ""
+    return min(int(text[:9]) / 1000, PAUSE_S_MAX) if text.isascii() and text.isdigit() else 0.0
