@@ -31,6 +31,7 @@ STYLE = """
   .board { grid-template-columns: repeat(24, 1fr) } .board > div { grid-area: var(--place) } }
 .board h4 { margin: 0 0 .2em } .board p { color: #5d6875; font-size: 12px }
 .board small { display: inline-block; margin-right: 1em; font-size: 12px }
+.board table { font-size: 11px } .board td, .board th { padding-right: .5em; padding-left: 0 }
 .board .nothing { text-align: center; padding: 2.5em 0; font-size: 15px }
 .board .stat { color: #fff; background: #17703a } .stat b { display: block; font-size: 1.7em }
 .board .stat.red { background: #b3261e } .board .stat.empty { background: #8a5a00 }

@@ -13,11 +13,14 @@ AGREED = "The console, check health and the overview agree"
 EXPLAINED = "The alerts that name the cause fire"
 ENDED = "After a repair, no critical alert fires and no tile is red"
 MEASURED = "Panels show the latencies and rates that the callers measured"
-PROMISES = (NOTICED, ACCURATE, QUIET, AGREED, EXPLAINED, ENDED, MEASURED)
+SERVED = "Beside a flood, no call of another service fails"
+PROMISES = (NOTICED, ACCURATE, QUIET, AGREED, EXPLAINED, ENDED, MEASURED, SERVED)
 SLICE_S, SLICES = 10, 3
 """Callers keep failing if a call has failed in each of the last slices of time."""
 TILE_BY_CALL = {"register": "Failed writes", "wait": "Waits that time out"}
 TIMED_OUT = "timed_out"
+FLOOD = "flood"
+"""The kind of the calls that overload a cluster."""
 _BLAMED = {
     "NoNodeAnswers": ("all nodes",),
     "NoGatewayAnswers": ("gateways in {region}",),
@@ -25,6 +28,7 @@ _BLAMED = {
     "NoLeader": ("quorum",),
     "InsufficientMembers": ("quorum",),
     "DigestMismatch": ("replicated state",),
+    "LoadShed": ("load of {service}",),
     "StateFull": ("{limit}",),
     "HistoryNearLimit": ("history_full",),
     "ProposalsFailing": ("{node}", "{outcome}"),
@@ -153,7 +157,7 @@ class Record:
     name: str
     summary: str
     expected: Sequence[str] = ()
-    """The alerts that must fire."""
+    """The alerts that must fire at the end, or before a repair."""
     hurts: bool = False
     """Whether the fault must make callers fail."""
     is_repaired: bool = False
@@ -242,8 +246,12 @@ class Record:
         said = [f"{name}: {found[0]}" for name, found in views.items() if found]
         if silent and said and self.shows_at_nodes:
             yield AGREED, f"no problem in {' and '.join(silent)}, but in {'; '.join(said)}"
-        for name in sorted(set(self.expected) - {alert.name for alert in self.firing}):
+        raised = self.fired if self.is_repaired else self.firing
+        for name in sorted(set(self.expected) - {alert.name for alert in raised}):
             yield EXPLAINED, f"{name} does not fire"
+        harmed = [one for one in self.calls if one.error and one.kind != FLOOD]
+        if harmed and any(one.kind == FLOOD for one in self.calls):
+            yield SERVED, f"{len(harmed)} other calls failed, the first with {harmed[0].error}"
         for one in (one for one in self.compared if not one.agrees):
             yield MEASURED, f"{one.subject} shows {one.shown}, but callers measured {one.measured}"
 

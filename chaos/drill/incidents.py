@@ -21,7 +21,7 @@ from cryptography import x509
 from chaos.drill import comparisons, loads
 from chaos.drill.application import JOB
 from chaos.drill.comparisons import Comparison
-from chaos.drill.evidence import SLICE_S
+from chaos.drill.evidence import FLOOD, SLICE_S
 from chaos.drill.prometheus import DEPLOY, FOR_S, RATE_S, SCRAPE_S
 from chaos.drill.site import REGIONS, SERVICE, TIMEOUT_S, Layout, Site
 from chaos.running.nodes import READY_TIMEOUT_S
@@ -39,6 +39,7 @@ NODES = ("n1", "n2", "n3")
 US_MONITORS = f"monitors of {SERVICE} in us"
 US_WRITES = f"writes of {SERVICE} to us"
 SMALL = {"state_bytes_max": 2_000_000}
+TINY = {"state_bytes_max": 300_000}
 SHORT_LIVED = {"settled_ttl_ms": 30_000}
 """Lets requests expire during an incident."""
 CRAMPED = {"state_bytes_max": 1_500_000, "settled_ttl_ms": 5_000, "tombstone_ttl_ms": 60_000}
@@ -352,7 +353,23 @@ async def _hang_disk(site: Site) -> Sequence[str]:
     return ("n2",)
 
 
-async def _grow_state(site: Site, *, breaks: str) -> Sequence[str]:
+async def _fill_state(site: Site) -> Sequence[str]:
+    """One call fills the state before it can be shed, and a wait keeps it from being evicted."""
+    client, branches = site.clients["eu"], [BranchSpec("import", monitored=False)] * 1_000
+
+    async def wait() -> None:
+        await site.call("long wait", "eu", client.wait_request("large", timeout=300))
+
+    site.stopped_regions.update(REGIONS)
+    await asyncio.sleep(1)
+    await client.register_branches(branches, request_id="large")
+    site.spawn(wait())
+    await asyncio.sleep(1)
+    site.stopped_regions.clear()
+    return ("state_bytes_max",)
+
+
+async def _outgrow_member(site: Site) -> Sequence[str]:
     client, branches = site.clients["eu"], [BranchSpec("import", monitored=False)] * 200
 
     async def grow() -> None:
@@ -370,7 +387,25 @@ async def _grow_state(site: Site, *, breaks: str) -> Sequence[str]:
     async with site.operator.connect(site.operator.endpoint_list[2]) as n3:
         await evidence(is_too_large, "the state did not reach the limit", timeout_s=120)
     site.spawn(keep_growing())
-    return (breaks,)
+    return ("n3",)
+
+
+async def _flood(site: Site) -> Sequence[str]:
+    """Registers far more branches than the state can hold, until the alert fires."""
+    branches = [BranchSpec("import", monitored=False)] * 200
+
+    async def register() -> None:
+        async with AsyncClient(site.cluster.endpoints, timeout=TIMEOUT_S) as client:
+            while True:
+                with client.request():
+                    await site.call(FLOOD, "eu", client.register_branches(branches))
+                await asyncio.sleep(0.05)
+
+    flood = site.spawn(register())
+    with suppress(Void):  # The record says that the alert is missing.
+        await _await_alert(site, "LoadShed")
+    flood.cancel()
+    return ("load of import",)
 
 
 async def _occupy_waits(site: Site) -> Sequence[str]:
@@ -595,16 +630,24 @@ _ALL = (
     Incident(
         "full-memory",
         "the state reaches its size limit",
-        partial(_grow_state, breaks="state_bytes_max"),
+        _fill_state,
         ["StateFull"],
         hurts=True,
-        layout=Layout(limits=dict.fromkeys(NODES, SMALL)),
+        layout=Layout(limits=dict.fromkeys(NODES, TINY)),
         comparisons=comparisons.REFUSALS,
+    ),
+    Incident(
+        "overload",
+        "a batch job floods the cluster beside another service, and is then stopped",
+        _flood,
+        ["LoadShed"],
+        layout=Layout(limits={name: {"state_bytes_max": 10_000_000} for name in NODES}),
+        is_repaired=True,
     ),
     Incident(
         "small-member",
         "the state outgrows n3",
-        partial(_grow_state, breaks="n3"),
+        _outgrow_member,
         ["MemberTooSmall"],
         layout=Layout(limits={"n3": SMALL}),
     ),

@@ -155,7 +155,8 @@ async def _hold(record: Record) -> None:
     while (now_s := time.monotonic()) < began_s + HOLD_S + EXTRA_S:
         is_due = now_s >= max(began_s + HOLD_S, calm_since_s + 5 * SCRAPE_S)
         has_paged = not record.hurts or any(alert.is_critical for alert in record.firing)
-        if is_due and has_paged and {alert.name for alert in record.firing} >= {*record.expected}:
+        raised = record.fired if record.is_repaired else record.firing
+        if is_due and has_paged and {alert.name for alert in raised} >= {*record.expected}:
             return
         await asyncio.sleep(STALL_S / 2)
         if time.monotonic() - now_s > STALL_S:

@@ -237,7 +237,6 @@ def alarm(
     *,
     red_from: float,
     reports: str = NODES_REPORT,
-    width: int = 4,
 ) -> Panel:
     """Returns a number that is green while all is well, and is missing while `reports` is."""
     return Panel(
@@ -246,7 +245,7 @@ def alarm(
         description,
         {"": f"(({query}) or vector(0)) and on () {reports}"},
         kind="stat",
-        width=width,
+        width=4,
         height=4,
         red_from=red_from,
         no_value=NO_DATA.get(reports, "no data"),
@@ -407,7 +406,14 @@ OVERVIEW = Dashboard(
             f" or {firing('ReadsUnprotected')}))",
             red_from=1,
             reports=APPLICATIONS_REPORT,
-            width=8,
+        ),
+        alarm(
+            "Services that are shed",
+            "short",
+            "The cluster is overloaded, and refuses some registrations of its heaviest services."
+            ' "Registrations that are shed" names them.',
+            f"count({events('registrations_shed_total', 'service')})",
+            red_from=1,
         ),
         alarm(
             "Regions without a gateway",
@@ -529,6 +535,13 @@ OVERVIEW = Dashboard(
             faults(
                 "access_denied_total", "decision, cause", reports="rendezvous_access_denied_total{}"
             ),
+        ),
+        Panel(
+            "Registrations that are shed",
+            "ops",
+            "By service and cause. queue: the nodes' CPU or disks cannot keep up. memory: the"
+            " service takes more than its share of a state that is filling. Each retry counts.",
+            faults("registrations_shed_total", "service, cause"),
         ),
         Panel(
             "Limits in use, at the fullest node or gateway",
@@ -1178,7 +1191,7 @@ def panel_json(panel: Panel, number: int, x: int, y: int, dashboard: Dashboard) 
     else:
         columns = (
             "alertname|severity|cluster|node|region|service|datastore|endpoint|job|reason|client"
-            "|limit|server"
+            "|limit|server|cause"
         )
         shown = {"pattern": f"^({columns})$"}
         transformations = [{"id": "filterFieldsByName", "options": {"include": shown}}]

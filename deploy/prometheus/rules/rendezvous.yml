@@ -150,6 +150,21 @@ groups:
             limit {{ $labels.limit }}.
           runbook_url: docs/alerts.md#rendezvousstatefull
 
+      # A burst that is shed for a few seconds ends before `for` does.
+      - alert: RendezvousLoadShed
+        expr: |
+          sum by (cluster, service, cause) (
+            rate(rendezvous_registrations_shed_total[1m])
+            or irate(rendezvous_registrations_shed_total[3m])
+          ) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            Cluster {{ $labels.cluster }} is overloaded ({{ $labels.cause }}), and refuses
+            registrations of service {{ $labels.service }}.
+          runbook_url: docs/alerts.md#rendezvousloadshed
+
       # Each node and operation has its own share, so that other traffic hides no failure. The part
       # after `or` covers nodes up to 0.6.0. The alert ends after a good minute, and leaves a lost
       # quorum to RendezvousNoLeader. A quiet site has many minutes without a failure, so none of
@@ -158,7 +173,8 @@ groups:
         expr: |
           (
             sum by (cluster, node, operation, outcome) (rate(rendezvous_calls_total{
-              operation=~"register|close", outcome!~"ok|state_bytes_max|requests_open_max"
+              operation=~"register|close",
+              outcome!~"ok|state_bytes_max|requests_open_max|queue_delay"
             }[5m])) / ignoring (outcome) group_left
               sum by (cluster, node, operation) (rate(rendezvous_calls_total[5m]))
             or sum by (cluster, node) (

@@ -14,8 +14,10 @@ from chaos.drill.evidence import (
     AGREED,
     ENDED,
     EXPLAINED,
+    FLOOD,
     NOTICED,
     QUIET,
+    SERVED,
     Alert,
     Call,
     Curve,
@@ -49,6 +51,14 @@ OUTAGE = Record(
     health=["n2 is down"],
 )
 HEALTHY = Record(name="idle", summary="", panels=failed_writes(0), console=[])
+SHED = replace(
+    HEALTHY,
+    faulty=["load of import"],
+    is_repaired=True,
+    expected=["LoadShed"],
+    fired=[alert("LoadShed", service="import")],
+    calls=[Call(1, FLOOD, "eu", "overloaded"), Call(1, "register", "eu", "")],
+)
 
 
 @pytest.mark.parametrize(
@@ -56,6 +66,10 @@ HEALTHY = Record(name="idle", summary="", panels=failed_writes(0), console=[])
     [
         (OUTAGE, set()),
         (HEALTHY, set()),
+        (SHED, set()),
+        (replace(SHED, fired=[]), {EXPLAINED}),
+        (replace(SHED, fired=[alert("LoadShed", service="posts")]), {ACCURATE}),
+        (replace(SHED, calls=[*SHED.calls, Call(2, "register", "eu", "overloaded")]), {SERVED}),
         (replace(OUTAGE, is_repaired=True), {ENDED}),
         (replace(OUTAGE, shows_at_nodes=False, console=[]), set()),
         (replace(OUTAGE, shows_at_nodes=False, panels=failed_writes(0)), {NOTICED}),

@@ -145,6 +145,7 @@ def first_counts(counter: str, before: str = "_", after: str = "1") -> Series:
 
 
 FULL = 'rendezvous_limits_exceeded_total{node="n1", limit="state_bytes_max"}'
+SHED = 'rendezvous_registrations_shed_total{node="n1", service="import", cause="queue"}'
 USAGE = 'rendezvous_limit_usage_ratio{node="n1", limit="waiters_max"}'
 UNPROTECTED = 'rendezvous_reads_without_evidence_total{job="shop", reason="%s"}'
 WAL, SNAPSHOT = "rendezvous_wal_size_bytes", "rendezvous_raft_snapshot_size_bytes"
@@ -193,6 +194,7 @@ CASES: dict[str, tuple[Series, Series]] = {
         nodes("rendezvous_raft_leader_changes_total", "0x30 2x30"),
     ),
     "StateFull": ({FULL: "0+9x60"}, {FULL: "0x56 9x3"}),
+    "LoadShed": ({SHED: "0+9x60"}, {SHED: "0x58 900 900"}),
     "CallsFailing": (calls("wait", ok=90, waiters_max=2), calls("wait", ok=900, waiters_max=2)),
     "MemberTooSmall": (
         nodes("rendezvous_member_too_small", "1x60"),
@@ -384,6 +386,11 @@ SITUATIONS: dict[str, tuple[Series, set[str]]] = {
         },
         {"OldestPendingHigh"},
     ),
+    "a node sheds a flood, which is not its fault": (
+        CURRENT | {SHED: "0+900x60"} | calls("register", ok=900, queue_delay=900),
+        {"LoadShed"},
+    ),
+    "a flood has ended": (CURRENT | {SHED: "0+900x58 52200 52200"}, set()),
     "only jobs are open": (CURRENT | open_branches(subscribers=0), set()),
     "one of two services has no monitor": (
         CURRENT | lagging("posts", monitors=1) | lagging("orders", monitors=0),
@@ -683,6 +690,12 @@ def test_graphs_show_what_happened(tmp_path: Path) -> None:
             "Subscribed monitors",
             lagging("posts", monitors=0),
             {'{service="posts", region="eu"}': 0},
+        ),
+        shows(
+            "overview",
+            "Registrations that are shed",
+            {SHED: "0+60x60"},
+            {'{service="import", cause="queue"}': 1},
         ),
         shows("overview", "Calls", passed_on, {'{grpc_method="M"}': 1}),
         shows(
