@@ -11,6 +11,7 @@ import weakref
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from dataclasses import replace
+from functools import partial
 from importlib.util import find_spec
 
 import pytest
@@ -82,6 +83,18 @@ async def test_registrations_outlast_an_outage_without_a_budget(node, client, er
     write(client, 20)
     await outage.lasts(60)
     await until(lambda: background.is_down(client))
+    await outage.end(client)
+    assert outage.taken == ["register_branch"] * 20
+    assert not background.is_down(client)
+    assert not caplog.messages
+
+
+async def test_shed_registrations_stay_queued(node, client, caplog):
+    # semantics: G8.4
+    shed = partial(Overloaded, details={"service": "posts", "retry_after_ms": "1"})
+    outage = Outage(node, error=shed)
+    write(client, 20)
+    await outage.lasts(60)
     await outage.end(client)
     assert outage.taken == ["register_branch"] * 20
     assert not background.is_down(client)

@@ -52,7 +52,8 @@ class Stream:
             drain=DrainSignal(),
             metrics=ServerMetrics(self.registry, version="1", python="3"),
         )
-        call = Call(SimpleNamespace(write=self._write, invocation_metadata=tuple), math.inf, ids)
+        self.context = SimpleNamespace(write=self._write, invocation_metadata=tuple)
+        call = Call(self.context, math.inf, ids)
         self.serving = asyncio.create_task(methods["Execute"].method(self._read(), call))
 
     async def _read(self):
