@@ -166,9 +166,23 @@ class Scheduler:
                 _call(*heapq.heappop(due)[2:])
                 continue
             try:
-                heapq.heappush(due, inbox.get(timeout=left_s))
+                heapq.heappush(due, _take(inbox, left_s))
             except queue.Empty:
                 continue
+
+
+def _take(inbox: queue.SimpleQueue[_Due], timeout_s: float | None) -> _Due:
+    """Returns the next call of an inbox with one reader, or raises `queue.Empty` after the timeout.
+
+    Before Python 3.13, `get` first takes the queue's lock if that is free, and then waits for the
+    time that is left. If that time is negative, it waits forever. A failed `get_nowait` leaves the
+    lock taken, so `get` waits only once.
+    """
+    try:
+        return inbox.get_nowait()
+    except queue.Empty:
+        pass
+    return inbox.get(timeout=timeout_s)
 
 
 class ExitScheduler(Scheduler):

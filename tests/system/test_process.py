@@ -48,3 +48,25 @@ def test_the_exit(program, expected):
     command = [sys.executable, "-c", START + program]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert done.stdout.split() == expected.split()
+
+
+SHORT_PAUSES = """
+import itertools, threading
+from rendezvous_raft.system import clock, process
+
+ticks, is_done, scheduler = itertools.count(), threading.Event(), process.Scheduler("test")
+clock.monotonic = lambda: next(ticks) * 1e-9
+
+def step(left):
+    if left:
+        scheduler.call_at(clock.monotonic() + 1.5e-9, step, left - 1)
+    else:
+        is_done.set()
+
+scheduler.call_soon(step, 3_000)
+assert is_done.wait(120), "the thread sleeps although a call is due"
+"""
+
+
+def test_a_scheduler_wakes_even_if_its_pause_is_over_before_it_begins():
+    subprocess.run([sys.executable, "-c", SHORT_PAUSES], check=True)
