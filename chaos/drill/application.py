@@ -8,7 +8,7 @@ import tomllib
 from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import aiohttp
 from redis.asyncio import Redis
@@ -21,7 +21,9 @@ from rendezvous_raft.devcluster.directories import temporary_directory
 from rendezvous_raft.devcluster.node_process import fetch_page
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
 from rendezvous_raft.lab.stores.redis import RedisServer
-from rendezvous_raft.lab.stores.sql import PostgresStore
+
+if TYPE_CHECKING:
+    from rendezvous_raft.lab.stores.sql import PostgresStore
 
 JOB = "shop"
 """The application's job in Prometheus."""
@@ -100,6 +102,9 @@ class Application:
             await demoted.wait_info("replication", "master_link_status", "up")
 
     async def _start_postgres(self) -> tuple[str, ...]:
+        # The quick tests import this module, and have no SQL drivers.
+        from rendezvous_raft.lab.stores.sql import PostgresStore  # noqa: PLC0415
+
         directory = self._stack.enter_context(temporary_directory("rendezvous-chaos-"))
         self.postgres = await self._stack.enter_async_context(PostgresStore(directory, one_way_s=0))
         return tuple(map(self.postgres.url, self.postgres.regions))
