@@ -180,12 +180,26 @@ func retry(ctx context.Context, method string, request, answer any, connection *
 		if err == nil || !isRetryable(err, trailer) {
 			return err
 		}
+		pause = max(pause, requestedPause(trailer))
+		if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < pause {
+			return err
+		}
 		select {
 		case <-time.After(pause):
 		case <-ctx.Done():
 			return err
 		}
 	}
+}
+
+// requestedPause returns the pause that an overloaded cluster asks for, or 0.
+func requestedPause(trailer metadata.MD) time.Duration {
+	for _, text := range trailer.Get("rendezvous-detail-retry_after_ms") {
+		if pause, err := time.ParseDuration(text + "ms"); err == nil {
+			return pause
+		}
+	}
+	return 0
 }
 
 // isRetryable returns whether the same call may succeed later.

@@ -44,7 +44,9 @@ export class Node {
           );
         });
       } catch (error) {
-        if (!isRetryable(error) || Date.now() + pauseMs > deadline) throw error;
+        if (!isRetryable(error)) throw error;
+        pauseMs = Math.max(pauseMs, requestedPauseMs(error));
+        if (Date.now() + pauseMs > deadline) throw error;
         await sleep(pauseMs);
       }
     }
@@ -53,6 +55,12 @@ export class Node {
   close() {
     this.#client.close();
   }
+}
+
+/** Returns the pause that an overloaded cluster asks for, or 0. */
+function requestedPauseMs(error) {
+  const [text] = error.metadata.get("rendezvous-detail-retry_after_ms");
+  return Number(text) || 0;
 }
 
 /** Returns whether the same call may succeed later. */

@@ -27,6 +27,8 @@ from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2 import (
     WaitRequestRequest,
 )
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, NodeChange
+from rendezvous_raft.errors import Overloaded
+from rendezvous_raft.server.api.failures import trailers_of
 
 pytestmark = [
     pytest.mark.slow,
@@ -80,6 +82,7 @@ class LossyNode(grpc.GenericRpcHandler):
         self.registrations: list[bytes] = []
         self.statuses = [Status.UNAVAILABLE, Status.CANCELLED, Status.INTERNAL]
         self.mistypes_region = False
+        self.refusal: Overloaded | None = None
 
     def service(self, call: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler:
         """Returns what serves a call. Requests and answers stay bytes."""
@@ -92,6 +95,9 @@ class LossyNode(grpc.GenericRpcHandler):
             answer = self.channel.unary_unary(call.method)(request, timeout=60)
             if call.method.endswith("/RegisterBranch"):
                 self.registrations.append(request)
+                if self.refusal and len(self.registrations) == 1:
+                    context.set_trailing_metadata(trailers_of(self.refusal))
+                    context.abort(Status.RESOURCE_EXHAUSTED, self.refusal.message)
                 if len(self.registrations) == 1:  # as a node that lost its leader
                     context.set_trailing_metadata((("rendezvous-retryable", "true"),))
                     context.abort(Status.UNKNOWN, "the outcome is unknown")
@@ -242,6 +248,17 @@ def test_a_client_does_not_repeat_a_call_that_a_proxy_refuses(
     with pytest.raises(AssertionError, match="the answer is lost"):
         run(tmp_path)
     assert len(lossy_node.registrations) == 2
+
+
+@each_language
+def test_a_client_does_not_retry_before_the_pause_that_the_cluster_asks_for(
+    run: Callable[[Path], str], lossy_node: LossyNode, tmp_path: Path
+) -> None:
+    beyond_the_deadline = {"retry_after_ms": "600000"}
+    lossy_node.refusal = Overloaded("the load is shed", details=beyond_the_deadline)
+    with pytest.raises(AssertionError, match="the load is shed"):
+        run(tmp_path)
+    assert len(lossy_node.registrations) == 1
 
 
 @pytest.mark.long(reason="three restarts under load take 20 s of CPU time")

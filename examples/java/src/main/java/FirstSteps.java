@@ -1,4 +1,5 @@
 import static java.nio.charset.StandardCharsets.UTF_8;
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
 import com.google.protobuf.Duration;
@@ -32,6 +33,8 @@ import rendezvous.v1.WaitRequestResponse;
 public final class FirstSteps {
   private static final Metadata.Key<String> RETRYABLE =
       Metadata.Key.of("rendezvous-retryable", Metadata.ASCII_STRING_MARSHALLER);
+  private static final Metadata.Key<String> RETRY_AFTER_MS =
+      Metadata.Key.of("rendezvous-detail-retry_after_ms", Metadata.ASCII_STRING_MARSHALLER);
 
   public static void main(String[] arguments) {
     ManagedChannel eu = connect(System.getenv().getOrDefault("EU_NODE", "127.0.0.1:7600"));
@@ -157,13 +160,22 @@ public final class FirstSteps {
       try {
         return call.get();
       } catch (StatusRuntimeException error) {
-        boolean isLate = node.getCallOptions().getDeadline().isExpired();
+        pauseMillis = Math.max(pauseMillis, requestedPauseMillis(error));
+        long leftMillis = node.getCallOptions().getDeadline().timeRemaining(MILLISECONDS);
+        boolean isLate = leftMillis < pauseMillis;
         if (isLate || Context.current().isCancelled() || !isRetryable(error)) {
           throw error;
         }
         pause(pauseMillis);
       }
     }
+  }
+
+  /** Returns the pause that an overloaded cluster asks for, or 0. */
+  private static long requestedPauseMillis(StatusRuntimeException error) {
+    Metadata trailers = error.getTrailers();
+    String text = trailers == null ? null : trailers.get(RETRY_AFTER_MS);
+    return text != null && text.matches("[0-9]{1,9}") ? Long.parseLong(text) : 0;
   }
 
   /** Returns whether the same call may succeed later. */
