@@ -18,6 +18,7 @@ from rendezvous_raft.admin.members import (
 from rendezvous_raft.admin.target import Target
 from rendezvous_raft.client.results import ClusterDescription, DigestResult
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
+from rendezvous_raft.protocol.pushback import shed_warnings
 from rendezvous_raft.tls.protection import cluster_warnings
 
 DIGEST_ATTEMPTS_MAX = 5
@@ -32,7 +33,7 @@ POLL_INTERVAL_S = 0.5
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """The answers of the members, and the warnings about calls, services, security and disks."""
+    """The answers of the members, and the warnings about load, services, security and disks."""
 
     shards: Sequence[str]
     """The shard of each answer. A single cluster has the name ""."""
@@ -64,7 +65,7 @@ async def check_health(
             if local
             else await ask_shards(target)
         )
-        warnings = _warnings(shards, answers)
+        warnings = load_warnings(shards, answers) + _warnings(shards, answers)
         warnings += [] if local else _lag_warnings(shards, answers)
         for index, one in enumerate(answers):
             if one.status and (problem := one.status.memory_problem):
@@ -76,6 +77,15 @@ async def check_health(
         if health.passes(strict=strict) or time.monotonic() >= end_s:
             return health
         await asyncio.sleep(POLL_INTERVAL_S)
+
+
+def load_warnings(shards: Sequence[str], answers: Sequence[MemberAnswer]) -> list[str]:
+    """Returns which services each shard sheds. A member knows only its own refusals."""
+    shed: dict[str, list[tuple[str, str]]] = {}
+    for shard, answer in zip(shards, answers, strict=True):
+        if answer.status:
+            shed.setdefault(shard, []).extend(answer.status.shed_services.items())
+    return [text for shard, some in shed.items() for text in shed_warnings(some, shard=shard)]
 
 
 def _warnings(shards: Sequence[str], answers: Sequence[MemberAnswer]) -> list[str]:

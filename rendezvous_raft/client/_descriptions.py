@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import datetime as dt
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.types import BranchKind, Role, Standing, Status, SubscriptionEventKind, Verdict
@@ -307,6 +307,10 @@ class ClusterDescription:
     """The kinds of calls that have kept failing on the node in the last minute."""
     lag_warnings: tuple[str, ...] = ()
     """Services whose branches stay open. A warning holds only if every ready member reports it."""
+    shed_services: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """The services whose registrations the node has refused in the last seconds to shed load, each
+    with the cause: `queue` or `memory`. An empty name: services that it does not count separately.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from rendezvous_raft import errors
@@ -48,6 +48,8 @@ class NodeStatistics:
     subscription_queue_len_longest: int
     proposals_in_flight: int
     draining: bool
+    shed_services: Mapping[str, str] = field(default_factory=dict)
+    """The cause for each service that was refused in the last seconds. See `Shedding.shed`."""
 
 
 SYNC_WARNING_S = 1.0

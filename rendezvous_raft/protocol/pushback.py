@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterable
 
 from rendezvous_raft.errors import Overloaded
 
@@ -27,6 +28,12 @@ _REFUSALS = {
         "the memory for requests (state_bytes_max) is filling up, and {} is among its heaviest",
     ),
 }
+_REASONS: dict[str, str] = {
+    Cause.QUEUE: "calls wait too long",
+    Cause.MEMORY: "the memory for requests is filling up",
+}
+NAMED_MAX = 5
+"""Services in one warning."""
 
 
 def refusal(service: str, cause: Cause) -> Overloaded:
@@ -44,3 +51,22 @@ def pause_s_of(error: BaseException) -> float:
     """Returns the pause that an error asks for. 0: it is no refusal of this kind."""
     text = error.details.get(PAUSE_KEY, "") if isinstance(error, Overloaded) else ""
     return min(int(text[:9]) / 1000, PAUSE_S_MAX) if text.isascii() and text.isdigit() else 0.0
+
+
+def shed_warnings(shed: Iterable[tuple[str, str]], *, shard: str = "") -> list[str]:
+    """Returns a sentence for each cause, from the services and causes that the members report."""
+    by_cause: dict[str, list[str]] = {}
+    for service, cause in sorted(set(shed), key=lambda one: (one[1], not one[0], one[0])):
+        # A node refuses a call before it validates the name.
+        name = service if service.isprintable() else ascii(service)
+        by_cause.setdefault(cause, []).append(name or "other services")
+    who = f"the shard {shard}" if shard else "the cluster"
+    warnings = []
+    for cause, names in by_cause.items():
+        more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
+        why = f"{cause}: {_REASONS[cause]}" if cause in _REASONS else cause
+        warnings.append(
+            f"{who} is shedding load ({why}), and refuses registrations of"
+            f" {', '.join(names[:NAMED_MAX])}{more}"
+        )
+    return warnings

@@ -107,3 +107,26 @@ def test_failing_calls_and_lags_that_all_members_see_are_warnings(invoke, cluste
     outcome = invoke("check health -o json")
     assert json.loads(outcome.stdout)["warnings"] == ["n1: waits fail", "orders has no monitor"]
     assert (outcome.exit_code, invoke("check health --strict").exit_code) == (0, 1)
+
+
+@pytest.mark.parametrize("command", ["cluster status", "check health"])
+def test_shedding_at_any_member_is_a_warning(invoke, cluster, command):
+    assert json.loads(invoke(f"{command} -o json").stdout)["warnings"] == []
+    cluster.statuses[N2] = status("n2", shed_services={"batch": "queue", "import": "memory"})
+    cluster.statuses[N3] = status("n3", shed_services={"batch": "queue", "": "queue"})
+    memory, queue = json.loads(invoke(f"{command} -o json").stdout)["warnings"]
+    assert memory.startswith("the cluster is shedding load (memory")
+    assert memory.endswith("registrations of import")
+    assert queue.startswith("the cluster is shedding load (queue")
+    assert queue.endswith("registrations of batch, other services")
+    outcome = invoke(command)
+    assert (outcome.exit_code, queue in " ".join(outcome.stderr.split())) == (0, True)
+
+
+def test_the_warning_about_shedding_stays_short_and_printable(invoke, cluster):
+    names = ["\x1b[2J", *(f"job-{number}" for number in range(30))]
+    cluster.statuses[N1] = status("n1", shed_services=dict.fromkeys(names, "a-later-cause"))
+    (warning,) = json.loads(invoke("cluster status -o json").stdout)["warnings"]
+    assert warning.isprintable()
+    assert "(a-later-cause)" in warning
+    assert warning.endswith(" and 26 more")

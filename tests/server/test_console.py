@@ -210,5 +210,13 @@ def test_the_banner_names_only_what_is_at_fault(nodes, problems) -> None:
     assert merged(nodes)["problems"] == problems
 
 
+def test_the_overview_warns_once_of_each_shard_that_sheds_load() -> None:
+    shedding = [view_of(name, shed_services={"batch": "queue"}) for name in ("n2", "n3")]
+    found = merged([view_of("n1")], [view_of("n1"), *shedding])
+    (warning,) = found["warnings"]
+    assert warning.startswith(f"the shard {found['shards'][1]['name']} is shedding load (queue")
+    assert warning.endswith("registrations of batch")
+
+
 def test_the_banner_names_a_lag_in_two_shards_once() -> None:
     assert len(merged([view_of("n1", lag_s=61)], [view_of("n2", lag_s=61)])["problems"]) == 1

@@ -369,6 +369,7 @@ class HttpServer:
             "diverged": status.diverged,
             "cut_off": status.cut_off,
             "disk_warnings": disk_warnings(status),
+            "shed_services": statistics.shed_services,
             "read_only": status.read_only,
             "not_member": status.not_member,
             "unneeded_elections": status.unneeded_elections,

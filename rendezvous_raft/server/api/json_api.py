@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import json
+import math
 import ssl
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
@@ -28,6 +29,7 @@ from rendezvous_raft.protocol.limits import (
     GRPC_MESSAGE_BYTES_MAX,
     REGIONS_PER_CALL_MAX,
 )
+from rendezvous_raft.protocol.pushback import pause_s_of
 from rendezvous_raft.server.access.rules import RULES
 from rendezvous_raft.server.api.fields import check_count
 from rendezvous_raft.server.api.http_port import HEADERS, certificate_of, http_status
@@ -176,7 +178,10 @@ class JsonApi:
         self, error: errors.RendezvousError, status: int, message: Message | None = None
     ) -> web.Response:
         """Returns the response to a call that has failed."""
-        return _respond(self._reporter.failure(error, message), status)
+        response = _respond(self._reporter.failure(error, message), status)
+        if pause_s := pause_s_of(error):
+            response.headers["Retry-After"] = str(math.ceil(pause_s))  # it has no fractions
+        return response
 
     def _refuse_web_pages(self, request: web.Request) -> None:
         """A browser would lend its place in the network, and its certificate, to any page."""

@@ -18,6 +18,7 @@ from pydantic import TypeAdapter
 
 from rendezvous_raft import errors
 from rendezvous_raft.node.overview import PLACES_MAX, WAITS_MAX, lag_problems
+from rendezvous_raft.protocol.pushback import shed_warnings
 from rendezvous_raft.settings.inputs import suggestion
 from rendezvous_raft.tls.protection import SecurityStatus, cluster_warnings
 
@@ -100,7 +101,7 @@ def overview(shards: Sequence[ShardAnswers], *, with_requests: bool) -> View:
     return {
         "shards": summaries,
         "problems": list(dict.fromkeys(problems)),  # a service often lags in every shard
-        "warnings": _shared_warnings(shards) + _clock_warnings(shards),
+        "warnings": _load_warnings(shards) + _shared_warnings(shards) + _clock_warnings(shards),
         "places": places if with_requests else [{**one, "request_id": None} for one in places],
         "has_more_places": has_more or len(merged) > PLACES_MAX,
         "is_lag_complete": all(shard["health"] == "up" for shard in summaries),
@@ -275,6 +276,18 @@ def _member(node: Answer, listed: View) -> View:
         "problem": problem,
         "warnings": warnings,
     }
+
+
+def _load_warnings(shards: Sequence[ShardAnswers]) -> list[str]:
+    """Returns which services each shard sheds. Older versions report none."""
+    return [
+        text
+        for shard in shards
+        for text in shed_warnings(
+            (one for view in shard.views for one in view.get("shed_services", {}).items()),
+            shard=shard.name if len(shards) > 1 else "",
+        )
+    ]
 
 
 def _shared_warnings(shards: Sequence[ShardAnswers]) -> list[str]:

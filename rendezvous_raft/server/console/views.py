@@ -112,7 +112,7 @@ class OwnViews:
 
     def _overview(self, *, with_requests: bool) -> bytes:
         node = self._node
-        status, services = node.status(), node.overview.services()
+        status, statistics, services = node.status(), node.statistics(), node.overview.services()
         view = {
             "name": status.name,
             "region": status.region,
@@ -127,7 +127,8 @@ class OwnViews:
             "now_ms": node.clock.wall_ms(),
             "not_ready": self._not_ready(),
             "disk_warnings": disk_warnings(status),
-            "memory_problem": memory_problem(status, node.statistics(), node.limits),
+            "memory_problem": memory_problem(status, statistics, node.limits),
+            "shed_services": statistics.shed_services,
             "failing_calls": self._failing_calls(),
             "security": self._security(),
             "members": members(status),

@@ -162,6 +162,26 @@ class GetClusterStatusResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class ShedServicesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NAME_FIELD_NUMBER: _builtins.int
     REGION_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
@@ -194,6 +214,7 @@ class GetClusterStatusResponse(_message.Message):
     MEMORY_PROBLEM_FIELD_NUMBER: _builtins.int
     CALL_WARNINGS_FIELD_NUMBER: _builtins.int
     LAG_WARNINGS_FIELD_NUMBER: _builtins.int
+    SHED_SERVICES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the answering node."""
     region: _builtins.str
@@ -280,6 +301,13 @@ class GetClusterStatusResponse(_message.Message):
         of other nodes, so a warning holds only if every ready member reports it.
         """
 
+    @_builtins.property
+    def shed_services(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The services whose registrations this node has refused in the last seconds to shed load, each
+        with the cause: `queue` or `memory`. An empty name stands for services that the node does not
+        count separately. The node stays ready.
+        """
+
     def __init__(
         self,
         *,
@@ -315,10 +343,11 @@ class GetClusterStatusResponse(_message.Message):
         memory_problem: _builtins.str = ...,
         call_warnings: _abc.Iterable[_builtins.str] | None = ...,
         lag_warnings: _abc.Iterable[_builtins.str] | None = ...,
+        shed_services: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["security", b"security"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "branches_open", b"branches_open", "call_warnings", b"call_warnings", "cluster_identity", b"cluster_identity", "commit_index", b"commit_index", "disk_warnings", b"disk_warnings", "diverged", b"diverged", "durability", b"durability", "failed_checks", b"failed_checks", "halted", b"halted", "lag_warnings", b"lag_warnings", "leader", b"leader", "log_entries", b"log_entries", "members", b"members", "memory_problem", b"memory_problem", "name", b"name", "not_member", b"not_member", "pid", b"pid", "preferred_leader_notes", b"preferred_leader_notes", "preferred_leader_regions", b"preferred_leader_regions", "read_only", b"read_only", "ready", b"ready", "region", b"region", "requests", b"requests", "revision", b"revision", "role", b"role", "security", b"security", "term", b"term", "unneeded_elections", b"unneeded_elections", "version", b"version", "waiting", b"waiting", "waits_in_progress", b"waits_in_progress"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "branches_open", b"branches_open", "call_warnings", b"call_warnings", "cluster_identity", b"cluster_identity", "commit_index", b"commit_index", "disk_warnings", b"disk_warnings", "diverged", b"diverged", "durability", b"durability", "failed_checks", b"failed_checks", "halted", b"halted", "lag_warnings", b"lag_warnings", "leader", b"leader", "log_entries", b"log_entries", "members", b"members", "memory_problem", b"memory_problem", "name", b"name", "not_member", b"not_member", "pid", b"pid", "preferred_leader_notes", b"preferred_leader_notes", "preferred_leader_regions", b"preferred_leader_regions", "read_only", b"read_only", "ready", b"ready", "region", b"region", "requests", b"requests", "revision", b"revision", "role", b"role", "security", b"security", "shed_services", b"shed_services", "term", b"term", "unneeded_elections", b"unneeded_elections", "version", b"version", "waiting", b"waiting", "waits_in_progress", b"waits_in_progress"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
