@@ -155,9 +155,9 @@ class Expiry:
         if (idle_ms := self._shortest_stay_ms(state)) < limits.settled_ttl_ms:
             count = min(self._excess(state, NEARLY_FULL), limits.expire_requests_max)
             idle = self._oldest_open(state, idle_ms, keep, limits.expire_requests_max)
-            spared = {*_of_light_services(idle), *backlogs.last_writes(state.past, idle)}
+            spared = sorted({*_of_light_services(idle), *backlogs.last_writes(state.past, idle)})
             if len(idle) > len(spared):
-                return evict(idle_ms, min(count, len(idle) - len(spared)), sorted(spared))
+                return evict(idle_ms, min(count, len(idle) - len(spared)), spared)
         can_shrink = state.past.can_shrink(lost_bytes_max, state.expired_requests)
         return evict(0, 0) if can_shrink or backlogs.can_prove(state) else None
 

@@ -33,7 +33,7 @@ _Kind = tuple[str, bool]
 CACHED_MAX = 256
 CONNECTIONS_MAX = 20_000
 _SERVICE = pb.DESCRIPTOR.services_by_name["MetadataService"].full_name
-_UNARY = {
+_UNARY: dict[bytes, Any] = {
     f"/{_SERVICE}/RegisterBranch".encode(): pb.RegisterBranchRequest,
     f"/{_SERVICE}/RegisterBranches".encode(): pb.RegisterBranchesRequest,
 }
@@ -56,7 +56,7 @@ class Screen:
     def refuse_items(self, calls: list[SentCall]) -> tuple[list[SentCall], list[Refused]]:
         """Returns the calls of a batch that may go on, and those that are shed.
 
-        A service that is refused once is refused for the rest of the batch, without a look.
+        A service that is refused once is refused for the rest of the batch, with no further check.
         """
         kept: list[SentCall] = []
         refused: dict[_Kind, tuple[Cause, list[int]]] = {}
