@@ -48,27 +48,29 @@ function patch(parent, wanted) {
   while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
 }
 
-/**
- * Draws a part of the page. `patch` may remove the link that has the focus, or make another link of
- * it. The focus then follows that link. If it is gone, a link beside it or the heading gets it.
- */
+/** Draws a part of the page. The focus follows its link, or goes to one nearby or the heading. */
 function draw(id, ...parts) {
-  const focused = $(id).contains(document.activeElement) && document.activeElement;
-  const { href, textContent: text, parentNode: parent } = focused;
+  const old = $(id).querySelector("a:focus");
+  const { text, parentNode: parent } = old ?? {};
   patch($(id), [...el("div", ...parts).childNodes]);
-  if (!focused || (focused.isConnected && (!href || focused.textContent === text))) return;
-  const same = href && [...$(id).querySelectorAll("a")].find((a) => a.textContent === text);
-  const beside = parent.matches(".note") && parent.isConnected && parent.querySelector("a");
-  const next = same || (focused.isConnected ? focused : beside || $(`${id}-title`));
-  next?.focus({ preventScroll: true });
+  if (!old || (old.isConnected && old.text === text)) return;
+  const links = [...$(id).querySelectorAll("a")];
+  const near = links.includes(old) ? old : links.find((a) => a.parentNode === parent);
+  (links.find((a) => a.text === text) ?? near ?? $(`${id}-title`)).focus({ preventScroll: true });
 }
 
 const named = (text) => el("bdi", text); // a right-to-left name must not reorder its neighbours
 const count = (n, one, many = `${one}s`) => `${n.toLocaleString("en")} ${n === 1 ? one : many}`;
 const clock = (date) => `${date.toISOString().slice(11, 19)} UTC`;
-const scrolling = (label, ...parts) =>
-  el("div.scroll", { tabindex: 0, role: "group", "aria-label": label }, ...parts);
-const headings = (names) => el("thead", el("tr", names.map((n) => el("th", { scope: "col" }, n))));
+const locked = (id) => draw(id, el("p", "Not shown without the role viewer."));
+const unsure = (id, ...parts) => draw(id, el("p.tile.unknown", ...parts));
+const MARKS = { bad: "✕ ", warn: "▲ " };
+
+function table(label, kind, names, rows) {
+  const head = el("thead", el("tr", names.map((name) => el("th", { scope: "col" }, name))));
+  const group = { tabindex: 0, role: "group", "aria-label": label };
+  return el("div.scroll", group, el(`table.${kind}`, head, el("tbody", rows)));
+}
 
 const duration = (seconds) => durationWords(seconds).replaceAll(" ", "\u00a0");
 
@@ -162,10 +164,9 @@ function placeTile(place, view) {
   if (!place.lag_s && !view.is_lag_complete) lag = "no lag seen";
   if (!place.is_lag_known && !place.lag_s) lag = "? unknown";
   const level = placeLevel(place, view);
-  const mark = { bad: "✕ ", warn: "▲ " }[level];
   return el(
     `div.tile.${level}`,
-    el("b", mark, place.request_id ? requestLink(place.request_id, lag) : lag),
+    el("b", MARKS[level], place.request_id ? requestLink(place.request_id, lag) : lag),
     el("small", place.monitors ? count(place.monitors, "monitor") : "no monitor seen"),
   );
 }
@@ -175,14 +176,11 @@ function drawServices(view) {
     const none = "No monitor has subscribed, and no monitored branch is open.";
     return draw("services", el("p", view.is_lag_complete ? none : "Unknown: a shard is down."));
   }
-  const rank = (place) => ["bad", "warn"].includes(placeLevel(place, view));
-  const rows = new Map(); // the services that lag come first
-  for (const { service } of [...view.places.filter(rank), ...view.places]) {
-    if (!rows.has(service)) rows.set(service, new Map());
-  }
+  const lagsFirst = [...view.places.filter((p) => MARKS[placeLevel(p, view)]), ...view.places];
+  const rows = new Map(lagsFirst.map((place) => [place.service, new Map()]));
   for (const place of view.places) rows.get(place.service).set(place.region, place);
-  const ofMembers = allMembers(view).map((member) => member.region);
-  const used = new Set([...view.places.filter(rank), ...view.places].map((p) => p.region));
+  const ofMembers = allMembers(view).map((one) => one.region);
+  const used = new Set(lagsFirst.map((p) => p.region));
   const shown = [...used].slice(0, COLUMNS_MAX).sort();
   const regions = [...new Set([...ofMembers.filter((r) => shown.includes(r)), ...shown])];
   const row = ([service, places]) =>
@@ -191,10 +189,10 @@ function drawServices(view) {
       el("th", { scope: "row" }, named(service)),
       regions.map((region) => el("td", placeTile(places.get(region), view))),
     );
-  const columns = headings(["service", ...regions.map((region) => named(region || "any region"))]);
+  const columns = ["service", ...regions.map((region) => named(region || "any region"))];
   draw(
     "services",
-    scrolling("Services", el("table.matrix", columns, el("tbody", [...rows].map(row)))),
+    table("Services", "matrix", columns, [...rows].map(row)),
     el(
       "p.note",
       `Age of the oldest open branch${isSharded(view) ? " in any shard" : ""}.`,
@@ -247,7 +245,7 @@ function reasons({ first, holders, now_ms: now }) {
 }
 
 function drawWaits(view) {
-  if (!view.waits) return draw("waits", el("p", "Not shown without the role viewer."));
+  if (!view.waits) return locked("waits");
   const { total, oldest, missing } = view.waits;
   const row = (wait) =>
     el(
@@ -263,11 +261,10 @@ function drawWaits(view) {
       el("td", reasons(wait)),
     );
   const hidden = total - oldest.reduce((sum, wait) => sum + wait.count, 0);
-  const columns = headings(["blocked for", "request", "waits for", "why"]);
   draw(
     "waits",
     oldest.length
-      ? scrolling("Waits", el("table.list", columns, el("tbody", oldest.map(row))))
+      ? table("Waits", "list", ["blocked for", "request", "waits for", "why"], oldest.map(row))
       : el("p", `No wait is blocked${missing.length ? " at the nodes that have answered" : ""}.`),
     el(
       "p.note",
@@ -306,22 +303,19 @@ function whyEmpty(page, { service, state, page_token: token }) {
 }
 
 async function drawRequests(view) {
-  if (!view.waits) return draw("requests", el("p", "Not shown without the role viewer."));
+  if (!view.waits) return locked("requests");
   const { hash } = location;
   const { service = "", state = "", page: token = "" } = Object.fromEntries(chosen());
   const query = { service, state, page_token: token };
   const { status, body: page } = await ask(`requests?${new URLSearchParams(query)}`);
   if (hash !== location.hash) return;
   const newest = link("Newest", { page: "" });
-  if (status !== 200) {
-    return draw("requests", el("p.tile.unknown", page.message, token && [" ", newest]));
-  }
-  const columns = headings(["request", "services", "state", "registered"]);
-  const rows = el("tbody", page.requests.map(requestRow));
+  if (status !== 200) return unsure("requests", page.message, token && [" ", newest]);
+  const names = ["request", "services", "state", "registered"];
   draw(
     "requests",
     page.requests.length
-      ? scrolling("Requests", el("table.list.requests", columns, rows))
+      ? table("Requests", "list.requests", names, page.requests.map(requestRow))
       : el("p", whyEmpty(page, query)),
     Object.entries(page.problems).map(([shard, why]) =>
       el("p.note", el("b", `Requests of the shard ${shard} may be missing`), ` (${why}).`),
@@ -347,7 +341,7 @@ function showFilter() {
 // One request
 
 function drawTimeline(request, view) {
-  const { branches, answered_at_ms: now } = request;
+  const { branches, request_id: id, answered_at_ms: now } = request;
   const endOf = (part) => part.closed_at_ms ?? now;
   const times = branches.flatMap((b) => [b.registered_at_ms, ...b.regions.map(endOf)]);
   const start = Math.min(request.registered_at_ms, ...times);
@@ -401,7 +395,6 @@ function drawTimeline(request, view) {
       ),
     );
   const ticks = [0, 0.5, 1].map((part) => el("span", part ? duration((part * span) / 1000) : "0"));
-  const id = request.request_id;
   const began = new Date(request.registered_at_ms);
   draw(
     "request",
@@ -428,22 +421,21 @@ function drawTimeline(request, view) {
 
 async function drawRequest(view) {
   const id = chosen().get("request");
-  if (!view.waits) return draw("request", el("p", "Not shown without the role viewer."));
+  if (!view.waits) return locked("request");
   if (!id) return draw("request", el("p", "Follow a link above, or enter the id of a request."));
   const { hash } = location;
   const query = new URLSearchParams({ id, page_token: chosen().get("from") ?? "" });
   const { status, body } = await ask(`request?${query}`);
   if (hash !== location.hash) return;
   if (status === 200) drawTimeline(body, view);
-  else draw("request", el("p.tile.unknown", el("code", id), `: ${body.message}`));
+  else unsure("request", el("code", id), `: ${body.message}`);
 }
 
 // The whole page
 
 function drawSummary(level, ...texts) {
   draw("summary", el(`p.notice.${level}`, texts.join(" · ")));
-  const mark = { bad: "✕ ", warn: "▲ " }[level] ?? "";
-  document.title = `${mark}${last ? `${last.name} · ` : ""}Rendezvous`;
+  document.title = `${MARKS[level] ?? ""}${last ? `${last.name} · ` : ""}Rendezvous`;
 }
 
 /** Names what needs attention. It has no times, or a screen reader would repeat it each second. */
@@ -525,8 +517,7 @@ async function refresh() {
   await Promise.all([showRequest(), isAiming() || showRequests()]);
 }
 
-const failure = (id) => (error) =>
-  draw(id, el("p.tile.unknown", `No answer about the ${id}: ${error.message}`));
+const failure = (id) => (error) => unsure(id, `No answer about the ${id}: ${error.message}`);
 const showRequest = () => drawRequest(last).catch(failure("request"));
 const showRequests = () => drawRequests(last).catch(failure("requests"));
 
@@ -560,7 +551,7 @@ addEventListener("hashchange", ({ oldURL }) => {
   const before = new URLSearchParams(new URL(oldURL).hash.slice(1));
   const differs = (name) => before.get(name) !== chosen().get(name);
   if (differs("request")) $("request-title").focus();
-  else if (differs("from")) $("request-title").scrollIntoView({ block: "nearest" });
+  if (differs("from")) $("request-title").scrollIntoView({ block: "nearest" });
   if (differs("page")) $("requests").querySelector(".scroll")?.scrollTo(0, 0);
   showFilter();
   if (last) for (const show of [drawServices, drawWaits, showRequests, showRequest]) show(last);
