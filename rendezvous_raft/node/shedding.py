@@ -6,8 +6,8 @@ so knows which services are heavy in the whole cluster. There are two causes for
 
 - `queue`: a queue is standing (`queue_delay.py`). The heavy services get a rate, which falls while
   the delay is long and rises while it is short.
-- `memory`: a service has lately added several times more to the state than is still free. A flood
-  therefore stops while there is room for all who add less.
+- `memory`: the services have lately added several times more to the state than is still free. Those
+  that have added the most are refused, so a flood stops while there is room for the others.
 
 Calls and applied entries drive the steps, so an idle node needs no timer.
 """
@@ -49,8 +49,11 @@ RECENT_SHARE_OF_RETENTION = 1 / 30
 so little in that time that it is refused only when the state is full."""
 RECENT_PER_FREE_MAX = 3
 """So a flood stops when it has taken three quarters of the memory that it found."""
+LIGHT = 0.25
+"""A service that has added this share of what the heaviest has added is not to blame."""
+WEIGHED_BRANCHES_MIN = 20
 BRANCH_BYTES_MAX = 10_000
-"""If the state grows by more for each branch, something else has grown."""
+"""If the state grows with fewer branches, or by more for each, something else has grown."""
 UNANNOUNCED_MAX = 32
 """Services without monitors that count on their own. Further ones count as one, so that a caller
 gains little by inventing names."""
@@ -98,6 +101,8 @@ class Shedding:
         """What the latest branches have taken, each."""
         self._free_bytes = math.inf
         """At the last step, less the branches that were admitted since."""
+        self._added_bytes = self._heaviest_bytes = 0.0
+        """What all services have lately added to the state, and what the heaviest has."""
         self._in_flight: dict[asyncio.Future[Any], int] = {}
         """The branches of each proposal that had no answer at the last step, or is newer."""
         self.is_active = False
@@ -164,8 +169,8 @@ class Shedding:
             self._charge(usage, branches)
 
     def _refusal(self, service: str, usage: _Usage, *, may_delay: bool) -> Cause | None:
-        added_bytes = usage.recent_bytes + usage.admitted * self._branch_bytes
-        if added_bytes > RECENT_PER_FREE_MAX * self._free_bytes and added_bytes:
+        is_filling = self._added_bytes > RECENT_PER_FREE_MAX * self._free_bytes
+        if is_filling and self._added_by(usage) > LIGHT * self._heaviest_bytes:
             cause = Cause.MEMORY
         elif usage.rate_max == math.inf or usage.paid_s <= self._now_s() + BURST_S:
             return None
@@ -183,7 +188,13 @@ class Shedding:
             self._pay(usage, branches)
         usage.admitted += branches
         usage.unapplied += branches
-        self._free_bytes -= branches * self._branch_bytes
+        self._free_bytes -= (size_bytes := branches * self._branch_bytes)
+        self._added_bytes += size_bytes
+        if (own_bytes := self._added_by(usage)) > self._heaviest_bytes:
+            self._heaviest_bytes = own_bytes
+
+    def _added_by(self, usage: _Usage) -> float:
+        return usage.recent_bytes + usage.admitted * self._branch_bytes
 
     def _pay(self, usage: _Usage, branches: float) -> None:
         rate = max(usage.rate_max * self._delay.brake, min(usage.rate_max, RATE_MIN))
@@ -222,19 +233,23 @@ class Shedding:
                 and usage.rate_max == math.inf
             ):
                 del self._usages[name]
+        self._added_bytes = sum(usage.recent_bytes for usage in usages)
+        self._heaviest_bytes = max((usage.recent_bytes for usage in usages), default=0.0)
         if factor < 1:
             self._slow_down_heaviest(factor)
         self.is_active = any(now_s - max(one.refused_s, one.limited_s) < LIFTED_S for one in usages)
 
     def _weigh_state(self, registered: int) -> None:
         state_bytes, before = self._replicator.state_bytes, self._state_bytes
-        if registered and before:
+        if registered >= WEIGHED_BRANCHES_MIN and before:
             each = min((state_bytes - before) / registered, BRANCH_BYTES_MAX)
             self._branch_bytes = max(BRANCH_BYTES, each)
         self._state_bytes = state_bytes
         self._in_flight = {one: count for one, count in self._in_flight.items() if not one.done()}
         used_bytes = state_bytes + sum(self._in_flight.values()) * self._branch_bytes
-        self._free_bytes = self._replicator.state_bytes_max - used_bytes
+        most = self._replicator.state_bytes_max
+        # A full state refuses all services, and `Admission.refuse_growth` says so.
+        self._free_bytes = most - used_bytes if state_bytes < most else math.inf
 
     def _average(self, usage: _Usage, step_s: float) -> None:
         branches, weight = max(usage.admitted, usage.applied), 1 - math.exp(-step_s / RATE_S)

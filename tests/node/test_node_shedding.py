@@ -178,12 +178,13 @@ async def test_background_registrations_are_shed_unless_readers_wait_for_them(
     assert bool(queue.refused) == is_refused
 
 
-async def flood(bench, numbers):
+async def flood(bench, numbers, services=1):
     """Registers large requests until the node refuses one. Returns that error."""
     with pytest.raises(Overloaded) as refused:  # noqa: PT012
         for number in numbers:
+            service = "batch" + "+" * (number % services)
             names = [f"b{number}-{at}" for at in range(20)]
-            branches = [branch(name, "eu", service="batch") for name in names]
+            branches = [branch(name, "eu", service=service) for name in names]
             await bench.register(*branches, request_id=f"job{number}")
             spend(0.05)
     return refused.value
@@ -198,6 +199,24 @@ async def test_a_service_that_fills_the_state_is_refused_while_others_have_room(
     assert 650_000 < bench.engine.state_bytes < 850_000
     await bench.register(branch("p", "eu"))
     assert await bench.close_all(close("b0-0", "eu")) == ["closed"]
+
+
+async def test_a_flood_under_many_names_leaves_room_too(bench):
+    # semantics: G8.2
+    bench.engine.state_bytes_max = 1_000_000
+    await flood(bench, count(), services=20)
+    assert bench.engine.state_bytes < 850_000
+    await bench.register(branch("p", "eu"))
+
+
+async def test_a_light_service_gets_the_last_of_the_memory(bench):
+    # semantics: G8.2
+    bench.engine.state_bytes_max = 1_000_000
+    await flood(bench, count())
+    bench.engine.state_bytes_max = bench.engine.state_bytes + 12_000
+    for number in range(8):
+        spend(0.3)
+        await bench.register(branch(f"p{number}", "eu"), request_id="r")
 
 
 async def test_room_returns_within_a_minute_and_other_services_keep_their_requests(bench):
