@@ -38,6 +38,10 @@ REGISTRATIONS_PER_WAIT_MAX = 8
 CUT_MIN = 0.9
 GROWTH_MAX = 1.15
 """The bounds of the factor of one step."""
+STRONG_BRAKE = 0.25
+BRAKED_CUT = 0.98
+"""Behind a strong brake, the factor is nearly 1. The long delay is then that of an old backlog, and
+says little about the rate that will be right when it has drained."""
 HALVING = 2
 """A delay that exceeds its target by so many targets halves the rate, until it has drained."""
 
@@ -78,13 +82,16 @@ class QueueDelay:
         """Notes that a reader depends on this member."""
         self._waits += 1
 
-    def end_step(self, step_s: float, *, registered: int) -> None:
+    def end_step(self, step_s: float, *, registered: int, is_shedding: bool) -> None:
         """Sets `delay_s` from what was noted since the last step."""
         calls_s = _median([(0.0, self._prompt), *self._delayed])
-        own = Load(max(calls_s, self._replicator.apply_delay_s), self._waits / step_s)
+        own = Load(max(calls_s, self._replicator.apply_delay_s), self._waits / step_s, is_shedding)
         self._delayed, self._prompt, self._waits = [], 0, 0
         others = self._replicator.loads_elsewhere()
         self.delay_s = max(own.delay_s, self._delay_of_cluster(own, others, registered / step_s))
+        # Callers whose attempts time out at one member go to the next, and must not flood that too.
+        if any(one.is_shedding for one in others.values()):
+            self._long_steps = max(self._long_steps, ONSET_STEPS - 1)
         waits_per_s = sum(one.waits_per_s for one in (own, *others.values()))
         surplus = REGISTRATIONS_PER_WAIT_MAX * waits_per_s - registered / step_s
         self._surplus_of_waits += (surplus - self._surplus_of_waits) / ONSET_STEPS
@@ -93,9 +100,10 @@ class QueueDelay:
     def _delay_of_cluster(
         self, own: Load, others: Mapping[NodeName, Load], registered_per_s: float
     ) -> float:
-        """Exchanges the loads with the other members, but only while one of them has a delay."""
+        """Exchanges the loads with the other members, but only while one of them is busy."""
         replicator = self._replicator
-        if max([own.delay_s, *(one.delay_s for one in others.values())]) < BYSTANDERS_TARGET_S:
+        longest_s = max([own.delay_s, *(one.delay_s for one in others.values())])
+        if longest_s < BYSTANDERS_TARGET_S and not own.is_shedding:
             return 0.0
         if replicator.machine.state.version >= LOADS_VERSION:
             replicator.report_load(own)
@@ -127,6 +135,8 @@ class QueueDelay:
         self._long_steps += not is_draining
         if is_draining or (not limited and self._long_steps < ONSET_STEPS):
             return 1.0
+        if limited and self.brake < STRONG_BRAKE:
+            return BRAKED_CUT
         return max(CUT_MIN, float((target_s / delay_s) ** 0.1))
 
 

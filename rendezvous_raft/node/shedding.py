@@ -75,8 +75,9 @@ class _Usage:
     """For the whole cluster."""
     limited_s: float = -math.inf
     """When `rate_max` was last cut, or caused a refusal."""
+    debt: float = 0.0
     paid_s: float = 0.0
-    """When the admitted branches will have been paid for at `rate_max`."""
+    """How many branches the service was ahead of its rate, and when."""
     prepaid: float = 0.0
     """Branches that `screen` has admitted, and that have not reached `admit`."""
     refused_s: float = -math.inf
@@ -172,7 +173,7 @@ class Shedding:
         is_filling = self._added_bytes > RECENT_PER_FREE_MAX * self._free_bytes
         if is_filling and self._added_by(usage) > LIGHT * self._heaviest_bytes:
             cause = Cause.MEMORY
-        elif usage.rate_max == math.inf or usage.paid_s <= self._now_s() + BURST_S:
+        elif usage.rate_max == math.inf or self._lead_s(usage) <= BURST_S:
             return None
         elif may_delay and self._delay.has_readers:
             # The write has happened, and its readers come anyway. They cost more without it.
@@ -196,10 +197,17 @@ class Shedding:
     def _added_by(self, usage: _Usage) -> float:
         return usage.recent_bytes + usage.admitted * self._branch_bytes
 
-    def _pay(self, usage: _Usage, branches: float) -> None:
+    def _lead_s(self, usage: _Usage) -> float:
+        """Lets a limited service repay its debt, and returns how far it is ahead of its rate."""
         rate = max(usage.rate_max * self._delay.brake, min(usage.rate_max, RATE_MIN))
-        now_s, cost_s = self._now_s(), branches / rate
-        usage.paid_s = min(max(usage.paid_s, now_s) + cost_s, now_s + DEBT_S_MAX)
+        now_s = self._now_s()
+        usage.debt = min(max(0.0, usage.debt - rate * (now_s - usage.paid_s)), DEBT_S_MAX * rate)
+        usage.paid_s = now_s
+        return usage.debt / rate
+
+    def _pay(self, usage: _Usage, branches: float) -> None:
+        self._lead_s(usage)
+        usage.debt += branches
 
     def _usage_of(self, service: str) -> _Usage:
         usages = self._usages
@@ -216,10 +224,11 @@ class Shedding:
         self._stepped_s, usages = now_s, self._usages.values()
         registered = sum(usage.applied for usage in usages)
         self._weigh_state(registered)
-        self._delay.end_step(step_s, registered=registered)
+        limited = sum(usage.rate_max < math.inf for usage in usages)
+        self._delay.end_step(step_s, registered=registered, is_shedding=limited > 0)
         factor = self._delay.judge(
             services=sum(usage.cluster_rate > ACTIVE_RATE for usage in usages),
-            limited=sum(usage.rate_max < math.inf for usage in usages),
+            limited=limited,
         )
         for name, usage in list(self._usages.items()):
             self._average(usage, step_s)

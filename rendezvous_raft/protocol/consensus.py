@@ -160,6 +160,7 @@ class Load:
     """How long its work waits for its CPU."""
     waits_per_s: float
     """How many readers depend on it."""
+    is_shedding: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -158,6 +158,14 @@ async def test_other_members_count_if_they_are_the_majority_or_have_most_readers
     assert bool(queue.refused) == is_refused
 
 
+@pytest.mark.parametrize("is_shedding", [False, True])
+async def test_a_flood_that_leaves_a_shedding_member_is_refused_at_once(bench, is_shedding):
+    bench.engine.loads_of_others = {"n2": Load(1, 0, is_shedding)}
+    queue = Queue(bench.node)
+    queue.offer(1.5, posts=3 * CAPACITY)
+    assert bool(queue.refused) == is_shedding
+
+
 @pytest.mark.parametrize("version", [LOADS_VERSION - 1, LOADS_VERSION])
 async def test_a_busy_member_reports_its_load_only_to_members_that_understand_it(bench, version):
     bench.engine.machine.state.version = version

@@ -38,7 +38,7 @@ VALID: dict[str, dict[str, Any]] = {
     "snapshot_reply": {"round": 0, "offset": 3, "installed": 0},
     "stale": {},
     "hurry": {},
-    "busy": {"delay_ms": 300, "waits_per_s": 20},
+    "busy": {"delay_ms": 300, "waits_per_s": 20, "shedding": True},
     "read": {"read_id": 1},
     "read_reply": {"read_id": 1, "index": 4},
     "commit": {"commit": 5},

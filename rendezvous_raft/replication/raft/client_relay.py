@@ -113,6 +113,7 @@ class ClientRelay:
             "term": self._raft.term,
             "delay_ms": round(1000 * load.delay_s),
             "waits_per_s": round(load.waits_per_s),
+            "shedding": load.is_shedding,
         }
         for peer in self._raft.peers:
             self._send_if_room(peer, message)
@@ -139,7 +140,8 @@ class ClientRelay:
             case "hurry":
                 self._on_hurry()
             case "busy":
-                self._on_load(sender, Load(message["delay_ms"] / 1000, message["waits_per_s"]))
+                delay_s = message["delay_ms"] / 1000
+                self._on_load(sender, Load(delay_s, message["waits_per_s"], message["shedding"]))
             case _:
                 assert_never(message)
 
