@@ -75,6 +75,12 @@ class RendezvousError(Exception):
         self.details: dict[str, str] = details or {}
         """Facts for programs, for example `field` and `limit`."""
 
+    @property
+    def retry_after(self) -> float:
+        """The pause in seconds that a cluster asks for while it sheds load, at most 60. 0: none."""
+        text = self.details.get("retry_after_ms", "")
+        return min(int(text[:9]) / 1000, 60.0) if text.isascii() and text.isdigit() else 0.0
+
 
 class InvalidArgument(RendezvousError):
     """An argument is invalid. Nothing was changed. `details["field"]` names the argument."""

@@ -43,7 +43,6 @@ from rendezvous_raft.errors import (
     Unreachable,
     VisibilityUnknown,
 )
-from rendezvous_raft.protocol.pushback import pause_s_of
 from rendezvous_raft.types import value
 
 if TYPE_CHECKING:
@@ -338,7 +337,7 @@ class Retries:
             raise final
         # Leave time for another endpoint, if there is one and the call can be repeated there.
         # Shed calls then have equal timeouts too, so that they can share a command again.
-        if (len(endpoints.names) > 1 or pause_s_of(error)) and kind is not _NON_IDEMPOTENT:
+        if (len(endpoints.names) > 1 or error.retry_after) and kind is not _NON_IDEMPOTENT:
             deadline = self._attempt_deadline(now + pause_s, deadline, blocked_until)
         return Attempt(endpoint, deadline, pause_s, failed.number + 1, final, tried, pauses)
 
@@ -360,11 +359,11 @@ class Retries:
         if not error.definite:
             return error.retryable and kind is not CallKind.NON_IDEMPOTENT
         # An attempt to connect costs the cluster nothing.
-        is_free |= isinstance(error, Unreachable) or pause_s_of(error) > 0
+        is_free |= isinstance(error, Unreachable) or error.retry_after > 0
         return error.retryable and (is_free or self.budget.withdraw(now))
 
     def _pause_s(self, rounds: int, error: RendezvousError, left_s: float) -> float:
-        if asked_s := pause_s_of(error):
+        if asked_s := error.retry_after:
             pause_s = max(asked_s, min(asked_s * 2.0 ** min(rounds, 8), SHED_PAUSE_S_MAX))
             pause_s *= 1 + 0.5 * self.chance()
             return pause_s if 2 * pause_s < left_s else math.inf

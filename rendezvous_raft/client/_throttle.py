@@ -17,7 +17,6 @@ from typing import Any
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client._messages import Draft
 from rendezvous_raft.errors import Overloaded, RendezvousError
-from rendezvous_raft.protocol.pushback import pause_s_of
 
 TOKENS_PER_SUCCESS = 1.25
 PAUSES_MAX = 10
@@ -43,27 +42,30 @@ class Throttle:
     """The shed services of one client at one endpoint. Not thread-safe."""
 
     def __init__(self) -> None:
-        self.shed: dict[str, _Shed] = {}
-        """While this is empty, only `refused` has an effect."""
+        self._shed: dict[str, _Shed] = {}
+
+    def __bool__(self) -> bool:
+        """Returns whether a service is shed. Until then, only `refused` has an effect."""
+        return bool(self._shed)
 
     def refused(self, error: RendezvousError, now: float) -> None:
         """Notes the error of a call."""
-        if pause_s := pause_s_of(error):
-            self.shed = {name: one for name, one in self.shed.items() if _lasts(one, now)}
+        if pause_s := error.retry_after:
+            self._shed = {name: one for name, one in self._shed.items() if _lasts(one, now)}
             new = _Shed(error.message, dict(error.details), pause_s, now, now)
-            self.shed.setdefault(error.details.get("service", ""), new).refused_at = now
+            self._shed.setdefault(error.details.get("service", ""), new).refused_at = now
 
     def succeeded(self, request: Any) -> None:
         """Notes the success of a call."""
-        if shed := self.shed.get(_service_of(request)):
+        if shed := self._shed.get(_service_of(request)):
             shed.tokens += TOKENS_PER_SUCCESS
 
     def admit(self, request: Any, now: float, *, is_retry: bool) -> None:
         """Raises `Overloaded` unless a call may be sent. One may after each pause."""
-        if (shed := self.shed.get(service := _service_of(request))) is None:
+        if (shed := self._shed.get(service := _service_of(request))) is None:
             return
         if not _lasts(shed, now):
-            del self.shed[service]
+            del self._shed[service]
         elif shed.tokens >= 1 and not (is_retry and now < shed.short_at + shed.pause_s):
             shed.tokens -= 1
         elif now >= shed.probed_at + shed.pause_s:

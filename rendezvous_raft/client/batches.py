@@ -48,7 +48,6 @@ from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.client.queue_budget import FULL, WeakSession, budget
 from rendezvous_raft.context import Session, variables_of
 from rendezvous_raft.errors import Overloaded, RendezvousError, Unavailable, UnknownName
-from rendezvous_raft.protocol.pushback import pause_s_of
 from rendezvous_raft.protocol.window import Window
 from rendezvous_raft.system import clock, process
 
@@ -195,7 +194,8 @@ class _Lane(Generic[BranchT]):
             self._alone.update(branches)  # the node may have refused only one of them
             self._put_back(branches)
             return False
-        if pause_s := pause_s_of(error):  # The shard is up, and only asks for a lower rate.
+        if isinstance(error, RendezvousError) and (pause_s := error.retry_after):
+            # The shard is up, and only asks for a lower rate.
             self.silent_since, self._failing_since = now_s, math.inf
             self._put_back(branches)
             if self.window.refused(now_s, sent_s=sent_s):
@@ -545,7 +545,7 @@ class _Sending(Generic[BranchT]):
                 )
                 return False
         except RendezvousError as error:
-            if self._lane is not None and pause_s_of(error):
+            if self._lane is not None and error.retry_after:
                 call.end_attempt(error)
                 raise
             # A call with a lane needs no retry budget, and leaves an outage to its lane.

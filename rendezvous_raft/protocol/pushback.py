@@ -7,11 +7,6 @@ from collections.abc import Iterable
 
 from rendezvous_raft.errors import Overloaded
 
-PAUSE_KEY = "retry_after_ms"
-"""The detail of the error that has the pause."""
-PAUSE_S_MAX = 60.0
-"""A client pauses no longer, whatever an error says."""
-
 
 class Cause(enum.StrEnum):
     """What a cluster lacks. The values are labels of a metric."""
@@ -43,14 +38,8 @@ def refusal(service: str, cause: Cause) -> Overloaded:
     return Overloaded(
         f"{why.format(who)} users; nothing was changed. Retry after {pause_ms} ms, and register"
         " more slowly",
-        details={"limit": limit, "service": service, PAUSE_KEY: str(pause_ms)},
+        details={"limit": limit, "service": service, "retry_after_ms": str(pause_ms)},
     )
-
-
-def pause_s_of(error: BaseException) -> float:
-    """Returns the pause that an error asks for. 0: it is no refusal of this kind."""
-    text = error.details.get(PAUSE_KEY, "") if isinstance(error, Overloaded) else ""
-    return min(int(text[:9]) / 1000, PAUSE_S_MAX) if text.isascii() and text.isdigit() else 0.0
 
 
 def shed_warnings(shed: Iterable[tuple[str, str]], *, shard: str = "") -> list[str]:

@@ -8,7 +8,7 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client._policy import CallKind, Retries, RetryPolicy
 from rendezvous_raft.client._throttle import Throttle
 from rendezvous_raft.errors import Overloaded
-from rendezvous_raft.protocol.pushback import Cause, pause_s_of, refusal
+from rendezvous_raft.protocol.pushback import Cause, refusal
 
 REFUSAL = refusal("batch", Cause.QUEUE)
 BATCH, POSTS = (pb.RegisterBranchRequest(branch={"service": name}) for name in ("batch", "posts"))
@@ -56,4 +56,4 @@ def test_a_client_sends_little_more_than_the_node_admits_and_only_for_that_servi
 
 @pytest.mark.parametrize(("text", "pause_s"), [("", 0), ("-1", 0), ("²", 0), ("9" * 5000, 60)])
 def test_an_odd_pause_is_ignored_or_limited(text, pause_s):
-    assert pause_s_of(Overloaded("busy", details={"retry_after_ms": text})) == pause_s
+    assert Overloaded("busy", details={"retry_after_ms": text}).retry_after == pause_s

@@ -19,7 +19,6 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.core.commands import LOADS_VERSION
 from rendezvous_raft.errors import Overloaded
 from rendezvous_raft.protocol.consensus import Load, MemberStatus
-from rendezvous_raft.protocol.pushback import pause_s_of
 
 CAPACITY, TICK_S = 200, 0.05
 
@@ -203,7 +202,7 @@ async def test_a_service_that_fills_the_state_is_refused_while_others_have_room(
     bench.engine.state_bytes_max = 1_000_000
     error = await flood(bench, count())
     assert (error.details["service"], error.details["limit"]) == ("batch", "state_bytes_max")
-    assert pause_s_of(error) == 1
+    assert error.retry_after == 1
     assert 650_000 < bench.engine.state_bytes < 850_000
     await bench.register(branch("p", "eu"))
     assert await bench.close_all(close("b0-0", "eu")) == ["closed"]

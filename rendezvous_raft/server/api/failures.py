@@ -13,7 +13,6 @@ import grpc
 
 from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.protocol.pushback import pause_s_of
 from rendezvous_raft.protocol.shard_map import HOME, shard_of
 from rendezvous_raft.types import identity_text
 
@@ -165,7 +164,7 @@ def trailers_of(
     error: errors.RendezvousError, *hints: tuple[str, str]
 ) -> tuple[tuple[str, str], ...]:
     """Converts an error to trailing metadata. gRPC's own retries obey its pause too."""
-    pause_ms = round(1000 * pause_s_of(error))
+    pause_ms = round(1000 * error.retry_after)
     return (
         ("rendezvous-code", error.code),
         ("rendezvous-definite", _flag(error.definite)),

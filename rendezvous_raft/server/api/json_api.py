@@ -29,7 +29,6 @@ from rendezvous_raft.protocol.limits import (
     GRPC_MESSAGE_BYTES_MAX,
     REGIONS_PER_CALL_MAX,
 )
-from rendezvous_raft.protocol.pushback import pause_s_of
 from rendezvous_raft.server.access.rules import RULES
 from rendezvous_raft.server.api.fields import check_count
 from rendezvous_raft.server.api.http_port import HEADERS, certificate_of, http_status
@@ -179,7 +178,7 @@ class JsonApi:
     ) -> web.Response:
         """Returns the response to a call that has failed."""
         response = _respond(self._reporter.failure(error, message), status)
-        if pause_s := pause_s_of(error):
+        if pause_s := error.retry_after:
             response.headers["Retry-After"] = str(math.ceil(pause_s))  # it has no fractions
         return response
 
