@@ -93,6 +93,33 @@ async def serve(stack, handler, kind=grpc.unary_unary_rpc_method_handler):
     return await stack.enter_async_context(grpc.aio.insecure_channel(f"127.0.0.1:{port}"))
 
 
+async def test_other_calls_do_not_wait_behind_a_flood_of_registrations():
+    # semantics: G8
+    served, service = [], "rendezvous.v1.MetadataService"
+
+    async def note(request, context):
+        served.append((request, context.time_remaining() is not None))
+        return request
+
+    server = queue_server.QueueServer([("grpc.absolute_max_metadata_size", 10_000)])
+    handler = grpc.unary_unary_rpc_method_handler(note, bytes, bytes)
+    methods = {"RegisterBranch": handler, "CloseBranch": handler}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(service, methods)])
+    with grpc.insecure_channel(f"127.0.0.1:{server.add_insecure_port(ANY_PORT)}") as channel:
+        await server.start()
+        register, close = (channel.unary_unary(f"/{service}/{name}") for name in methods)
+        await asyncio.to_thread(close, b"connect")
+        calls = [register.future(b"register", timeout=100) for _ in range(600)]
+        calls.append(close.future(b"close"))
+        # The loop stands still. gRPC's core refuses this call itself, when the others have arrived.
+        with pytest.raises(grpc.RpcError, match="metadata size"):
+            close(b"", metadata=[("large", "x" * 20_000)])
+        await until(lambda: all(call.done() for call in calls), "all answers")
+        await server.stop(None)
+    assert served.count((b"register", True)) == 600
+    assert served.index((b"close", False)) < 300
+
+
 @pytest.mark.parametrize(("cost_s", "most"), [(0.4 * queue_server.SLICE_S, 3), (1, 1)])
 async def test_a_flood_leaves_turns_for_heartbeats(monkeypatch, cost_s, most):
     started, turn = Counter(), 0

@@ -15,6 +15,8 @@ code runs on the event loop, except for two calls of the shutdown.
 
 Calls and messages that cannot begin yet wait here, and not in gRPC's core. So their delay is known
 to the admission control, operators' calls go first, and a call whose time is over costs nothing.
+A flood of registrations still backs up into the core. It has queues of its own there, so that
+closes, waits and operators' calls do not wait behind it.
 """
 
 from __future__ import annotations
@@ -58,6 +60,8 @@ together stay within the third."""
 MESSAGE_BYTES = 256
 """The memory of a message that was read ahead, apart from its content."""
 _OPERATORS_PATHS = (b"/rendezvous.v1.AdminService/", b"/grpc.health.v1.Health/Check")
+_FLOOD_PATHS = tuple(f"/rendezvous.v1.MetadataService/RegisterBranch{s}" for s in ("", "es"))
+_OTHER_PATHS = ""
 _NO_DEADLINE_S = 1e12
 """gRPC gives a call without a deadline one that is even later."""
 _core: Any = cygrpc
@@ -84,10 +88,12 @@ class QueueServer:
         self._queue = _core.CompletionQueue()
         self._server = _core.Server(tuple(options), xds=False)
         self._server.register_completion_queue(self._queue)
+        for path in _FLOOD_PATHS:
+            self._server.register_method(path)
         self._services: list[Any] = []
         self._handlers: dict[bytes, Any] = {}
-        self._accepting = 0
-        """Operations that wait for a new call."""
+        self._accepting = dict.fromkeys((_OTHER_PATHS, *_FLOOD_PATHS), 0)
+        """Operations that wait for a new call, for each queue of the core."""
         self._new: list[tuple[_Call, asyncio.Task[None]]] = []
         """The calls that got their task in the last turn."""
         self._blocked: set[asyncio.Task[None]] = set()
@@ -202,16 +208,22 @@ class QueueServer:
 
     def _accept_more(self) -> None:
         room = min(CALLS_PER_TURN_MAX, QUEUED_CALLS_MAX - len(self._queued))
-        while self._accepting < room and not self._is_stopping:
-            self._server.request_call(self._queue, self._queue, self._accepted)
-            self._accepting += 1
-            self.operations += 1
+        accepting, queue = self._accepting, self._queue
+        for source in accepting:
+            while accepting[source] < room and not self._is_stopping:
+                accepted = partial(self._accepted, source)
+                if source == _OTHER_PATHS:
+                    self._server.request_call(queue, queue, accepted)
+                else:
+                    self._server.request_registered_call(queue, queue, source, accepted)
+                accepting[source] += 1
+                self.operations += 1
 
-    def _accepted(self, event: Any) -> None:
-        self._accepting -= 1
+    def _accepted(self, source: str, event: Any) -> None:
+        self._accepting[source] -= 1
         if event.success:
-            path = event.call_details.method
-            call = _Call(self, event, self._handlers.get(path) or self._find_handler(path))
+            path = source.encode() or event.call_details.method
+            call = _Call(self, event, path, self._handlers.get(path) or self._find_handler(path))
             screen = self.screen
             if screen and screen.is_active and (refusal := screen.refuse_unread(path, call.peer())):
                 self._refused += 1
@@ -223,7 +235,7 @@ class QueueServer:
                 self._queued.appendleft(call)
             else:
                 self._queued.append(call)
-        if not self._accepting:
+        if not self._accepting[source]:
             self._accept_more()
 
     def _begin_queued(self) -> None:
@@ -294,11 +306,10 @@ class _Call:
         "_path", "_request", "_server", "_task", "_trailers", "queued_s",
     )  # fmt: skip
 
-    def __init__(self, server: QueueServer, event: Any, handler: Any) -> None:
+    def __init__(self, server: QueueServer, event: Any, path: bytes, handler: Any) -> None:
         self._server, self._call, self._handler = server, event.call, handler
-        details = event.call_details
-        self._path: bytes = details.method
-        self._deadline_s: float = details.deadline
+        self._path = path
+        self._deadline_s: float = event.call_details.deadline
         self._arrived_s = server.looked_s
         self.queued_s = 0.0
         """How long the latest message of a stream has waited for the handler."""
