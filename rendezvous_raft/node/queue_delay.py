@@ -17,6 +17,9 @@ from rendezvous_raft.node.ports import Replicator
 from rendezvous_raft.protocol.consensus import Load
 from rendezvous_raft.types import NodeName, Standing
 
+STEP_S = 0.25
+STEPS_AT_ONCE_MAX = 3
+"""The late steps of a flooded node count for their length. One long pause counts little."""
 TARGET_S = 0.15
 """The delay that a node keeps while it sheds load. A request meets it several times."""
 BYSTANDERS_TARGET_S = 0.06
@@ -53,9 +56,12 @@ class QueueDelay:
         self._replicator = replicator
         self._delayed: list[tuple[float, float]] = []
         """The delay and the number of the calls of this step that have waited."""
+        self._earlier: list[tuple[float, float]] = []
+        """The same for all calls of the step before."""
         self._prompt = self._waits = 0
         self._peak_s, self._target_s = 0.0, TARGET_S
-        self._long_steps = 0
+        self._long_steps = self._steps = 0.0
+        """For how many steps the delay has been long, and how many the last one counts for."""
         self._steps_without_waits = ONSET_STEPS
         self.delay_s = 0.0
         """The delay that counted in the last step."""
@@ -84,9 +90,12 @@ class QueueDelay:
 
     def end_step(self, step_s: float, *, registered: int, is_shedding: bool) -> None:
         """Sets `delay_s` from what was noted since the last step."""
-        calls_s = _median([(0.0, self._prompt), *self._delayed])
+        # Two steps count, because a busy node may spend all of one on a single large message.
+        calls = [(0.0, self._prompt), *self._delayed]
+        calls_s, self._earlier = _median([*calls, *self._earlier]), calls
         own = Load(max(calls_s, self._replicator.apply_delay_s), self._waits / step_s, is_shedding)
         self._delayed, self._prompt, self._waits = [], 0, 0
+        self._steps = min(step_s / STEP_S, STEPS_AT_ONCE_MAX)
         others = self._replicator.loads_elsewhere()
         self.delay_s = max(own.delay_s, self._delay_of_cluster(own, others, registered / step_s))
         # Callers whose attempts time out at one member go to the next, and must not flood that too.
@@ -132,7 +141,7 @@ class QueueDelay:
             self._long_steps //= 2
             self._peak_s /= 2
             return 1 + (GROWTH_MAX - 1) * max(0.0, 1 - delay_s / target_s)
-        self._long_steps += not is_draining
+        self._long_steps += 0 if is_draining else self._steps
         if is_draining or (not limited and self._long_steps < ONSET_STEPS):
             return 1.0
         if limited and self.brake < STRONG_BRAKE:

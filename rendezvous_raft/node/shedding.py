@@ -22,12 +22,11 @@ from typing import Any
 
 from rendezvous_raft.core.request import BRANCH_BYTES
 from rendezvous_raft.node.ports import Clock, NodeObserver, Replicator
-from rendezvous_raft.node.queue_delay import QueueDelay
+from rendezvous_raft.node.queue_delay import STEP_S, QueueDelay
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.pushback import Cause, refusal
 from rendezvous_raft.types import Service
 
-STEP_S = 0.25
 RATE_S = 1.0
 """The time over which rates are averaged."""
 ACTIVE_RATE = 0.01

@@ -77,6 +77,16 @@ async def test_an_overloaded_node_serves_most_of_its_capacity_promptly_and_recov
     assert not bench.node.shedding.shed()
 
 
+async def test_a_flood_is_refused_within_three_seconds_even_if_it_arrives_in_large_messages(bench):
+    shedding = bench.node.shedding
+    for number in range(1, 6):
+        spend(0.6)
+        shedding.note_wait()
+        shedding.note_applied({"posts": 500})
+        shedding.note_calls(0.4 * number, 1_000)
+    assert shedding.is_active
+
+
 async def test_the_heaviest_service_is_refused_and_its_neighbours_are_not(bench):
     # semantics: G8
     queue = Queue(bench.node)
