@@ -21,8 +21,8 @@ returns the next one, which begins after `pause_s`, or raises the error for the 
 7. Reads and calls that block avoid a node that is cut off from its cluster; see `_rerouting.py`.
 8. A wait whose node is silent moves to an endpoint that has answered a ping; see `_standby.py`.
 9. If a node sheds the call, the first pause is the one that the node asks for, and each further one
-   is twice as long. These retries are free, because `_throttle.py` limits them. They end while as
-   much time as the pause is left, because the request has further calls to make.
+   is twice as long. These retries are free, because `_throttle.py` limits them and lengthens their
+   pauses. They end while as much time as the pause is left, because the request has further calls.
 """
 
 from __future__ import annotations
@@ -61,6 +61,8 @@ OUTAGE_ROUNDS = 2
 """A cluster counts as down when a call has failed so many times on each endpoint."""
 SHED_PAUSE_S_MAX = 1.5
 """The pause of a shed call stops doubling here. New calls therefore get most of the capacity."""
+EXCESS_KEY = "attempts_per_sent"
+"""A detail of the refusals of `_throttle.py`. The pause is so many times longer."""
 _EXPONENT_MAX = 32  # 2 to this power exceeds every limit, but does not overflow
 
 
@@ -364,7 +366,9 @@ class Retries:
 
     def _pause_s(self, rounds: int, error: RendezvousError, left_s: float) -> float:
         if asked_s := error.retry_after:
-            pause_s = max(asked_s, min(asked_s * 2.0 ** min(rounds, 8), SHED_PAUSE_S_MAX))
+            growth = 2.0 ** min(rounds, 8) * int(error.details.get(EXCESS_KEY, 1))
+            longest_s = SHED_PAUSE_S_MAX if rounds else min(SHED_PAUSE_S_MAX, left_s / 3)
+            pause_s = max(asked_s, min(asked_s * growth, longest_s))
             pause_s *= 1 + 0.5 * self.chance()
             return pause_s if 2 * pause_s < left_s else math.inf
         full = min(

@@ -6,21 +6,26 @@ one. The node then refuses about a fifth of what it gets. The other attempts fai
 and their calls pause as after the node's own refusal.
 
 New calls get the tokens first. A call that has waited long may be of no use to its caller any more.
+The more attempts fail here, the longer their calls pause, because retries cost the application CPU.
 """
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client._messages import Draft
+from rendezvous_raft.client._policy import EXCESS_KEY
 from rendezvous_raft.errors import Overloaded, RendezvousError
 
 TOKENS_PER_SUCCESS = 1.25
 PAUSES_MAX = 10
 """A service is free again after so many pauses in which none of its calls was held back."""
+RECENT_ATTEMPTS = 64
+"""About so many attempts count for the share that was sent."""
 
 
 @dataclass(slots=True)
@@ -34,6 +39,7 @@ class _Shed:
     """By the node or by this process."""
     probed_at: float
     tokens: float = 0.0
+    sent_share: float = 1.0
     short_at: float = -math.inf
     """When a first attempt last found no token."""
 
@@ -64,6 +70,7 @@ class Throttle:
         """Raises `Overloaded` unless a call may be sent. One may after each pause."""
         if (shed := self._shed.get(service := _service_of(request))) is None:
             return
+        shed.sent_share -= shed.sent_share / RECENT_ATTEMPTS
         if not _lasts(shed, now):
             del self._shed[service]
         elif shed.tokens >= 1 and not (is_retry and now < shed.short_at + shed.pause_s):
@@ -72,7 +79,9 @@ class Throttle:
             shed.probed_at = now
         else:
             shed.refused_at, shed.short_at = now, shed.short_at if is_retry else now
-            raise Overloaded(shed.message, details=dict(shed.details))
+            excess = round(1 / max(shed.sent_share, 1 / RECENT_ATTEMPTS))
+            raise Overloaded(shed.message, details={**shed.details, EXCESS_KEY: str(excess)})
+        shed.sent_share += 1 / RECENT_ATTEMPTS
 
 
 def _lasts(shed: _Shed, now: float) -> bool:
@@ -82,9 +91,14 @@ def _lasts(shed: _Shed, now: float) -> bool:
 def _service_of(request: Any) -> str:
     """Returns the service of a registration's first branch, and for other calls no service."""
     if isinstance(request, Draft) and request.shapes:
-        return str(pb.BranchSpec.FromString(request.shapes[0]).service)
+        return _service_in(request.shapes[0])
     if isinstance(request, pb.RegisterBranchRequest):
         return request.branch.service
     if isinstance(request, pb.RegisterBranchesRequest) and request.branches:
         return request.branches[0].service
     return "\n"
+
+
+@lru_cache(maxsize=64)
+def _service_in(shape: bytes) -> str:
+    return str(pb.BranchSpec.FromString(shape).service)

@@ -21,7 +21,7 @@ def sent(throttle, request, now, *, is_retry=False):
         try:
             throttle.admit(request, now, is_retry=is_retry)
         except Overloaded as error:
-            assert error.details == REFUSAL.details
+            assert error.details.items() >= REFUSAL.details.items()
         else:
             count += 1
     return count
@@ -52,6 +52,21 @@ def test_a_client_sends_little_more_than_the_node_admits_and_only_for_that_servi
     assert sent(throttle, BATCH, 0.4, is_retry=True) == 0
     assert sent(throttle, BATCH, 0.4) == 10
     assert sent(throttle, BATCH, 10.0) == 100
+
+
+@pytest.mark.parametrize(
+    ("held_back", "timeout_s", "pause_s"), [(1, 10, 0.25), (500, 10, 1.5), (500, 1.5, 0.5)]
+)
+def test_the_more_calls_are_held_back_the_longer_they_pause(held_back, timeout_s, pause_s):
+    throttle = Throttle()
+    throttle.refused(REFUSAL, 0.0)
+    for _ in range(held_back):
+        with pytest.raises(Overloaded) as refused:
+            throttle.admit(BATCH, 0.1, is_retry=False)
+    retries = Retries(["a"], RetryPolicy(), chance=lambda: 0.0)
+    first = retries.first(CallKind.WRITE, 0.0, timeout_s, None)
+    second = retries.after(first, refused.value, CallKind.WRITE, now=0.0, deadline=timeout_s)
+    assert second.pause_s == pause_s
 
 
 @pytest.mark.parametrize(("text", "pause_s"), [("", 0), ("-1", 0), ("²", 0), ("9" * 5000, 60)])

@@ -13,7 +13,8 @@ from support.waiting import until
 
 from rendezvous_raft._proto.compat import main_pb2, words23_pb2
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.node.shedding import STEP_S
+from rendezvous_raft.errors import Overloaded
+from rendezvous_raft.node.queue_delay import STEP_S
 
 BRANCH = {"service": "batch", "regions": ["eu"]}
 
@@ -33,6 +34,15 @@ async def node(world):
     _, message, _ = await failure_of(stub.RegisterBranch(pb.RegisterBranchRequest(branch=BRANCH)))
     assert "batch is among its heaviest" in message
     return node
+
+
+async def test_a_shed_call_leaves_no_frames_of_the_sdk_to_the_garbage_collector(world, node):
+    with pytest.raises(Overloaded) as refused:
+        await world.sdk(node).register_branch("batch", request_id="r", regions=["eu"], timeout=1.9)
+    assert refused.value.retry_after == 1
+    frames = {entry.name for entry in refused.traceback}
+    assert "register_branch" in frames
+    assert not frames & {"send", "retry", "after"}
 
 
 async def test_the_status_names_the_service_and_the_node_stays_ready(world, node):
