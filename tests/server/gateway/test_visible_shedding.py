@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import replace
 
 import aiohttp
@@ -52,6 +53,8 @@ async def test_the_status_names_the_service_and_the_node_stays_ready(world, node
     assert json.loads((await page(node, "/statusz"))[1])["shed_services"] == {"batch": "memory"}
     (warning,) = json.loads((await page(node, "/console/cluster"))[1])["warnings"]
     assert warning.endswith("refuses registrations of batch")
+    counter = r'^rendezvous_registrations_shed_total{.*cause="memory".*service="batch".*} 1\.0$'
+    assert re.search(counter, (await page(node, "/metrics"))[1], re.MULTILINE)
     assert [(await page(node, path))[0] for path in ("/readyz", "/livez")] == [200, 200]
 
 
