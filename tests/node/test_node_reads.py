@@ -279,6 +279,19 @@ async def test_requests_are_listed_in_pages(bench: NodeBench) -> None:
     assert [found.request_id for found in others.requests] == ["r9"]
 
 
+async def test_an_empty_list_says_whether_anybody_knows_the_service(bench: NodeBench) -> None:
+    bench.opened(branch("b1", "eu", service="orders"))
+    known = await page(bench, status=Status.CLOSED, service="orders")
+    assert (known.requests, known.is_service_unknown) == ((), False)
+    mistyped = await page(bench, service="order")
+    assert (mistyped.is_service_unknown, mistyped.nearest_service) == (True, "orders")
+
+
+async def test_an_idle_node_uses_none_of_its_limits_for_groups(bench: NodeBench) -> None:
+    usage = bench.node.limit_usage()
+    assert usage["group_members_max"] == usage["members_per_group_max"] == 0
+
+
 async def test_the_original_status_leaves_global_branches_out_of_a_region(bench: NodeBench) -> None:
     # semantics: C1
     bench.opened(branch("b1", "eu", tag="t"), branch("global"))

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from node_bench import IDENTITY, NodeBench, Reader, branch, close, failure_of, ids_of, key
 
-from chaos.benches.virtual_time import advance, run_virtual, settle, take_turns, turns
+from chaos.benches.virtual_time import advance, now_s, run_virtual, settle, take_turns, turns
 from rendezvous_raft import errors
 from rendezvous_raft.core import queries
 from rendezvous_raft.core.commands import Command, ExpireRequests, LookUpBranches, WantedBranch
@@ -436,6 +436,15 @@ async def test_newest_first_lists_each_open_branch_once(bench: NodeBench, count:
     while "SYNCED" not in listed:
         listed += ids_of(await reader.read())
     assert listed == [*reversed(names), "SYNCED"]
+
+
+async def test_newest_first_lists_at_a_rate_that_leaves_room_for_new_branches(bench) -> None:
+    # semantics: U1.5
+    bench.opened(*(branch(f"b{number}", "eu") for number in range(4_000)))
+    reader, began_s = Reader(bench, replace(key(), newest_first=True)), now_s()
+    while "SYNCED" not in ids_of(await reader.read()):
+        pass
+    assert 0.15 < now_s() - began_s < 0.25  # at 20,000 branches per second
 
 
 @pytest.mark.parametrize("group", ["", "g"])

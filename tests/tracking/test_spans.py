@@ -138,6 +138,7 @@ def test_a_slow_checkpoint_gets_a_span(server, world, page):
     commit, server.commit = server.commit, commit_far_away
     server.read(request().fresh_from_now(), FALLBACK)
     assert (summary(page), seconds(page.spans()[0])) == (["rendezvous.read visible"], 0.4)
+    assert page.take("rendezvous.cause") == [("visible", "checkpoint")]
 
 
 @pytest.mark.parametrize(("lag_s", "expected"), [(0.3, "visible"), (inf, "unproven cookie")])

@@ -179,6 +179,14 @@ def test_a_primary_that_has_not_answered_a_fallback_gets_no_question(server, wor
     assert not server.questions
 
 
+def test_reads_wait_again_five_seconds_after_the_primary_has_last_answered(server):
+    server.lag_s = inf
+    assert waits(server, "call", 2) == [1, 0]
+    server.find_markers = answering(NoCheckpoint("failover"))
+    assert waits(server, "call", 3, pause_s=1.5) == [0, 0, 0]
+    assert waits(server, "call", pause_s=0.6) == [1]
+
+
 def test_one_failed_question_does_not_make_reads_wait_again(server):
     server.lag_s = inf
     waits(server, "call", 2)

@@ -121,7 +121,7 @@ async def test_nodes_and_gateways_report_their_limits_from_the_start(world):
         _, text = await page(server, "/metrics")
         shares = dict(re.findall(r'limit_usage_ratio\{limit="(\w+)"\} (\S+)', text))
         assert shares.keys() == names
-        assert max(map(float, shares.values())) < 0.1
+        assert all(0 <= float(share) < 0.1 for share in shares.values())
         assert await metric(server, "grpc_connections_max") > 0
 
 
