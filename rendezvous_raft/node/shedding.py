@@ -169,8 +169,7 @@ class Shedding:
             self._charge(usage, branches)
 
     def _refusal(self, service: str, usage: _Usage, *, may_delay: bool) -> Cause | None:
-        is_filling = self._added_bytes > RECENT_PER_FREE_MAX * self._free_bytes
-        if is_filling and self._added_by(usage) > LIGHT * self._heaviest_bytes:
+        if self._is_filling() and self._added_by(usage) > LIGHT * self._heaviest_bytes:
             cause = Cause.MEMORY
         elif usage.rate_max == math.inf or self._lead_s(usage) <= BURST_S:
             return None
@@ -182,6 +181,15 @@ class Shedding:
         usage.refused_s, usage.cause, self.is_active = self._now_s(), cause, True
         self._observer.registration_shed(service, cause.value)
         return cause
+
+    def _is_filling(self) -> bool:
+        if self._added_bytes <= RECENT_PER_FREE_MAX * self._free_bytes:
+            return False
+        # Requests may have expired since the last step.
+        freed_bytes = max(0, self._state_bytes - self._replicator.state_bytes)
+        self._state_bytes -= freed_bytes
+        self._free_bytes += freed_bytes
+        return self._added_bytes > RECENT_PER_FREE_MAX * self._free_bytes
 
     def _charge(self, usage: _Usage, branches: int) -> None:
         if usage.rate_max < math.inf:
