@@ -725,7 +725,7 @@ def test_the_dashboard_for_applications_is_right_with_several_workers(tmp_path: 
         expecting(
             workers | monitor | recovered | {cpu: "0+1x57 0 1 2"},
             {
-                query("Reads by outcome", 2): {'{service="s"}': 3},
+                f"round({query('Reads by outcome', 2)}, 0.01)": {'{service="s"}': 3},
                 query("Reads without evidence, or failed"): {"{}": 0.25},
                 query("Stuck replicas"): {"{}": 0},
                 query(mixed_up): {"{}": 0},

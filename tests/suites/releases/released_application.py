@@ -139,7 +139,7 @@ def raises(error):
 
 
 if __name__ == "__main__":
-    assert Path(rv.__file__).parent.parent.samefile(os.environ["PYTHONPATH"]), "another SDK runs"
+    assert Path(rv.__file__).parent.parent.samefile(Path.cwd()), "another SDK runs"
     function, endpoints, *arguments = sys.argv[1:]
     with rv.Client(endpoints.split(","), region="eu", timeout=TIMEOUT_S) as connected:
         json.dump(globals()[function](connected, *arguments), sys.stdout, default=str)
