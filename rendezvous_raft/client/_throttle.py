@@ -25,7 +25,7 @@ TOKENS_PER_SUCCESS = 1.25
 PAUSES_MAX = 10
 """A service is free again after so many pauses in which none of its calls was held back."""
 RECENT_ATTEMPTS = 64
-"""About so many attempts count for the share that was sent."""
+"""The share of attempts that were sent is a moving average over about this many attempts."""
 
 
 @dataclass(slots=True)

@@ -15,8 +15,8 @@ code runs on the event loop, except for two calls of the shutdown.
 
 Calls and messages that cannot begin yet wait here, and not in gRPC's core. So their delay is known
 to the admission control, operators' calls go first, and a call whose time is over costs nothing.
-A flood of registrations still backs up into the core. It has queues of its own there, so that
-closes, waits and operators' calls do not wait behind it.
+Under a heavy flood, registrations also wait in the core. The core keeps them in separate queues, so
+they do not delay closes, waits or operators' calls.
 """
 
 from __future__ import annotations
