@@ -70,7 +70,8 @@ SILENT_S = 2.0
 """A backlog is released only after this time without an answer. Releases would double the load on a
 node that is merely slow."""
 OVERDUE_S = 0.5
-"""After this time without an answer, a call may have left the nearest node, or not reached it."""
+"""After this time without an answer, a call may have left the nearest node, or not reached it.
+While that node answers other calls, it is merely slow, and the call gets up to `SILENT_S`."""
 CALL_TIMEOUT_S = 5.0
 RETRY_FIRST_S = 0.050
 RETRY_MAX_S = 2.0
@@ -308,8 +309,18 @@ class Closer:
             self._queue.appendleft(heapq.heappop(self._retries)[-1])
 
     async def _send(self, batch: list[CloseSpec]) -> None:
-        sent_at = self._now()
-        overdue = asyncio.get_running_loop().call_later(OVERDUE_S, self._held_up, batch)
+        sent_at, call_later = self._now(), asyncio.get_running_loop().call_later
+        overdue: asyncio.TimerHandle
+
+        def check_overdue() -> None:
+            nonlocal overdue
+            left_s = min(self._answered_at + OVERDUE_S, sent_at + SILENT_S) - self._now()
+            if left_s > LINGER_S and not self._releaser.is_diverted(batch[-1]):
+                overdue = call_later(left_s, check_overdue)
+            else:
+                self._held_up(batch)
+
+        overdue = call_later(OVERDUE_S, check_overdue)
         try:
             answers = await self._metadata.close_branches(
                 batch,

@@ -124,6 +124,39 @@ def test_an_overdue_close_is_released_and_so_are_the_next_until_an_answer_is_in_
     scenario(story, Region())
 
 
+def test_a_node_that_is_slow_but_answers_gets_no_releases():
+    async def story(region):
+        node = region.service
+        node.close_takes_s = 0.1
+        await region.write(1)
+        for _ in range(30):
+            node.close_takes_s = min(node.close_takes_s + 0.1, 3 * closer.OVERDUE_S)
+            assert await region.write(1)
+            await advance(0.1)
+        await advance(2)
+        assert node.closed == set(region.written)
+        assert node.release_calls == 0
+
+    scenario(story, Region())
+
+
+@pytest.mark.parametrize(("answers_for_s", "released_after_s"), [(0.4, 0.9), (2.5, 2.0)])
+def test_a_close_that_hangs_among_answered_ones_is_released_later(answers_for_s, released_after_s):
+    async def story(region):
+        node = region.service
+        node.close_takes_s = 4.0
+        await region.write(1)
+        node.close_takes_s = 0.005
+        for tenths in range(1, round(10 * released_after_s) + 2):
+            await advance(0.089)
+            await (region.write(1) if tenths <= 10 * answers_for_s else advance(0.011))
+            if tenths < 10 * released_after_s - 1:
+                assert not node.kept
+        assert "b0" in node.kept
+
+    scenario(story, Region())
+
+
 @pytest.mark.parametrize("tags", [(), ("eu-1",)])
 def test_a_member_of_a_group_releases_unknown_branches_in_an_outage_unless_it_has_tags(tags):
     async def story(region):
