@@ -3,6 +3,7 @@
 The slow part has the tests with the mark `slow`, and those that use a Redis server. The quick part
 has all others. It runs with few packages, so it does not import a file that is slow as a whole.
 The packages that other commands have installed are hidden from it, so they change no verdict.
+For the same reason, it may start no server.
 
 `.ci/run` leaves out the slow tests with the mark `long`. `--share` keeps one of several equal
 shares of those, and all other tests. The slow part begins with the tests that have the highest time
@@ -15,6 +16,7 @@ import argparse
 import ast
 import os
 import re
+import subprocess
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -25,6 +27,10 @@ from support.packages import QUICK, hide_others
 
 REQUIRE_SERVERS = os.environ.get("RENDEZVOUS_REQUIRE_SERVERS") == "1"
 """Set where a missing server must fail the run: a test that did not run proves nothing."""
+_SERVERS = re.compile(
+    r"redis-.*|postgres|initdb|pg_.*|pgbouncer|mariadb.*|mysql.*|mongod|rabbitmq.*|activemq|weed"
+    r"|prometheus|promtool|chromium|nginx|etcd|helm|kube-apiserver|docker-compose|grpcurl"
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -37,8 +43,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     if config.option.part == "quick":
         hide_others(*QUICK)
+        _refuse_servers()
     if config.option.part == "slow":
         config.option.loadscopereorder = False  # pytest-xdist would begin with the largest groups
+
+
+def _refuse_servers() -> None:
+    start = subprocess.Popen.__init__
+
+    def checked(self, args, *more, **options):
+        program = args[0] if isinstance(args, list | tuple) else args
+        if _SERVERS.fullmatch(name := Path(os.fsdecode(program)).name):
+            pytest.fail(f"a fresh machine has no {name}, so give this test the mark `slow`")
+        start(self, args, *more, **options)
+
+    subprocess.Popen.__init__ = checked
 
 
 def one_in_ci(name: str, values: Iterable[object], kept: object) -> pytest.MarkDecorator:

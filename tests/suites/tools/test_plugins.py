@@ -37,6 +37,22 @@ def test_whole(): pass
 """
 
 
+def test_a_quick_test_may_start_no_server(tmp_path: Path) -> None:
+    (tmp_path / "test_it.py").write_text(
+        "import subprocess\ndef test_it(): subprocess.run(['/usr/bin/redis-server', '--version'])"
+    )
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-p", "support.parts", "-q", "--part=quick"],
+        cwd=tmp_path,
+        env={"PYTHONPATH": str(Path(__file__).parents[2]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert "a fresh machine has no redis-server" in done.stdout
+    assert done.returncode == 1
+
+
 @pytest.mark.parametrize(
     ("part", "passed"), [("quick", {"plain"}), ("slow", {"redis", "marked", "whole"})]
 )
