@@ -220,7 +220,8 @@ class Transport:
             background.start_now()
         if not (method.execute_field and self._shares_streams) or sys.is_finalizing():
             return None
-        if process.may_fork_unprepared():  # gRPC cannot take an open stream into a child.
+        # gRPC cannot take an open stream into a child.
+        if "uwsgi" in sys.modules and process.may_fork_unprepared():
             return None
         connections = self._here()
         return None if connections.is_green else connections

@@ -46,7 +46,6 @@ from rendezvous_raft.system import clock
 REPLACED_MAX = 16
 """The most replaced markers that a context lists."""
 _NO_BRANCHES: frozenset[str] = frozenset()
-_Locks = dict[int, "threading.RLock"]
 
 
 class Progress:
@@ -61,10 +60,11 @@ class Progress:
         "received_timeouts", "registrations", "replaced", "summarise", "summarised", "summary",
         "task", "unnamed", "unneeded", "unsent", "unsure", "weak_sessions",
     )  # fmt: skip
+    _locks: dict[int, threading.RLock]
 
     def __init__(self, *, is_new: bool) -> None:
         # Only a script session sets `process_id`, the process that its open transactions belong to.
-        self.process_id, self._locks = 0, _Locks()
+        self.process_id, self._locks = 0, {}
 
         # The request in this process
         # A new request begins here, and knows all its writes. A private one has told nobody its id.

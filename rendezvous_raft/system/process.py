@@ -258,8 +258,11 @@ def per_process(create: Callable[[], ResultT]) -> Callable[[], ResultT]:
     results: dict[tuple[int, int], ResultT] = {}
 
     def own() -> ResultT:
-        key = os.getpid(), _generation
-        return results[key] if key in results else results.setdefault(key, create())
+        try:
+            return results[os.getpid(), _generation]
+        except KeyError:
+            pass
+        return results.setdefault((os.getpid(), _generation), create())
 
     return own
 
