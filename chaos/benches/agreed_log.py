@@ -516,6 +516,10 @@ class LogReplicator:
         """Always 0: entries are applied when they commit."""
         return 0.0
 
+    def space_entries(self, interval_s: float) -> None:
+        """See `Replicator.space_entries`."""
+        self._commits.interval_s = interval_s
+
     def report_load(self, load: Load) -> None:
         """Does nothing: simulated members need no CPU time."""
 

@@ -50,7 +50,7 @@ class FakeReplicator(LogReplicator):
 
     # Plain attributes replace these properties, so that a test can set them.
     identity = 1
-    apply_delay_s = 0.0
+    apply_delay_s = entry_interval_s = 0.0
     state_bytes_max = NodeLimits().state_bytes_max
 
     def __init__(self, clock: Clock) -> None:
@@ -241,6 +241,10 @@ class FakeReplicator(LogReplicator):
     def parked_elsewhere(self) -> tuple[RequestId, ...]:
         """See `Replicator.parked_elsewhere`."""
         return self.parked_by_others
+
+    def space_entries(self, interval_s: float) -> None:
+        """See `Replicator.space_entries`."""
+        self.entry_interval_s = interval_s
 
     def report_load(self, load: Load) -> None:
         """See `Replicator.report_load`."""

@@ -6,6 +6,9 @@ unless they limit the throughput.
 
 A registration causes work on every member, so the delays of other members count too: that of the
 majority, and that of the typical wait. A slow minority with few readers throttles nobody.
+
+A message or a log entry costs as much CPU time as several requests in it. So work that would queue
+anyway gathers before it leaves, which raises the capacity without any refusal.
 """
 
 from __future__ import annotations
@@ -47,6 +50,9 @@ BRAKED_CUT = 0.98
 says little about the rate that will be right when it has drained."""
 HALVING = 2
 """A delay that exceeds its target by so many targets halves the rate, until it has drained."""
+INTERVAL_S_MIN, INTERVAL_S_MAX = 0.03, 0.1
+"""The interval between batches equals a delay that has lasted for two steps, up to the second
+value. A delay below the first value causes no interval."""
 
 
 class QueueDelay:
@@ -65,6 +71,8 @@ class QueueDelay:
         self._steps_without_waits = ONSET_STEPS
         self.delay_s = 0.0
         """The delay that counted in the last step."""
+        self.batch_interval_s = 0.0
+        """The time to leave between two log entries, and between two messages of a client."""
         self._surplus_of_waits = 0.0
 
     @property
@@ -89,7 +97,7 @@ class QueueDelay:
         self._waits += 1
 
     def end_step(self, step_s: float, *, registered: int, is_shedding: bool) -> None:
-        """Sets `delay_s` from what was noted since the last step."""
+        """Sets `delay_s` and `batch_interval_s` from what was noted since the last step."""
         # Two steps count, because a busy node may spend all of one on a single large message.
         calls = [(0.0, self._prompt), *self._delayed]
         calls_s, self._earlier = _median([*calls, *self._earlier]), calls
@@ -97,7 +105,10 @@ class QueueDelay:
         self._delayed, self._prompt, self._waits = [], 0, 0
         self._steps = min(step_s / STEP_S, STEPS_AT_ONCE_MAX)
         others = self._replicator.loads_elsewhere()
-        self.delay_s = max(own.delay_s, self._delay_of_cluster(own, others, registered / step_s))
+        delay_s = max(own.delay_s, self._delay_of_cluster(own, others, registered / step_s))
+        lasting_s, self.delay_s = min(delay_s, self.delay_s, INTERVAL_S_MAX), delay_s
+        self.batch_interval_s = lasting_s if lasting_s >= INTERVAL_S_MIN else 0.0
+        self._replicator.space_entries(self.batch_interval_s)
         # Callers whose attempts time out at one member go to the next, and must not flood that too.
         if any(one.is_shedding for one in others.values()):
             self._long_steps = max(self._long_steps, ONSET_STEPS - 1)

@@ -83,6 +83,7 @@ class Registrations:
 
     def begin(self, registrations: Batch, deadline_s: float) -> Begun:
         """Serves `Node.begin_registrations`."""
+        self.shedding.step_if_due()
         admitted: _Admitted = []
         for registration in registrations:
             if admitted and admitted[0].caller != registration.caller:

@@ -101,8 +101,8 @@ class Shedding:
         """What the latest branches have taken, each."""
         self._free_bytes = math.inf
         """At the last step, less the branches that were admitted since."""
-        self._added_bytes = self._heaviest_bytes = 0.0
-        """What all services have lately added to the state, and what the heaviest has."""
+        self._added_bytes = 0.0
+        """What all services have lately added to the state."""
         self._in_flight: dict[asyncio.Future[Any], int] = {}
         """The branches of each proposal that had no answer at the last step, or is newer."""
         self.is_active = False
@@ -112,6 +112,11 @@ class Shedding:
     def delay_s(self) -> float:
         """The latest delay, or 0 if the node has been idle since."""
         return self._delay.delay_s if self._now_s() - self._stepped_s < LIFTED_S else 0.0
+
+    @property
+    def batch_interval_s(self) -> float:
+        """See `QueueDelay.batch_interval_s`."""
+        return self._delay.batch_interval_s
 
     def shed(self) -> dict[str, Cause]:
         """Returns the services that were refused in the last seconds, and why."""
@@ -125,7 +130,7 @@ class Shedding:
     def note_calls(self, delay_s: float, calls: int) -> None:
         """Notes calls that begin, and how long they have waited for that."""
         self._delay.note_calls(delay_s, calls)
-        self._step_if_due()
+        self.step_if_due()
 
     def note_applied(self, branches: Mapping[Service, int]) -> None:
         """Notes the branches that an applied entry has registered, by service."""
@@ -135,7 +140,7 @@ class Shedding:
             elsewhere, usage.unapplied = count - usage.unapplied, max(0, usage.unapplied - count)
             if elsewhere > 0 and usage.rate_max < math.inf:
                 self._pay(usage, elsewhere)
-        self._step_if_due()
+        self.step_if_due()
 
     def note_proposed(self, answer: asyncio.Future[Any], branches: int) -> None:
         """Counts the memory of branches until their proposal has an answer."""
@@ -158,8 +163,10 @@ class Shedding:
         return cause
 
     def admit(self, service: str, branches: int, *, may_delay: bool = False) -> None:
-        """Raises `Overloaded` unless a service may register so many branches."""
-        self._step_if_due()
+        """Raises `Overloaded` unless a service may register so many branches.
+
+        Call `step_if_due` before each batch of registrations.
+        """
         usage = self._usages.get(service) or self._usage_of(service)
         if usage.prepaid >= branches / 2:
             usage.prepaid = max(0.0, usage.prepaid - branches)
@@ -169,7 +176,7 @@ class Shedding:
             self._charge(usage, branches)
 
     def _refusal(self, service: str, usage: _Usage, *, may_delay: bool) -> Cause | None:
-        if self._is_filling() and self._added_by(usage) > LIGHT * self._heaviest_bytes:
+        if self._added_bytes > RECENT_PER_FREE_MAX * self._free_bytes and self._is_filling(usage):
             cause = Cause.MEMORY
         elif usage.rate_max == math.inf or self._lead_s(usage) <= BURST_S:
             return None
@@ -182,14 +189,15 @@ class Shedding:
         self._observer.registration_shed(service, cause.value)
         return cause
 
-    def _is_filling(self) -> bool:
-        if self._added_bytes <= RECENT_PER_FREE_MAX * self._free_bytes:
-            return False
+    def _is_filling(self, usage: _Usage) -> bool:
+        """Returns whether the state still lacks room, and this service is to blame."""
         # Requests may have expired since the last step.
         freed_bytes = max(0, self._state_bytes - self._replicator.state_bytes)
         self._state_bytes -= freed_bytes
         self._free_bytes += freed_bytes
-        return self._added_bytes > RECENT_PER_FREE_MAX * self._free_bytes
+        if self._added_bytes <= RECENT_PER_FREE_MAX * self._free_bytes:
+            return False
+        return self._added_by(usage) > LIGHT * max(map(self._added_by, self._usages.values()))
 
     def _charge(self, usage: _Usage, branches: int) -> None:
         if usage.rate_max < math.inf:
@@ -198,8 +206,6 @@ class Shedding:
         usage.unapplied += branches
         self._free_bytes -= (size_bytes := branches * self._branch_bytes)
         self._added_bytes += size_bytes
-        if (own_bytes := self._added_by(usage)) > self._heaviest_bytes:
-            self._heaviest_bytes = own_bytes
 
     def _added_by(self, usage: _Usage) -> float:
         return usage.recent_bytes + usage.admitted * self._branch_bytes
@@ -224,7 +230,8 @@ class Shedding:
             service = _OTHERS if is_crowded and service not in announced else service
         return usages.get(service) or usages.setdefault(service, _Usage())
 
-    def _step_if_due(self) -> None:
+    def step_if_due(self) -> None:
+        """Measures the delay and adjusts the rates, at most once in `STEP_S`."""
         now_s = self._now_s()
         if (step_s := now_s - self._stepped_s) < STEP_S:
             return
@@ -250,7 +257,6 @@ class Shedding:
             ):
                 del self._usages[name]
         self._added_bytes = sum(usage.recent_bytes for usage in usages)
-        self._heaviest_bytes = max((usage.recent_bytes for usage in usages), default=0.0)
         if factor < 1:
             self._slow_down_heaviest(factor)
         self.is_active = any(now_s - max(one.refused_s, one.limited_s) < LIFTED_S for one in usages)

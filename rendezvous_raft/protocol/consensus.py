@@ -421,6 +421,10 @@ class Replicator(Protocol[_MachineT_co, _CommandT_contra, _ResultT]):
         """How long the oldest committed entry has waited to be applied here. Cheap."""
         ...
 
+    def space_entries(self, interval_s: float) -> None:
+        """Leaves this time between two entries of this node, unless an entry is full."""
+        ...
+
     def report_load(self, load: Load) -> None:
         """Tells the other members how busy this one is. The report may be lost.
 

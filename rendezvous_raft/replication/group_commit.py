@@ -5,6 +5,7 @@ as many parts, and the limits and counts of this module take each part as a comm
 
 When a batch leaves. Proposals are batched at the end of a loop iteration, or after the short pause
 that `pace.py` asks for. Up to `entries_in_flight_max` batches may follow each other.
+While the cluster has a queue, batches that are not full also keep `interval_s` between them.
 
 Proposals that nobody waits for leave with the next batch of others, or `entry_delay_ms_max` after
 the previous one. So the first one after a quiet time leaves at once. After a batch with several
@@ -127,6 +128,8 @@ class GroupCommit:
         self._sequence = 0
         self._scheduled = False
         self._pace = Pace(limits)
+        self.interval_s = 0.0
+        """See `Replicator.space_entries`."""
         self._was_full = False
         """Whether the newest batch was full, so that proposals stayed in the queue."""
         self._is_awaited = False
@@ -264,6 +267,8 @@ class GroupCommit:
             in_flight=len(self._in_flight),
             is_full=self._was_full,
         )
+        if self.interval_s and not self._is_full():
+            due_s = max(due_s, self._pace.sent_s + self.interval_s)
         wait_s = due_s - self._clock.monotonic_s()
         if wait_s <= TIMER_PRECISION_S / 2:  # uvloop would spin instead of sleeping
             return True
@@ -272,8 +277,10 @@ class GroupCommit:
         return False
 
     def _may_delay(self) -> bool:
-        is_full = self._was_full or self._queued >= self._limits.entry_commands_max
-        return not (self._is_awaited or is_full) and self.delay_s > 0
+        return not (self._is_awaited or self._is_full()) and self.delay_s > 0
+
+    def _is_full(self) -> bool:
+        return self._was_full or self._queued >= self._limits.entry_commands_max
 
     def _delay_ended(self) -> None:
         self._delay = None

@@ -234,6 +234,10 @@ class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
         """Always 0: entries are applied when they commit."""
         return 0.0
 
+    def space_entries(self, interval_s: float) -> None:
+        """See `Replicator.space_entries`."""
+        self._commits.interval_s = interval_s
+
     def report_load(self, load: Load) -> None:
         """Does nothing: there is no other node."""
 

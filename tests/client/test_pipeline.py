@@ -132,6 +132,32 @@ def test_calls_gather_while_the_sender_is_busy_and_end_in_any_order(rig):
         answer_of(others[1])
 
 
+@pytest.mark.parametrize(("answered", "pauses"), [((1,), 1), ((1, 2), 0)])
+def test_a_batch_keeps_the_interval_of_a_busy_node_unless_no_call_is_in_flight(
+    rig, monkeypatch, answered, pauses
+):
+    # semantics: G8.5
+    first = rig.start(2)
+    assert rig.stream.take() == [1, 2]
+    results = [{"sequence": number, "close_branch": {}} for number in answered]
+    rig.stream.responses.put(pb.ExecuteResponse(results=results, batch_interval_ms=60_000))
+    answer_of(first[0])
+    waited = []
+
+    def wait(_event, seconds):
+        waited.append(seconds)
+        rig.pipeline.submit(Item(_calls.Call(*WRITE, 100.0), attempt, Event().set, None))
+
+    attempt = Attempt("", time.monotonic() + 100, 0.0, 1)
+    rig.start()
+    batches = rig.stream.batches
+    with monkeypatch.context() as patch:
+        patch.setattr(Event, "wait", wait)
+        batch = next(batches)
+    assert [item.sequence for item in batch.items] == [3, 4][: 1 + pauses]
+    assert [0 < seconds <= 60 for seconds in waited] == [True] * pauses
+
+
 def register(rig, request_id, service="post", **options):
     spec = _messages.fields_of(BranchSpec(service, branch_id=f"{service}-{request_id}"))
     draft = _messages.draft_of(request_id, [spec], None, IdFactory(), is_single=True)

@@ -61,6 +61,7 @@ class Stream:
             yield await self._batches.get()
 
     async def _write(self, response):
+        self.last_response = response
         self.results |= {result.sequence: result for result in response.results}
 
     async def send(self, *items, **fields):

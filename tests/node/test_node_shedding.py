@@ -293,6 +293,31 @@ async def test_a_stream_refuses_only_the_registrations_of_the_shed_service(strea
     assert failure.details == {"limit": "queue_delay", "service": "batch", "retry_after_ms": "250"}
 
 
+async def test_a_busy_node_asks_its_clients_for_an_interval_until_the_queue_is_gone(stream):
+    # semantics: G8.5
+    await stream.send(registration(1, "posts"))
+    await advance(0.2)
+    assert stream.last_response.batch_interval_ms == 100
+    Queue(stream.node).offer(1, posts=CAPACITY / 2)
+    await stream.send(registration(2, "posts"))
+    await advance(0.01)
+    assert stream.codes == {1: "", 2: ""}
+    assert stream.last_response.batch_interval_ms == 0
+
+
+@pytest.mark.parametrize(
+    ("delay_s", "seconds", "interval_s"),
+    [(0.02, 2, 0), (0.05, 2, 0.05), (3.0, 2, 0.1), (3.0, 0.25, 0)],
+)
+async def test_a_lasting_delay_spaces_the_log_entries(bench, delay_s, seconds, interval_s):
+    # semantics: G8.5
+    queue = Queue(bench.node)
+    queue.offer(1, posts=100)
+    bench.engine.apply_delay_s = delay_s
+    queue.offer(seconds, posts=100)
+    assert bench.engine.entry_interval_s == interval_s
+
+
 async def test_a_write_whose_timeout_has_passed_in_the_queue_is_not_done(stream):
     # semantics: G8.3
     stream.context.queued_s = 2.0

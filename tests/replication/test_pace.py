@@ -77,3 +77,23 @@ async def test_workers_of_a_busy_node_stay_together_after_a_slow_entry():
     assert [batch.count for batch in bench.batches[-2:]] == [8, 8]
     for call in calls:
         call.cancel()
+
+
+@in_virtual_time
+async def test_entries_keep_the_interval_of_a_busy_cluster_unless_they_are_full() -> None:
+    # semantics: G8.5
+    bench = Bench(entry_commands_max=4)
+    bench.commits.interval_s = 0.1
+    await bench.on_its_way(b"a")
+    bench.apply(bench.batches[0])
+    for command in (b"b", b"c", b"d"):
+        await bench.on_its_way(command)
+        await advance(0.03)
+    assert bench.taken == [[b"a"]]
+    await advance(0.011)
+    assert bench.taken[1:] == [[b"b", b"c", b"d"]]
+    bench.apply(bench.batches[1])
+    for _ in range(4):
+        await bench.on_its_way(b"e")
+    await advance(0.011)
+    assert bench.taken[2:] == [[b"e"] * 4]

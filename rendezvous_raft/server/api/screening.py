@@ -40,18 +40,15 @@ _UNARY: dict[bytes, Any] = {
 
 
 class Screen:
-    """Connects the gRPC server and `Execute` to the admission control of a node."""
+    """Connects the gRPC server and `Execute` to the admission control of a node.
+
+    There is no need to ask it unless `shedding.is_active`.
+    """
 
     def __init__(self, node: Node) -> None:
-        self._shedding, self._replicator = node.shedding, node.replicator
-        self.note_calls = node.shedding.note_calls
+        self.shedding, self._replicator = node.shedding, node.replicator
         self._services: dict[str, str] = {}
         """The service for which each connection has made unary calls. Empty: several."""
-
-    @property
-    def is_active(self) -> bool:
-        """Whether the node sheds load. Otherwise there is no need to ask it."""
-        return self._shedding.is_active
 
     def refuse_items(self, calls: list[SentCall]) -> tuple[list[SentCall], list[Refused]]:
         """Returns the calls of a batch that may go on, and those that are shed.
@@ -73,21 +70,21 @@ class Screen:
                 )
                 last_series = series
             is_new = kind[0] and kind not in refused
-            if is_new and (cause := self._shedding.screen(kind[0], width, may_delay=kind[1])):
+            if is_new and (cause := self.shedding.screen(kind[0], width, may_delay=kind[1])):
                 refused[kind] = cause, []
             if kind in refused:
                 refused[kind][1].append(series.sequences[place] if series else item.sequence)
             else:
                 kept.append(call)
         for (service, _), (cause, sequences) in refused.items():
-            self._shedding.note_refused(service, cause, len(sequences) - 1)
+            self.shedding.note_refused(service, cause, len(sequences) - 1)
         return kept, [(_failure(kind[0], cause), some) for kind, (cause, some) in refused.items()]
 
     def refuse_unread(self, path: bytes, peer: str) -> Refusal | None:
         """Returns the end of a unary call if its connection registers only for a shed service."""
         if path not in _UNARY or not (service := self._services.get(peer)):
             return None
-        cause = self._shedding.refuses(service)
+        cause = self.shedding.refuses(service)
         return _status(service, cause) if cause else None
 
     def refuse_call(self, path: bytes, peer: str, message: bytes) -> Refusal | None:
@@ -103,7 +100,7 @@ class Screen:
         if len(services) >= CONNECTIONS_MAX:
             services.clear()
         services[peer] = service if services.get(peer, service) == service else ""
-        cause = self._shedding.screen(service, len(branches)) if service else None
+        cause = self.shedding.screen(service, len(branches)) if service else None
         return _status(service, cause) if cause else None
 
     def _service_of(self, request_id: str, branches: Any) -> str:

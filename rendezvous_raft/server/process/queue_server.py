@@ -94,6 +94,8 @@ class QueueServer:
         self._handlers: dict[bytes, Any] = {}
         self._accepting = dict.fromkeys((_OTHER_PATHS, *_FLOOD_PATHS), 0)
         """Operations that wait for a new call, for each queue of the core."""
+        self._short = set(self._accepting)
+        """The queues that lack some of these operations."""
         self._new: list[tuple[_Call, asyncio.Task[None]]] = []
         """The calls that got their task in the last turn."""
         self._blocked: set[asyncio.Task[None]] = set()
@@ -173,16 +175,22 @@ class QueueServer:
                 event = self._queue.poll()
                 self.looked_s = time.monotonic()
                 self.loop.call_soon_threadsafe(self._turn, event, context=variables)
+                del event  # or else freeing its call would delay the next one
 
     def _turn(self, event: Any = None, quiet_turns: int = 0) -> None:
         """Handles the completions that are ready, and decides who reads the queue next."""
         try:
             self._slice_end_s, self.endings = None, 0
-            self._follow_blocked_calls()
-            self._send_finished()
+            if self._new:
+                self._follow_blocked_calls()
+            if self._finished:
+                self._send_finished()
             self._begun, self._refused = self._postponed, 0
-            self._begin_queued()
-            self._accept_more()
+            while self._queued and self._begun < CALLS_PER_TURN_MAX:
+                self._begun += 1
+                self._queued.popleft().begin()
+            if self._short:
+                self._accept_more()
             for _ in range(COMPLETIONS_PER_TURN_MAX):
                 event = event or self._queue.poll(0)
                 if event.completion_type == _EMPTY:
@@ -209,7 +217,7 @@ class QueueServer:
     def _accept_more(self) -> None:
         room = min(CALLS_PER_TURN_MAX, QUEUED_CALLS_MAX - len(self._queued))
         accepting, queue = self._accepting, self._queue
-        for source in accepting:
+        for source in self._short:
             while accepting[source] < room and not self._is_stopping:
                 accepted = partial(self._accepted, source)
                 if source == _OTHER_PATHS:
@@ -218,14 +226,21 @@ class QueueServer:
                     self._server.request_registered_call(queue, queue, source, accepted)
                 accepting[source] += 1
                 self.operations += 1
+        if room == CALLS_PER_TURN_MAX:
+            self._short.clear()
 
     def _accepted(self, source: str, event: Any) -> None:
         self._accepting[source] -= 1
+        self._short.add(source)
         if event.success:
             path = source.encode() or event.call_details.method
             call = _Call(self, event, path, self._handlers.get(path) or self._find_handler(path))
             screen = self.screen
-            if screen and screen.is_active and (refusal := screen.refuse_unread(path, call.peer())):
+            if (
+                screen
+                and screen.shedding.is_active
+                and (refusal := screen.refuse_unread(path, call.peer()))
+            ):
                 self._refused += 1
                 call.refuse(refusal)
             elif self._begun < CALLS_PER_TURN_MAX:
@@ -237,11 +252,6 @@ class QueueServer:
                 self._queued.append(call)
         if not self._accepting[source]:
             self._accept_more()
-
-    def _begin_queued(self) -> None:
-        while self._queued and self._begun < CALLS_PER_TURN_MAX:
-            self._begun += 1
-            self._queued.popleft().begin()
 
     def _find_handler(self, path: bytes) -> Any:
         details = SimpleNamespace(method=path.decode(errors="replace"), invocation_metadata=())
@@ -330,7 +340,7 @@ class _Call:
             self._server.run_handler(self)
         else:
             if screen := self._server.screen:
-                screen.note_calls(time.monotonic() - self._arrived_s, 1)
+                screen.shedding.note_calls(time.monotonic() - self._arrived_s, 1)
             self.start([_core.ReceiveMessageOperation(0)], self._received)
 
     def _received(self, event: Any) -> None:
@@ -339,7 +349,7 @@ class _Call:
             self._finish(_Status.unimplemented, "the call has no request message")
         elif (
             screen
-            and screen.is_active
+            and screen.shedding.is_active
             and (refusal := screen.refuse_call(self._path, self.peer(), self._request))
         ):
             self.refuse(refusal)

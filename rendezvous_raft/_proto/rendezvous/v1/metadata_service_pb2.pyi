@@ -912,12 +912,17 @@ class ExecuteResponse(_message.Message):
     DELAY_MS_FIELD_NUMBER: _builtins.int
     SHARD_MAP_FIELD_NUMBER: _builtins.int
     TAKES_SERIES_FIELD_NUMBER: _builtins.int
+    BATCH_INTERVAL_MS_FIELD_NUMBER: _builtins.int
     delay_ms: _builtins.int
     """How long the node delays writes with `may_delay` at present, in milliseconds. The client may
     gather its own for half as long.
     """
     takes_series: _builtins.bool
     """True if the node understands `ExecuteItem.series`."""
+    batch_interval_ms: _builtins.int
+    """The time that the client should leave between two batches, in milliseconds. A busy node asks
+    for this pause, because a few large batches cost it much less than many small ones.
+    """
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExecuteResult]:
         """The results, in any order."""
@@ -933,10 +938,11 @@ class ExecuteResponse(_message.Message):
         delay_ms: _builtins.int = ...,
         shard_map: _types_pb2.ShardMap | None = ...,
         takes_series: _builtins.bool = ...,
+        batch_interval_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["shard_map", b"shard_map"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_ms", b"delay_ms", "results", b"results", "shard_map", b"shard_map", "takes_series", b"takes_series"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch_interval_ms", b"batch_interval_ms", "delay_ms", b"delay_ms", "results", b"results", "shard_map", b"shard_map", "takes_series", b"takes_series"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
