@@ -10,7 +10,8 @@ the service rejects a call because of its content, the batch is split in halves 
 close is alone.
 
 The closes of a backlog wait in a second queue, and take at most half of the window (M6.1). So the
-close of a new write finds room in the window, and only a short queue at the node.
+close of a new write finds room in the window, and only a short queue at the node. The closes
+that an overloaded cluster cannot take become such a backlog too.
 
 Readers must not wait for any of this (M10). A close releases them while it is in flight through
 their node. Whenever that is in doubt, the closer also gives the close to its `Releaser`: when the
@@ -60,6 +61,8 @@ which is what a node reads from one stream, or the small batches of 640 ms."""
 OLDEST_SHARE = 4
 """With a backlog, one part in this many of a batch are the oldest closes, so that none starves. The
 rest are the newest ones, for which readers still wait."""
+QUEUE_LONG = 2 * BATCH_MAX
+"""While so many closes wait for an overloaded cluster, further ones join the backlog."""
 BACKLOG_ACTIVE_MIN = BATCH_MAX // 2
 BACKLOG_ACTIVE_MAX = PLACES_MAX * CLOSES_PER_PLACE // 2
 """Closes of a backlog that may be in the main queue or in flight."""
@@ -205,10 +208,17 @@ class Closer:
         if is_backlog:
             self._backlog.append(close)
             self._backlog_unreleased.append(close)
+        elif len(self._queue) >= QUEUE_LONG and self._is_overloaded():
+            self._backlog.append(close)
+            self._releaser.release_soon(() if self.denied else (close,))
         else:
             self._queue.append(close)
             self._untold += 1
         self._wakeup.ring()
+
+    def _is_overloaded(self) -> bool:
+        """Returns whether the service answers, but cannot take all closes."""
+        return self.is_busy and self._now() - self._answered_at < SILENT_S
 
     def release_soon(self, branch_ids: Iterable[BranchId], *, request_id: str) -> None:
         """Releases the readers of visible branches, without closing these. Never blocks."""

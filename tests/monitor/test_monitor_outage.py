@@ -157,6 +157,30 @@ def test_a_close_that_hangs_among_answered_ones_is_released_later(answers_for_s,
     scenario(story, Region())
 
 
+def test_the_closes_that_an_overload_leaves_behind_do_not_fill_the_window_afterwards():
+    async def story(region):
+        node = region.service
+        await region.write(1)
+        node.close_takes_s = 1.5
+        for _ in range(110):
+            assert await region.write(100)
+            await advance(0.09)
+        node.close_takes_s = 0.5  # The node has a queue as long as it gets many closes.
+        await advance(2.5)
+        left = len(region.written) - len(node.closed)
+        in_flight = []
+        for _ in range(4):
+            await advance(0.5)
+            in_flight.append(len(node.closing))
+        assert left > 4 * max(in_flight) > 0
+        assert max(in_flight) <= closer.BATCH_MAX
+        node.close_takes_s = 0.01
+        await advance(1)
+        assert node.closed == set(region.written)
+
+    scenario(story, Region())
+
+
 @pytest.mark.parametrize("tags", [(), ("eu-1",)])
 def test_a_member_of_a_group_releases_unknown_branches_in_an_outage_unless_it_has_tags(tags):
     async def story(region):
