@@ -19,6 +19,7 @@ pytestmark = pytest.mark.slow
 
 API = f"http://{OPERATOR}:9090/api/v1"
 VARIABLES = {"cluster": "shop", "node": "eu-1", "__rate_interval": "1m", "__range": "1h"}
+VARIABLES |= {"job": ".*", "service": ".*"}  # "All" on the dashboard for applications
 DASHBOARDS = {
     file.stem: json.loads(file.read_text(encoding="utf-8"))
     for file in sorted((ROOT / "deploy/grafana/dashboards").glob("*.json"))
@@ -98,6 +99,8 @@ def test_every_query_is_answered(shop, prometheus, record_property):
         _, *menus = dashboard["templating"]["list"]  # the first one chooses the data source
         for menu in menus:
             selector, label = re.fullmatch(r"label_values\((.*), (\w+)\)", menu["query"]).groups()
-            assert VARIABLES[label] in ask(f"label/{label}/values", **{"match[]": filled(selector)})
+            choices = ask(f"label/{label}/values", **{"match[]": filled(selector)})
+            # This Prometheus scrapes no application. The drill does.
+            assert VARIABLES[label] in [*choices, menu.get("allValue")]
     rules = [rule for group in ask("rules")["groups"] for rule in group["rules"]]
     assert {rule["health"] for rule in rules} == {"ok"}
