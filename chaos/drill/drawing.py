@@ -120,13 +120,15 @@ def _draw_graph(cell: Element, record: Record, panel: Panel) -> None:
     chart = _chart(cell, record, panel, HEIGHT, left=LEFT)
     for mark in marks:
         chart.level(amount(mark, panel.unit), share(mark) or 0)
+    taken = {NAMED_COLORS[name] for name in panel.look.line_colors.values()}
+    free = [number for number in range(len(COLORS)) if number not in taken]
     for number, (curve, own) in enumerate(zip(curves, panel.curves, strict=True)):
         fixed = (
             NAMED_COLORS[name]
             for legends, name in panel.look.line_colors.items()
             if re.fullmatch(legends, own.legend)
         )
-        color, levels = f"c{next(fixed, number % len(COLORS))}", _levels(record, curve)
+        color, levels = f"c{next(fixed, free[number % len(free)])}", _levels(record, curve)
         chart.line(color, levels, lambda level: share(level.value))
         for level, value in zip(levels, own.values, strict=True):
             if panel.look.is_stacked and value:

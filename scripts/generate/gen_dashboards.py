@@ -1037,7 +1037,10 @@ APPLICATIONS = Dashboard(
             {"{{service}} {{cause}}": events("reads_total", "service, cause", '{cause!=""}')},
             stacked=True,
             no_value="No such reads, or no data",
-            colors=(("lag", "blue"), ("stuck_replica", "red")),
+            colors=(
+                *(("lag", "blue"), ("stuck_replica", "red")),
+                *(("deadline", "orange"), ("lost_write", "purple")),
+            ),
         ),
         Panel(
             "Added delay",
@@ -1072,6 +1075,7 @@ APPLICATIONS = Dashboard(
             },
             stacked=True,
             no_value="No load, or no data",
+            colors=(("marker", "blue"), ("fallback", "orange"), ("failed_fallback", "red")),
         ),
         Panel(
             "Reads that may be stale, by reason",
