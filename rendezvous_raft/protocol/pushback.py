@@ -48,7 +48,7 @@ def shed_warnings(shed: Iterable[tuple[str, str]], *, shard: str = "") -> list[s
     for service, cause in sorted(set(shed), key=lambda one: (one[1], not one[0], one[0])):
         # A node refuses a call before it validates the name.
         name = service if service.isprintable() else ascii(service)
-        by_cause.setdefault(cause, []).append(name or "other services")
+        by_cause.setdefault(cause, []).append(name or "many services without a monitor")
     who = f"the shard {shard}" if shard else "the cluster"
     warnings = []
     for cause, names in by_cause.items():

@@ -118,7 +118,7 @@ def test_shedding_at_any_member_is_a_warning(invoke, cluster, command):
     assert memory.startswith("the cluster is shedding load (memory")
     assert memory.endswith("registrations of import")
     assert queue.startswith("the cluster is shedding load (queue")
-    assert queue.endswith("registrations of batch, other services")
+    assert queue.endswith("registrations of batch, many services without a monitor")
     outcome = invoke(command)
     assert (outcome.exit_code, queue in " ".join(outcome.stderr.split())) == (0, True)
 
