@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import itertools
 import socket
+from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -140,13 +141,24 @@ def plan_store(*, regions: Sequence[str], base_port: int) -> StorePlan:
     return StorePlan(dict(zip(regions, ports, strict=True)), f"{LOOPBACK}:{monitor_port}")
 
 
+_latest_ports: deque[int] = deque(maxlen=2_000)
+
+
 def free_ports(count: int) -> list[int]:
     """Returns different loopback ports that no other program gets by chance for a minute.
 
     The kernel keeps the port of a connection that has just ended. It gives such a port to nobody
     who asks for any free one, but lets a server listen there that names the port.
+
+    A process does not get one of its latest ports again. Prometheus or a client may still use the
+    address of a server that has died, and would take the port's next owner for that server.
     """
-    return [_free_port() for _ in range(count)]
+    ports: list[int] = []
+    while len(ports) < count:
+        if (port := _free_port()) not in _latest_ports:
+            _latest_ports.append(port)
+            ports.append(port)
+    return ports
 
 
 def _free_port() -> int:
