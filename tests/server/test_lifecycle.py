@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import suppress
 from dataclasses import replace
 
 import aiohttp
@@ -29,6 +30,15 @@ async def drain_begun(node: ScriptedNode) -> None:
         await asyncio.sleep(0)
 
 
+async def port_closed(front: FrontEnd) -> None:
+    """Another thread closes the port. Until then a call can reach the node, which refuses it."""
+    host, port = front.server.grpc_address.split(":")
+    with suppress(OSError):
+        while True:
+            (await asyncio.open_connection(host, port))[1].close()
+            await asyncio.sleep(0.001)
+
+
 async def readiness(front: FrontEnd) -> tuple[int, str]:
     async with aiohttp.ClientSession(front.http_url) as http, http.get("/readyz") as response:
         return response.status, await response.text()
@@ -43,6 +53,7 @@ async def test_calls_in_progress_finish_and_new_ones_are_refused(front: FrontEnd
     status, text = await readiness(front)
     assert status == 503
     assert "[-]drain shutting down" in text
+    await port_closed(front)
     error = await failure_of(front.stub.WaitRequest(WAIT, wait_for_ready=False))
     assert error.code() in REFUSED_BY_A_CLOSING_SERVER
     assert len(front.node.arguments("wait")) == 1, "the new call reached the node"
