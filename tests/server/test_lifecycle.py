@@ -36,7 +36,6 @@ async def port_closed(front: FrontEnd) -> None:
     with suppress(OSError):
         while True:
             (await asyncio.open_connection(host, port))[1].close()
-            await asyncio.sleep(0.001)
 
 
 async def readiness(front: FrontEnd) -> tuple[int, str]:
