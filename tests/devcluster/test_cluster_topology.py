@@ -61,6 +61,15 @@ def test_a_free_port_is_kept_for_a_server_that_names_it() -> None:
         pass
 
 
+def test_the_port_of_a_dead_server_is_not_given_out_again(monkeypatch) -> None:
+    dead = free_ports(1)
+    # A stand-in for the kernel, which offers that port again a minute after its last connection.
+    offers, listen = iter(dead), socket.create_server
+    monkeypatch.setattr(socket, "create_server", lambda at: listen((at[0], next(offers, 0))))
+    assert free_ports(1) != dead
+    assert not list(offers)
+
+
 @pytest.mark.parametrize(("count", "base_port"), [(1, 65_534), (3, 65_520), (0, 7600)])
 def test_impossible_plans_are_refused(count: int, base_port: int) -> None:
     with pytest.raises(ValueError):
