@@ -575,6 +575,7 @@ def test_a_shard_that_is_down_raises_an_alert_and_a_retired_one_does_not(tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)  # One of the longest, so it starts early.
 def test_exactly_the_right_alerts_fire(tmp_path: Path) -> None:
     query = 'group by (alertname) (ALERTS{alertstate="firing"})'
     tests = [

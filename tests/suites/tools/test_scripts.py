@@ -236,22 +236,22 @@ def test_changed_code_selects_no_slow_tests(checkout: Path) -> None:
 @pytest.mark.parametrize(
     "failing",
     [
-        *("", "test --seed", "--image-python", "test --slow", "-n 0"),
-        *("check", "test_sdk", "dashboards", "--scenario ci"),
+        *("", "test --seed", "--image-python", "test --slow", "replica -n 0"),
+        *("slow and not long", "scripts/check", "test_sdk", "dashboards", "--scenario ci"),
     ],
 )
 def test_ci_runs_every_stage_and_fails_if_one_does(checkout: Path, failing: str) -> None:
     """The scripts are stand-ins."""
     shutil.copytree(ROOT / ".ci", checkout / ".ci")
     for script in filter(Path.is_file, (checkout / "scripts").rglob("*")):
-        script.write_text('#!/bin/sh\ncase "${0##*/} $*" in *"$FAILING"*) exit 1 ;; esac\n')
+        script.write_text('#!/bin/sh\ncase "$0 $*" in *"$FAILING"*) exit 1 ;; esac\n')
     (checkout / "scripts" / "_environment.sh").write_text(
         'environment() { :; }\nuse_python_of_image() { [ "$FAILING" != "test --seed" ]; }\n'
     )
     path = f"{checkout / 'bin'}:{os.environ['PATH']}"
     done = run(checkout, ".ci/run", PATH=path, FAILING=failing or "nothing")
     stages = re.findall(r"== (\w+) +\d+ s  (.*)", done.stdout.partition(".ci/run took")[2])
-    assert len(stages) == 8
+    assert len(stages) == 9
     failures = [command for result, command in stages if result != "ok"]
     assert done.returncode == len(failures) == bool(failing)
     assert failing in "".join(failures)
