@@ -37,6 +37,15 @@ system_python() {
     "$python" -c 'import ensurepip' && printf '%s\n' "$python"
 } 2>/dev/null
 
+# allow_rare_gc DIRECTORY: with RARE_GC=1, the Python of that environment collects garbage as rarely
+# as the tests do. Imports leave little garbage, and collections take a sixth of their time.
+allow_rare_gc() {
+  local site line='import os; os.getenv("RARE_GC") and __import__("gc").set_threshold(20_000)'
+  for site in "$1"/lib/python*/site-packages; do
+    [ ! -d "$site" ] || printf '%s\n' "$line" >"$site/rare_gc.pth"
+  done
+}
+
 # new_venv DIRECTORY: creates a virtual environment with the pinned pip.
 new_venv() {
   local python PYTHON=${PYTHON:-$(system_python)}
@@ -45,6 +54,7 @@ new_venv() {
   if python=$(find_python venv ensurepip) || python=$(find_python venv pip); then
     say "creating $1 with $("$python" --version)"
     "$python" -m venv --clear --without-pip "$1" || return 1
+    allow_rare_gc "$1"
     "$python" -m pip --python "$1/bin/python" --quiet install --no-compile \
       --constraint constraints.txt pip 2>/dev/null && return
     "$1/bin/python" -m ensurepip --default-pip >/dev/null || return 1
@@ -70,8 +80,8 @@ install() {
 # pip_install DIRECTORY ARGUMENT...: runs pip there, and prints its output only when it fails.
 pip_install() {
   local log="$1/pip.log"
-  "$1/bin/python" -m pip install --no-input --disable-pip-version-check --progress-bar off \
-    "${@:2}" 2>&1 | tee "$log" | show_latest_line && return
+  RARE_GC=1 "$1/bin/python" -m pip install --no-input --disable-pip-version-check \
+    --progress-bar off "${@:2}" 2>&1 | tee "$log" | show_latest_line && return
   cat "$log" >&2
   say "pip failed; its output is above"
   return 1

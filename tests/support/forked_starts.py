@@ -13,6 +13,9 @@ A program starts for real in all other cases:
 - The command is another one, such as `run`, or a child of the test other than `dev` starts it.
 - The start differs from the template's in a way that a fork cannot follow: see `_conditions`.
 - The system is not Linux, so the test cannot adopt the child of another process.
+
+A test that may fork also sets `RARE_GC`, so that its other Python programs import faster: see
+`allow_rare_gc` in scripts/_environment.sh.
 """
 
 from __future__ import annotations
@@ -40,7 +43,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     is_real = any(map(item.get_closest_marker, ("real_start", "long")))
     if is_real or item.config.option.part != "slow" or sys.platform != "linux":
         return (yield)
-    with _templates.in_use():
+    with _templates.in_use(), pytest.MonkeyPatch.context() as patch:
+        patch.setenv("RARE_GC", "1")
         return (yield)
 
 

@@ -155,6 +155,7 @@ class Installation:
             "PYTHONPATH": str(HERE / "additions"),
             "PYTHONHASHSEED": "0",  # Pages may show sets.
             "PYTHONUNBUFFERED": "1",
+            "RARE_GC": os.environ.get("RARE_GC", ""),
             "PGPASSWORD": DATABASE_PASSWORD,
             "PRIMARY_URL": self.primary_url,
             "REPLICA_URL": self.replica_url,

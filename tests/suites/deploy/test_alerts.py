@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -485,7 +486,11 @@ def run_promtool(*arguments: object) -> None:
     if program is None:
         pytest.skip("promtool is not installed; scripts/install/prometheus installs it")
     done = subprocess.run(
-        [program, *map(str, arguments)], capture_output=True, text=True, check=False
+        [program, *map(str, arguments)],
+        env={**os.environ, "GOGC": "800"},  # Rare garbage collections save a quarter of the time.
+        capture_output=True,
+        text=True,
+        check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
 

@@ -9,6 +9,7 @@ import re
 import shutil
 import subprocess
 import sys
+import venv
 from pathlib import Path
 
 import pytest
@@ -108,6 +109,19 @@ def test_the_python_of_the_image_gets_its_own_environment(checkout: Path) -> Non
     assert "needs micromamba" in run(checkout, "bash", "-c", line).stderr
     (checkout / "bin" / "python3.99").symlink_to(shutil.which("true"))
     assert run(checkout, "bash", "-c", line).stdout == "python3.99 .venv-3.99\n"
+
+
+def test_an_environment_has_the_default_collector_unless_it_is_asked(checkout: Path) -> None:
+    venv.create(checkout / "new", symlinks=True)
+    run(checkout, "bash", "-c", ". scripts/_environment.sh && allow_rare_gc new")
+
+    def threshold(python: str, **variables: str) -> int:
+        program = "import gc; print(gc.get_threshold()[0])"
+        return int(run(checkout, python, "-c", program, **variables).stdout)
+
+    default = threshold(os.path.realpath(sys.executable))
+    assert threshold("new/bin/python") == threshold("new/bin/python", RARE_GC="") == default
+    assert threshold("new/bin/python", RARE_GC="1") > default
 
 
 def test_a_python_that_cannot_install_packages_is_named(checkout: Path) -> None:
