@@ -142,6 +142,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items[:] = [item for item in items if item not in left_out]
     if part == "slow":
         items[:] = longest_first(items)
+    if patience_s := float(os.environ.get("PYTEST_TIMEOUT") or 0):
+        for item in items:  # pytest-timeout would prefer a mark with a lower limit
+            limit_s = max(patience_s, _time_limit_s(item))
+            item.add_marker(pytest.mark.timeout(limit_s), append=False)
 
 
 def _part_of(item: pytest.Item) -> str:

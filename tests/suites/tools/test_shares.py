@@ -45,6 +45,18 @@ def test_the_longest_tests_are_in_different_shares_and_start_first(share, limits
 
 
 @pytest.mark.slow
+def test_the_variable_for_a_starved_run_raises_every_lower_limit(tmp_path):
+    (tmp_path / "test_some.py").write_text(TESTS)
+    (tmp_path / "conftest.py").write_text(
+        "def pytest_timeout_set_timer(settings): print('limit', settings.timeout)"
+    )
+    command = [sys.executable, "-m", "pytest", "-s", "-p", "support.parts", "-p", "timeout"]
+    variables = os.environ | VARIABLES | {"PYTEST_TIMEOUT": "1500"}
+    said = subprocess.check_output(command, cwd=tmp_path, env=variables, text=True)
+    assert sorted(re.findall(r"limit (\d+)", said)) == ["1500"] * 6 + ["2000"]
+
+
+@pytest.mark.slow
 def test_a_function_needs_a_case_in_ci_or_a_reason(tmp_path):
     long, cases = "pytest.mark.long", "@pytest.mark.parametrize('n', [{}])".format
     heads = {
