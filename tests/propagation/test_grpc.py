@@ -31,6 +31,8 @@ HANDLERS = {
     "stream_unary": grpc.stream_unary_rpc_method_handler,
     "stream_stream": grpc.stream_stream_rpc_method_handler,
 }
+HAS_RESPONSES = threading.Event()
+"""Set once the caller has both responses of its stream."""
 
 
 def write(request: bytes) -> bytes:
@@ -62,6 +64,9 @@ class Threaded:
     ) -> Iterator[bytes]:
         for request in requests:
             yield write(request)
+        # An asyncio server may lose the status if a thread aborts while responses are still on
+        # their way, also without interceptors: https://github.com/grpc/grpc/issues/28989
+        assert HAS_RESPONSES.wait(60)
         context.abort(grpc.StatusCode.ABORTED, "written, but aborted")
 
 
@@ -124,33 +129,44 @@ def threaded_server(
 
 
 def call_from_thread(address: str, method: str) -> list[bytes]:
+    HAS_RESPONSES.clear()
     channel = grpc.insecure_channel(address)
     with grpc.intercept_channel(channel, ClientInterceptor()) as intercepted:
         function = getattr(intercepted, method)(f"/test/{method}")
         answer = function(iter([b"b1", b"b2"]) if method.startswith("stream") else b"b1")
-        return list(until_aborted(answer)) if method.endswith("stream") else [answer]
+        if not method.endswith("stream"):
+            return [answer]
+        with until_aborted() as responses:
+            for response in answer:
+                receive(responses, response)
+        return responses
 
 
-def until_aborted(responses: Iterator[bytes]) -> Iterator[bytes]:
+@contextmanager
+def until_aborted() -> Iterator[list[bytes]]:
     try:
-        yield from responses
+        yield []
     except grpc.RpcError as error:
         assert error.code() is grpc.StatusCode.ABORTED
 
 
+def receive(responses: list[bytes], response: bytes) -> None:
+    responses.append(response)
+    if len(responses) == 2:
+        HAS_RESPONSES.set()
+
+
 async def call_from_loop(address: str, method: str) -> list[bytes]:
+    HAS_RESPONSES.clear()
     interceptors = aio_client_interceptors()
     async with grpc.aio.insecure_channel(address, interceptors=interceptors) as channel:
         function = getattr(channel, method)(f"/test/{method}")
         call = function(iter([b"b1", b"b2"]) if method.startswith("stream") else b"b1")
         if not method.endswith("stream"):
             return [await call]
-        responses = []
-        try:
+        with until_aborted() as responses:
             async for response in call:
-                responses.append(response)
-        except grpc.aio.AioRpcError as error:
-            assert error.code() is grpc.StatusCode.ABORTED
+                receive(responses, response)
         return responses
 
 
