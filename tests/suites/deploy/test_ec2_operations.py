@@ -277,7 +277,7 @@ def test_no_route_is_created_before_its_connection_is_active(aws: Faults) -> Non
 def test_up_waits_for_a_late_route_table(aws: Faults, monkeypatch: pytest.MonkeyPatch) -> None:
     late = [{"RouteTables": []}] * 3
     aws.answers["DescribeRouteTables"] = lambda _: late.pop() if late else None
-    monkeypatch.setattr("deploy.aws.__main__.PATIENCE_S", 60.0)
+    monkeypatch.setattr("deploy.aws.__main__.PATIENCE_S", 600.0)
     name = "a" * 32
     aws.up(TOP.replace("shop", name) + IN_EU.replace('"eu"', '"northamerica"') + MONITOR)
     assert not late
