@@ -15,6 +15,12 @@ has() { command -v "$1" >/dev/null; }
 script_path=scripts/${0##*/}
 [ -f "$script_path" ] || script_path=scripts/install/${0##*/}
 usage() { sed -n '2,/^[^#]/s/^# \{0,1\}//p' "$script_path" && exit; }
+# no_arguments "$@": prints the comment of the script for --help, and refuses all other arguments.
+no_arguments() {
+  [ $# != 0 ] || return 0
+  [[ $1 != --help && $1 != -h ]] || usage
+  say "$script_path takes no arguments, but got: $*" && exit 2
+}
 
 # Tests and the demo start many processes. Without cached bytecode, each compiles the package again.
 unset PYTHONDONTWRITEBYTECODE

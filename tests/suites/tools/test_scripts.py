@@ -83,6 +83,13 @@ def test_help_installs_nothing(checkout: Path, script: str) -> None:
     assert not (checkout / ".venv").exists()
 
 
+@pytest.mark.parametrize("script", ["check", "format", "release", "install/languages"])
+def test_a_script_without_options_does_nothing_if_it_gets_one(checkout: Path, script: str) -> None:
+    done = run(checkout, "bash", f"scripts/{script}", "--fix")
+    assert (done.returncode, done.stdout) == (2, "")
+    assert done.stderr == f"== scripts/{script} takes no arguments, but got: --fix\n"
+
+
 def test_the_help_of_the_demo_names_real_options(checkout: Path) -> None:
     text = run(checkout, "bash", "scripts/demo", "--help").stdout
     named = set(re.findall(r"--[a-z-]+", text)) - {"--help"}
@@ -239,6 +246,14 @@ def test_one_small_file_starts_no_workers(checkout: Path, line: str, workers: st
     (checkout / "bin" / "python").symlink_to(shutil.which("echo"))
     done = run(checkout, "bash", "-c", f"scripts/test {line}")
     assert done.stdout.startswith(f"-m pytest -n {workers} ")
+
+
+@pytest.mark.parametrize("line", ["--changed rendezvous_raft/core", "./rendezvous_raft"])
+def test_a_path_of_the_package_leads_to_its_tests(checkout: Path, line: str) -> None:
+    (checkout / "rendezvous_raft" / "core").mkdir(parents=True)
+    done = run(checkout, "bash", "-c", f"scripts/test {line}")
+    assert done.returncode == 2
+    assert "are in tests/NAME" in done.stderr
 
 
 def test_changed_code_selects_no_slow_tests(checkout: Path) -> None:
