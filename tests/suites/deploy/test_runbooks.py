@@ -226,8 +226,9 @@ async def check_complete(site: Site, *requests: str) -> ClusterDescription:
 async def test_a_new_cluster_does_not_start(site: Site) -> None:
     await site.start("eu-1", "us-1")
     async with site.client() as client:
-        while not (waiting := (await client.cluster_status()).waiting).startswith("waiting for ap"):
-            assert not waiting or "us-1" in waiting
+        while not (waiting := (await client.cluster_status()).waiting) or "us-1" in waiting:
+            pass  # The command would count us-1 as lost too.
+        assert waiting.startswith("waiting for ap-1")
     await site.follow("A new cluster does not start")
     await site.write("first")
     await site.follow("One member is lost")
