@@ -248,12 +248,22 @@ def test_one_small_file_starts_no_workers(checkout: Path, line: str, workers: st
     assert done.stdout.startswith(f"-m pytest -n {workers} ")
 
 
-@pytest.mark.parametrize("line", ["--changed rendezvous_raft/core", "./rendezvous_raft"])
-def test_a_path_of_the_package_leads_to_its_tests(checkout: Path, line: str) -> None:
+@pytest.mark.parametrize(
+    ("line", "is_refused"),
+    [
+        ("scripts/test --changed rendezvous_raft/core", True),
+        ("scripts/test ./rendezvous_raft", True),
+        ("cd tests && ../scripts/test ../rendezvous_raft/core/machine.py", True),
+        ("cd rendezvous_raft && ../scripts/test ../tests", False),
+        ("scripts/test --cov rendezvous_raft tests", False),
+    ],
+)
+def test_a_path_of_the_package_leads_to_its_tests(checkout: Path, line: str, is_refused) -> None:
+    (checkout / "tests").mkdir()
     (checkout / "rendezvous_raft" / "core").mkdir(parents=True)
-    done = run(checkout, "bash", "-c", f"scripts/test {line}")
-    assert done.returncode == 2
-    assert "are in tests/NAME" in done.stderr
+    (checkout / "rendezvous_raft" / "core" / "machine.py").touch()
+    done = run(checkout, "bash", "-c", line)
+    assert (done.returncode == 2) == ("are in tests/NAME" in done.stderr) == is_refused
 
 
 def test_changed_code_selects_no_slow_tests(checkout: Path) -> None:
