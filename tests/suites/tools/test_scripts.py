@@ -296,6 +296,13 @@ def test_ci_runs_every_stage_and_fails_if_one_does(checkout: Path, failing: str)
     assert failing in "".join(failures)
 
 
+def test_the_help_of_ci_runs_no_stage(checkout: Path) -> None:
+    shutil.copytree(ROOT / ".ci", checkout / ".ci")
+    done = run(checkout, ".ci/run", "--help")
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.startswith("Everything a change has to pass")
+
+
 def test_each_program_that_cannot_be_installed_gets_one_line(checkout: Path) -> None:
     (checkout / "build" / "datastores" / "bin").mkdir(parents=True)
     (checkout / "build" / "datastores" / "bin" / "weed").touch(0o755)
