@@ -30,6 +30,8 @@ pytestmark = [
 WRITERS = 12
 WRITES_EACH = 20
 TRACE_ENDS_S = 20.0
+SLOW_DISK = "inject=fdatasync:delay_enter=20ms"
+"""A quick disk often ends its fdatasync before a careless node answers, which hides the fault."""
 
 CARELESS_OUTBOX = """
 from rendezvous_raft.replication.raft.links.outbox import Outbox
@@ -74,6 +76,8 @@ class TracedCluster:
             *options,
             "-e",
             f"trace={','.join(TRACED)}",
+            "-e",
+            SLOW_DISK,
             "-o",
             str(pipe),
             *program,
