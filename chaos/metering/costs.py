@@ -3,7 +3,7 @@
 The bounds are counts. CPU time is recorded, but never judged.
 
 A request's *own* statements are those that it sends to a database without Rendezvous. *Owed*
-statements are the most that the requests in flight at the start of a span may still send.
+statements are the most that the requests before a span may still add to the span's count.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import bisect
 import itertools
 import math
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
@@ -29,6 +30,8 @@ RELAPSE = "second outage"
 """The violation if calls fail, or the term rises, while clients send their backlog."""
 AROUND_S = 10.0
 """The length of the spans before and after a fault."""
+STATEMENTS_NAMED = 12
+"""How many kinds of statements a violation names. A write alone has seven."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -133,6 +136,12 @@ def _phases(
         yield Phase(name, some[0].at_s - start_s, some[-1].at_s - start_s, Cost.of(some))
 
 
+def _most_frequent(first: Metered, last: Metered) -> str:
+    """Lists the statements that the primary got most often between two readings."""
+    sent = Counter(last.statements_by_text) - Counter(first.statements_by_text)
+    return "".join(f"; {count} x {text}" for text, count in sent.most_common(STATEMENTS_NAMED))
+
+
 class Costs:
     """Judges the costs of a chaos run. `faults` has the kind, start and end of each fault."""
 
@@ -169,8 +178,10 @@ class Costs:
     def _judge(self, name: str, readings: Sequence[Metered], start_s: float) -> None:
         first, last, cost = readings[0], readings[-1], Cost.of(readings)
         self.busy += cost.requests > 0
+        span = f"{name}, from {first.at_s - start_s:.0f} s to {last.at_s - start_s:.0f} s"
         for kind, text in cost.excesses():
-            self._add(kind, f"{name}, from {first.at_s - start_s:.0f} s: {text}", last)
+            detail = _most_frequent(first, last) if kind == STATEMENTS else ""
+            self._add(kind, f"{span}: {text}{detail}", last)
 
     def _add(self, kind: str, text: str, event: Event) -> None:
         self.violations.add(kind, text)

@@ -16,6 +16,10 @@ SELECT (SELECT coalesce(sum(calls), 0) FROM pg_stat_statements(false) WHERE user
        pg_backend_pid()
 FROM pg_roles WHERE rolname = $1
 """
+BY_TEXT = """
+SELECT left(regexp_replace(query, '[[:space:]]+', ' ', 'g'), 60), sum(calls)::bigint
+FROM pg_stat_statements JOIN pg_roles ON userid = oid WHERE rolname = $1 GROUP BY 1
+"""
 
 
 class CountingPostgres(PostgresStore):
@@ -26,6 +30,10 @@ class CountingPostgres(PostgresStore):
         ((statements, connections, own_pid),) = await self._counters[region].run(COUNTS, ROLE)
         others = (pid for pid in family(self._processes[region].pid) if pid != own_pid)
         return int(statements), connections, sum(map(cpu_seconds, others))
+
+    async def statements_by_text(self, region: str) -> dict[str, int]:
+        """Returns how often the role has sent each statement, by the beginning of its text."""
+        return dict(await self._counters[region].run(BY_TEXT, ROLE))
 
     async def _start(self) -> None:
         await super()._start()

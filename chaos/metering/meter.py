@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from chaos.metering.costs import ADDED_STATEMENTS_MAX
 from chaos.metering.process_usage import family, memory_mb
 from chaos.running.history import Metered
 from rendezvous_raft.devcluster.cluster import DevCluster
@@ -44,6 +45,13 @@ class Site:
     requests: int = 0
     own_statements: float = 0
     owed_statements: float = 0
+    lists_statements: bool = False
+    """Whether each reading also counts the statements by their text, with a further query."""
+
+    @property
+    def statements_max(self) -> float:
+        """The most statements that all requests so far may send to the primary."""
+        return self.own_statements + ADDED_STATEMENTS_MAX * self.requests
 
 
 class Meter:
@@ -65,14 +73,19 @@ class Meter:
             return reading
         primary, replica = site.store.regions
         replica_statements, _, _ = await site.store.counts(replica)
+        by_text = await site.store.statements_by_text(primary) if site.lists_statements else {}
+        max_before = site.statements_max
         statements, connections, cpu_s = await site.store.counts(primary)
+        # Requests go on while the answer is on its way, and that answer may lack their statements.
+        uncounted_max = site.statements_max - max_before
         return replace(
             reading,
             users=site.users,
-            owed_statements=site.owed_statements,
+            owed_statements=site.owed_statements + uncounted_max,
             requests=site.requests,
             own_statements=site.own_statements,
             statements=statements,
+            statements_by_text=by_text,
             replica_statements=replica_statements,
             connections=connections,
             cpu_s=cpu_s,

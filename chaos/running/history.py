@@ -113,9 +113,11 @@ class Metered(Event):
     own_statements: float = 0
     """What the requests send to a database without Rendezvous."""
     owed_statements: float = 0
-    """The most that the requests in flight may still send to the primary."""
+    """The most that the counted requests may add to `statements` after this reading."""
     statements: int = 0
     """What the site has sent to the primary."""
+    statements_by_text: Mapping[str, int] = field(default_factory=dict)
+    """The same, by the beginning of each statement. It explains a violation, and decides none."""
     replica_statements: int = 0
     connections: int = 0
     """The site's open connections to the primary."""

@@ -129,6 +129,7 @@ class WebsiteWorkload:
             pids=[self._processes[mode].pid for mode in MODES],
             users=users * len(MODES),  # All may meet in either process, and fill its pools.
             owed_statements=users * VISIT_STATEMENTS_MAX,
+            lists_statements=True,
         )
         await asyncio.gather(*map(self._warm_up, MODES))
         visits = _deal(rng)

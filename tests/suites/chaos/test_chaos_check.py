@@ -14,7 +14,8 @@ from chaos.judging import verdict
 from chaos.judging.ledger import Ledger
 from chaos.judging.verdict import CHEAP, CLOSED, DURABLE, FRESH, GENTLE, LIVE, ONCE, SERVED
 from chaos.judging.waits import Answers
-from chaos.metering.costs import Costs
+from chaos.metering.costs import Cost, Costs
+from chaos.metering.meter import Meter, Site
 from chaos.reporting import timeline
 from chaos.running import history as h
 from chaos.running.history import History, Outcome, SeenBranch
@@ -217,6 +218,37 @@ def test_the_website_has_checks_of_its_own(change, broken):
     assert judged.verdict == ("fail" if broken else "pass")
     failed = [(check.workload, check.promise) for check in judged.checks if check.violations]
     assert failed == [("website", promise) for promise in broken]
+
+
+def test_too_many_statements_are_named_with_their_counts():
+    calm = replace(CALM, statements_by_text={"BEGIN": 9, "SELECT marker": 1, "SET": 4})
+    by_text = {"BEGIN": 19, "SELECT marker": 149, "SET": 4}
+    busy = replace(AT_THE_BOUNDS, statements=158, statements_by_text=by_text)
+    (description,) = Costs([calm, busy], [], 0).violations.descriptions
+    assert description.endswith("their own are 100; 148 x SELECT marker; 10 x BEGIN")
+
+
+class SlowPrimary:
+    """A stand-in whose first count arrives only after 40 further requests."""
+
+    regions = ("primary", "replica")
+
+    def __init__(self, statements_each):
+        self.site = Site(store=self, pids=[], users=1)
+        self._statements_each = statements_each
+
+    async def counts(self, region):
+        statements = self._statements_each * self.site.requests
+        if region == "primary" and not self.site.requests:
+            self.site.requests, self.site.own_statements = 40, 40 * 3
+        return statements, 0, 0.0
+
+
+@pytest.mark.parametrize(("statements_each", "is_excessive"), [(3 + 5, False), (3 + 6, True)])
+async def test_a_late_count_changes_no_verdict(statements_each, is_excessive):
+    meter = Meter(site=SlowPrimary(statements_each).site)
+    cost = Cost.of([await meter.read(), await meter.read()])
+    assert any(cost.excesses()) == is_excessive
 
 
 @pytest.mark.parametrize(("failed", "terms"), [(0, 0), (1, 0), (0, 1)])
