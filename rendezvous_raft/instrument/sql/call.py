@@ -357,7 +357,14 @@ class Call:
             return True
         if Kind.DEFINITION in statement.kinds and _FILLS_TABLE.isdisjoint(statement.words):
             return False
-        return (await self._internal.facts()).may_mark
+        internal, tracked = self._internal, self.tracked
+        facts = await internal.facts()
+        # The answer may be that of another connection with this login, which has changed its role
+        # or is read-only. So a refusal counts only once this connection has asked too.
+        if not facts.may_mark and tracked.asked_in is not internal.catalog:
+            internal.catalog.forget_facts()
+            facts, tracked.asked_in = await internal.facts(), internal.catalog
+        return facts.may_mark
 
     async def _count_read(self, statement: Statement) -> None:
         """Reports a read that no request's context protects, because it may be stale.

@@ -116,6 +116,25 @@ def test_a_script_and_its_tasks_see_its_writes(rig, costs, script, standalone):
     assert costs.counted["no_request"], "a process with requests may read for any of them"
 
 
+@pytest.mark.parametrize(
+    "setting", ["SET default_transaction_read_only = on", "SET ROLE pg_read_all_data"]
+)
+@using(WITH_FALLBACK)
+def test_a_script_sees_its_writes_although_another_connection_only_reads(
+    rig, costs, script, setting
+):
+    rig.sql("GRANT pg_read_all_data TO app")
+    rig.callback(rig.sql, "REVOKE pg_read_all_data FROM app")
+    protect(rig, script)
+    reporter = rig.connect()
+    reporter.execute(setting)
+    reporter.execute(READ)
+    rig.connect().execute(INSERT)
+    assert rig.servers.markers()
+    assert rig.connect("us").execute(READ) == ROWS
+    assert not costs.counted
+
+
 @using(WITH_FALLBACK)
 def test_a_checkpoint_covers_the_writes_of_others(rig, costs, script, monkeypatch):
     monkeypatch.setattr(startup_reads, "PATIENCE_S", 0.01)

@@ -65,6 +65,8 @@ class TrackedConnection:
         self.possible_write: PossibleWrite | None = None
         """The only statement that may have written, if the database user cannot insert markers. The
         server is later asked whether it has written, so that readers do not wait in vain."""
+        self.asked_in: Catalog | None = None
+        """The catalog for which this connection has itself asked whether it may insert markers."""
         self.has_changed = False
         """Whether `writes` or `due` includes a definite write, such as an INSERT. A call of a
         stored routine is tracked as a write too, but may only have read."""
