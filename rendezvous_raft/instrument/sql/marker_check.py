@@ -59,12 +59,17 @@ class SqlMarkerCheck:
     Args:
         owner: The instrumentor, which keeps the state of the process.
         link: The connection of the read.
-        is_private: Whether Rendezvous has opened that connection.
+        is_private: Whether that connection is one of Rendezvous's own, for fallback reads.
     """
 
     def __init__(self, owner: OwningInstrumentor, link: Link, *, is_private: bool = False) -> None:
         self.owner, self.link, self.tracked = owner, link, owner.tracked(link)
-        catalog = owner.catalog(link.dialect, self.tracked.address)
+        address = self.tracked.address
+        # Such a connection is read-only, and has a reader's role. What the server tells it does not
+        # hold for the application's writers, even if they have the same login.
+        if is_private:
+            address = address._replace(role=f"{address.role} fallback")
+        catalog = owner.catalog(link.dialect, address)
         self.internal = InternalStatements(link, self.tracked.state, catalog, is_private=is_private)
         """Runs Rendezvous's statements. Its `facts` are what the server has said about itself."""
         self.has_begun_transaction = False

@@ -42,10 +42,12 @@ from rendezvous_raft.instrument.sql.fallback import attempt as fallback_attempt
 from rendezvous_raft.instrument.sql.fallback import cursor as fallback_cursor
 from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.fallback import slow_query_checks
+from rendezvous_raft.instrument.sql.language import catalog
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sql.pool import primary_connection, primary_pool, session_settings
 from rendezvous_raft.tracking import read_wait
 from rendezvous_raft.tracking.sync_async import run_now
+from rendezvous_raft.tracking.writes import recent_writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
@@ -266,6 +268,25 @@ def test_a_request_falls_back_once(rig, application, timeless, monkeypatch, is_p
     direct = 0 if is_mysql else 1 if "psycopg" in rig.driver else 2
     assert many == few == ((3 if is_mysql else 4) if is_pooled else direct)
     assert more_checks <= checks
+
+
+@using([DJANGO, "postgresql+psycopg2"])
+def test_a_fallback_makes_no_later_write_cost_more(rig, application, timeless, monkeypatch):
+    proxy, app = rig.enter_context(Proxy(rig.servers.urls["eu"])), application()
+    writer, reader = app.add(proxy.url), app.add(rig.servers.urls["us"])
+    with request() as counts:
+        # The primary's answers expire at once, so the fallback is the first to ask for them again.
+        with monkeypatch.context() as patch:
+            patch.setattr(catalog, "FRESH_S", 0.0)
+            writer(BUMP)
+        recent_writes.__init__()  # As if another process had written.
+        assert reader(READ)[0] != ROWS
+    assert counts == {"moved": 1}
+    for _ in range(2):  # The first write also asks the server about itself.
+        with request():
+            proxy.round_trips = 0
+            writer(BUMP)
+    assert proxy.round_trips == 2, "one for the write, and one for its marker"
 
 
 @using(["mysql+pymysql"])

@@ -330,7 +330,7 @@ class Attempt:
         owner, own = self.reader.owner, self.reader.tracked.address
         with primary.within(self.step_s(), self.end_s):
             result = await replica.follows(
-                SqlMarkerCheck.on(owner, primary.link).internal.ask_if_allowed,
+                SqlMarkerCheck.on(owner, primary.link, is_private=True).internal.ask_if_allowed,
                 route.proof,
                 is_named=replication_proof.is_named(
                     self.rule, primary=primary.address, replica=own
