@@ -37,6 +37,7 @@ pytest_plugins = [
     "support.early_removal",
     "support.forked_starts",
     "support.isolation",
+    "support.late_grpc_events",
     "support.late_registrations",
     "support.parts",
     "support.postgres_template",
