@@ -54,7 +54,7 @@ CHILD_MAY_HANG = "A process that is forked after a call to the cluster may hang 
 CALLS_BLOCK = "Each call to the cluster blocks all greenlets until it ends"
 
 ResultT = TypeVar("ResultT")
-_log = Logger("rendezvous_raft.client")
+_log = Logger(__name__)
 
 
 def is_patched() -> bool:

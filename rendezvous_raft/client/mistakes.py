@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cache
 
-from rendezvous_raft.client.evidence import _cached_optional_counter
 from rendezvous_raft.client.results import (
     RegisterBranchesResult,
     RegisterBranchResult,
@@ -18,6 +17,7 @@ from rendezvous_raft.client.results import (
 from rendezvous_raft.errors import UnknownName
 from rendezvous_raft.protocol.call_limits import CLOCK_SKEW_MS_MAX
 from rendezvous_raft.system import Logger, clock, once, process
+from rendezvous_raft.system.counters import optional_counter
 
 NAMES_MAX = 1_000
 """How many names get their own warning and count. All further names are counted as `OTHERS`."""
@@ -95,7 +95,7 @@ def _count(name: str) -> None:
 
 @cache  # Until a monitor starts, every answer counts a name, and `labels` is slow.
 def _increment(name: str) -> Callable[[], None] | None:
-    counter = _cached_optional_counter(
+    counter = optional_counter(
         "rendezvous_unknown_names", "Answers that reported a name without a monitor.", "name"
     )
     return None if counter is None else counter.labels(name).inc

@@ -15,7 +15,7 @@ from rendezvous_raft.system import Logger
 if TYPE_CHECKING:
     from prometheus_client import Counter
 
-_log = Logger("rendezvous_raft.propagation.calls")  # as applications have configured it
+_log = Logger(__name__)
 
 
 @cache

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from rendezvous_raft.client.evidence import _cached_optional_counter
 from rendezvous_raft.protocol.lost_writes import RELEASED, RELEASED_AT_ONCE_MAX
 from rendezvous_raft.system import Logger, clock, once
+from rendezvous_raft.system.counters import optional_counter
 from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
@@ -34,7 +34,7 @@ NOT_RELEASED = (
     " to the primary: %s. See `rendezvous monitor release`"
 )
 
-_log = Logger("rendezvous_raft.tracking.reads")  # Applications configure this logger name.
+_log = Logger(__name__)
 
 
 class Releases:
@@ -57,13 +57,13 @@ class Releases:
         self, source: Source, rule: RuleSettings, writes: Sequence[MissingWrite]
     ) -> bool:
         """Commits the markers of those writes that have ended. Returns whether there was one."""
-        if source.upstream is None or self._is_busy or not writes:
+        if source.checkpoint_writer is None or self._is_busy or not writes:
             return False
         timeout_s, began_s = checkpoints.ANSWER_S + rule.primary_after, clock.monotonic()
         self._is_busy, some = True, writes[:RELEASED_AT_ONCE_MAX]
         try:
             with suppress(), asking_primary(proceeds=True):
-                released = await source.upstream().release(rule, some, timeout_s)
+                released = await source.checkpoint_writer().release(rule, some, timeout_s)
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
             self._backoff.note_failure(clock.monotonic() - began_s)
             if once.is_first(NOT_RELEASED, rule.service, hourly=True):
@@ -81,7 +81,7 @@ class Releases:
 
 def _report(service: str, branch_id: str) -> None:
     _log.error("%s", RELEASED.format(branch_id=branch_id))
-    if counter := _cached_optional_counter(
+    if counter := optional_counter(
         "rendezvous_lost_writes", "Writes that never arrived, and were released.", "service"
     ):
         counter.labels(service).inc()

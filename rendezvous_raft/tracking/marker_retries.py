@@ -40,7 +40,7 @@ MARKER_FAILED = (
 )
 MARKER_LOST = "The marker of %s is not retried any more, so its branch stays open: %s"
 
-_log = Logger("rendezvous_raft.tracking.retries")  # users configure this name
+_log = Logger(__name__)
 
 _QueueKey = tuple[str, asyncio.AbstractEventLoop | None]
 """A server, and the event loop of its connections. The loop is None for a synchronous driver."""

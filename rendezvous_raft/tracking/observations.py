@@ -20,11 +20,11 @@ from contextlib import suppress
 from contextvars import ContextVar
 from enum import StrEnum
 
-from rendezvous_raft.client.evidence import _cached_optional_counter
 from rendezvous_raft.context import current_session
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.system import Logger, process
 from rendezvous_raft.system.callers import place_in_application
+from rendezvous_raft.system.counters import optional_counter
 
 VARIABLE = "RENDEZVOUS_OBSERVE"
 PIPE_VARIABLE = "RENDEZVOUS_OBSERVE_PIPE"
@@ -104,7 +104,7 @@ def note(finding: Finding, service: str, place: str = "", cause: str = "") -> No
             key = finding.value, service, "other places"
         _counts[key] = count = _counts[key] + 1
         _unsent()[key] += 1
-        counter = _cached_optional_counter(
+        counter = optional_counter(
             "rendezvous_observed", "Calls that --observe has seen.", "finding"
         )
         _send()

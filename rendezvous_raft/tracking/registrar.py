@@ -45,7 +45,7 @@ NOT_REGISTERED = "The branch %s was not registered, so its readers may wait unti
 NOT_CLOSED = "Waits for the branch %s block until it expires, although its write failed: %s"
 
 _ids = IdFactory(now_ms=clock.time_ms)
-_log = Logger("rendezvous_raft.shims.tracking")
+_log = Logger(__name__)
 
 
 class Registration:

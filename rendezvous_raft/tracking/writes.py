@@ -36,7 +36,6 @@ from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import ref
 
-from rendezvous_raft.client.evidence import _cached_optional_counter
 from rendezvous_raft.context import Session
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.call_limits import LOCATOR_BYTES_MAX
@@ -44,6 +43,7 @@ from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.protocol.shard_map import with_hint
 from rendezvous_raft.system import clock, once, tracing
+from rendezvous_raft.system.counters import optional_counter
 from rendezvous_raft.tracking.blocks import is_confirming, suppress
 from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.marker_retries import retries
@@ -141,7 +141,7 @@ class Write:
         session: The request.
         server: `host:port/database`.
         origin: The id of the database, which a primary shares with its replicas.
-        witness: The markers seen on the write's connection, and the identity of its server. None:
+        seen_markers: Those of the write's connection, with the identity of its server. None:
             all connections to `server` reach the same server.
         ulid: Returns what a new branch id ends with.
         locator: Tells monitors where the marker is. Empty: beside the data, in the database that
@@ -156,7 +156,7 @@ class Write:
         server: str,
         origin: str,
         *,
-        witness: SeenMarkers | None = None,
+        seen_markers: SeenMarkers | None = None,
         ulid: Callable[[], str] = _ids.request_id,
         locator: bytes = b"",
         is_async: bool | None = None,
@@ -166,7 +166,7 @@ class Write:
         self.is_async = is_async
         self.session = session
         self.server = server
-        self.witness = witness
+        self.seen_markers = seen_markers
         self.thread = threading.get_ident()
         self.markers: list[tuple[Any, str]] = []
         """Each rule that covers the write, with the branch id to store as its marker."""
@@ -220,13 +220,13 @@ class Write:
         """The earlier markers that this one covers, each with its rule."""
         return [(rule, branch_id) for _, branch_id, rule in self._replaces]
 
-    def move_to(self, server: str, witness: SeenMarkers) -> None:
+    def move_to(self, server: str, seen_markers: SeenMarkers) -> None:
         """Notes the server on which the driver retries the write.
 
         A new primary may lack earlier writes, so the write then replaces no markers.
         """
-        if witness.identity != self._identity:
-            self.server, self.witness, self._replaces = server, witness, []
+        if seen_markers.identity != self._identity:
+            self.server, self.seen_markers, self._replaces = server, seen_markers, []
 
     def stays_open(self) -> None:
         """Notes that the application carries on before the commit. No replica has the write."""
@@ -321,7 +321,7 @@ class Write:
 
     @property
     def _identity(self) -> str:
-        return self.server if self.witness is None else self.witness.identity
+        return self.server if self.seen_markers is None else self.seen_markers.identity
 
     def _register(self, rule: RuleSettings, branch_id: str, *, is_urgent: bool = False) -> None:
         spec = _registrar().BranchSpec(
@@ -342,7 +342,7 @@ class Write:
     def _is_here(self, branch_id: str, origin: str) -> bool:
         """Returns whether this write's server is known to have an earlier write."""
         # An address is no evidence: after a failover, its server may have lost the write.
-        seen = self.witness
+        seen = self.seen_markers
         if seen is None:
             return recent_writes.is_committed(branch_id, self.server)
         seen.serve(self.session)  # Forgets what was valid only for the previous request.
@@ -425,7 +425,7 @@ def _registrar() -> Any:
 
 def _count_failure(service: str) -> None:
     _failures[service] += 1
-    if counter := _cached_optional_counter(
+    if counter := optional_counter(
         "rendezvous_failed_markers", "Markers that could not be written with their call.", "service"
     ):
         counter.labels(service).inc()

@@ -88,7 +88,10 @@ def test_a_read_that_is_waiting_when_the_response_begins_has_the_whole_time_limi
             end_deadline(session)
         return server.check(rule, markers)
 
-    assert server.read(session, PATIENT, look=check_while_the_handler_answers) == ("read", 5)
+    assert server.read(session, PATIENT, check_markers=check_while_the_handler_answers) == (
+        "read",
+        5,
+    )
 
 
 def test_a_slow_primary_fails_no_short_call_and_that_call_harms_no_other(server, world):

@@ -177,7 +177,7 @@ def test_the_time_of_a_fallback_is_charged_to_the_request(monkeypatch):
         now.s += 3
         return False
 
-    source = Source(EMPTY.server, EMPTY.look, move=fall_back)
+    source = Source(EMPTY.server, EMPTY.check_markers, fall_back=fall_back)
     with use_context(RendezvousContext.decode("1;r=r;m=;u=+")):
         for _ in range(3):
             run_now(Reader(None, None).wait([GENERATED], source, is_async=False))

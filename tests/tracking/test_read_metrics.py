@@ -64,7 +64,7 @@ def test_a_read_that_needs_no_write_is_not_counted(server, counted):
 def test_fallbacks_show_when_lag_becomes_a_stuck_replica(server, counted):
     for _ in range(4):
         session = request(server.write(inf))
-        assert server.read(session, FALLBACK, move=answering(True))[0] == "fallback"
+        assert server.read(session, FALLBACK, fall_back=answering(True))[0] == "fallback"
         with use_session(session), tracing.rest_of_read():
             server.world.sleep(1.1)
     assert counted("reads_total") == {"shop fallback lag": 2, "shop fallback stuck_replica": 2}
@@ -75,7 +75,7 @@ def test_the_work_on_the_primary_is_counted(server, counted):
     begin_write(Session.private("writer"))[0].committed()
     begin_write(Session.private("writer"))[0].rolled_back()
     server.read(request().fresh_from_now())
-    server.read(request(server.write(inf)), FALLBACK, move=answering(False))
+    server.read(request(server.write(inf)), FALLBACK, fall_back=answering(False))
     kinds = {f"shop {kind}": 1 for kind in ("marker", "checkpoint", "question", "failed_fallback")}
     assert counted("primary_calls_total") == kinds
 

@@ -2,7 +2,7 @@
 
 `server.read` returns the outcome and the seconds that the read took. `tracking_bench.py` explains
 it, and the rules `STRICT`, `LENIENT` and `FALLBACK`. `YES` and `NO` are callbacks with a fixed
-answer: `move=YES` lets a fallback to the primary succeed.
+answer: `fall_back=YES` lets a fallback to the primary succeed.
 """
 
 from __future__ import annotations
@@ -52,16 +52,16 @@ MAIL = replace(STRICT, service="mail")
     ("rule", "lag_s", "source", "outcome"),
     [
         (STRICT, 0, {}, AT_ONCE),
-        (STRICT, 0.5, {"move": YES}, ("read", 0.5)),
+        (STRICT, 0.5, {"fall_back": YES}, ("read", 0.5)),
         (STRICT, inf, {}, TOO_LATE),
         (LENIENT, inf, {}, ("timeout", 1)),
         (STRICT, inf, {"decides": False}, ("read", 1)),
-        (FALLBACK, 0, {"move": YES}, AT_ONCE),
-        (FALLBACK, 0.5, {"move": YES}, ("fallback", 0)),
-        (FALLBACK, 0.5, {"move": NO}, ("read", 0.5)),
-        (replace(FALLBACK, primary_after=0.3), 0.5, {"move": YES}, ("fallback", 0.3)),
+        (FALLBACK, 0, {"fall_back": YES}, AT_ONCE),
+        (FALLBACK, 0.5, {"fall_back": YES}, ("fallback", 0)),
+        (FALLBACK, 0.5, {"fall_back": NO}, ("read", 0.5)),
+        (replace(FALLBACK, primary_after=0.3), 0.5, {"fall_back": YES}, ("fallback", 0.3)),
         (BLIND, 0, {}, ("VisibilityUnknown", 0)),
-        (replace(FALLBACK, trust_connection=False), 0, {"move": YES}, ("cannot_know", 0)),
+        (replace(FALLBACK, trust_connection=False), 0, {"fall_back": YES}, ("cannot_know", 0)),
         (STRICT, inf, {"origin": lambda: "cluster/other"}, AT_ONCE),
         (STRICT, inf, {"origin": lambda: "other/shop"}, TOO_LATE),
         (STRICT, inf, {"origin": None}, TOO_LATE),
@@ -183,7 +183,7 @@ def test_the_waits_of_a_request_add_up_before_it_falls_back(server):
     rule, calls = replace(FALLBACK, primary_after=0.3), []
     server.read(session := request(server.write(0.2)), rule)
     session.learn(context(new_id()))
-    assert server.read(session, rule, move=answering(True, calls)) == ("fallback", 0.1)
+    assert server.read(session, rule, fall_back=answering(True, calls)) == ("fallback", 0.1)
     assert calls == [(rule, pytest.approx(0.7, abs=0.01))]
 
 
@@ -195,7 +195,7 @@ def test_a_request_that_has_fallen_back_leaves_its_replica_alone_for_a_moment(se
     session, before = request(server.write(0.1)), fallbacks()
     for pause_s, outcome, checks in (0, "fallback", 1), (0.4, "fallback", 1), (0.2, "read", 2):
         world.sleep(pause_s)
-        assert (server.read(session, FALLBACK, move=YES)[0], len(server.checks)) == (
+        assert (server.read(session, FALLBACK, fall_back=YES)[0], len(server.checks)) == (
             outcome,
             checks,
         )
@@ -228,7 +228,10 @@ def test_nobody_waits_for_a_write_that_cannot_arrive(server):
     assert server.read(called, LENIENT) == ("timeout", 0)
     for field, value in ("detached", frozenset([marker])), ("is_primary", True):
         setattr(seen := SeenMarkers(), field, value)
-        assert server.read(request(marker), FALLBACK, witness=seen, has_lost=NO) == ("timeout", 0)
+        assert server.read(request(marker), FALLBACK, seen_markers=seen, has_lost=NO) == (
+            "timeout",
+            0,
+        )
     write, left_open = begin_write(Session.private("test"))
     assert server.read(page_after(left_open)) == ("cookie", 0)
     write.committed()
@@ -288,7 +291,7 @@ def test_behind_a_pooler_each_read_holds_its_server(server):
 def test_a_read_after_a_write_of_this_process(server, end, identity, is_direct, outcome):
     write, _ = begin_write(session := Session.private("r"))
     getattr(write, end)()
-    assert server.read(session, witness=SeenMarkers(identity, is_direct=is_direct)) == outcome
+    assert server.read(session, seen_markers=SeenMarkers(identity, is_direct=is_direct)) == outcome
 
 
 @pytest.mark.parametrize(
@@ -299,7 +302,7 @@ def test_a_read_after_a_write_of_this_process(server, end, identity, is_direct, 
         (0, {"decides": False}, "read"),
         (0, {"origin": lambda: "cluster/other"}, "read"),
         (inf, {}, "timeout"),
-        (inf, {"move": YES}, "fallback own_transaction"),
+        (inf, {"fall_back": YES}, "fallback own_transaction"),
     ],
 )
 def test_each_read_beside_the_own_transaction_is_counted_once(server, lag_s, source, outcome):
@@ -310,7 +313,7 @@ def test_each_read_beside_the_own_transaction_is_counted_once(server, lag_s, sou
 
 def test_a_transaction_waits_before_its_snapshot_and_fails_after_it(server, world):
     session, snapshot = request(marker := server.write(0.2)), Snapshot()
-    assert server.read(session, FALLBACK, snapshot=snapshot, move=YES, decides=False) == (
+    assert server.read(session, FALLBACK, snapshot=snapshot, fall_back=YES, decides=False) == (
         "read",
         0.2,
     )
@@ -339,10 +342,13 @@ def test_a_transaction_waits_before_its_snapshot_and_fails_after_it(server, worl
 )
 def test_a_context_does_not_name_all_writes(server, caplog, fields, repaired, unrepaired):
     assert server.read(request(**fields), LENIENT)[0] == repaired
-    assert server.read(request(**fields), LENIENT, upstream=None)[0] == unrepaired
+    assert server.read(request(**fields), LENIENT, checkpoint_writer=None)[0] == unrepaired
     assert ("repairs a full context" in caplog.text) == ("+" in fields.get("unnamed", ()))
     last_resort = "read" if unrepaired == "read" else "fallback"
-    assert server.read(request(**fields), FALLBACK, upstream=None, move=YES)[0] == last_resort
+    assert (
+        server.read(request(**fields), FALLBACK, checkpoint_writer=None, fall_back=YES)[0]
+        == last_resort
+    )
     server.is_primary, server.commit = YES, None
     assert server.read(request(**fields), LENIENT)[0] == repaired
 
@@ -358,14 +364,14 @@ def test_a_context_does_not_name_all_writes(server, caplog, fields, repaired, un
 )
 def test_a_fresh_read_gets_no_checkpoint(server, rule, error, outcome):
     server.commit = answering(error)
-    assert server.read(request().fresh_from_now(), rule, move=YES) == (outcome, 0)
+    assert server.read(request().fresh_from_now(), rule, fall_back=YES) == (outcome, 0)
 
 
 def test_a_fresh_request_that_falls_back_early_returns_to_its_replica(server, world):
     server.lag_s, session = inf, request()
     for pause_s, checkpoints in (0, 1), (0.3, 1), (0.3, 2):
         world.sleep(pause_s)
-        assert server.read(session.fresh_from_now(), FALLBACK, move=YES)[0] == "fallback"
+        assert server.read(session.fresh_from_now(), FALLBACK, fall_back=YES)[0] == "fallback"
         assert len(server.checkpoints) == checkpoints
 
 
@@ -439,7 +445,8 @@ def test_the_pauses_grow_with_the_wait_and_end_with_the_limit(server, world, wai
 
     checks_s = []
     assert (
-        server.read(request(new_id()), replace(STRICT, timeout=100), look=find_markers)[0] == "read"
+        server.read(request(new_id()), replace(STRICT, timeout=100), check_markers=find_markers)[0]
+        == "read"
     )
     assert checks_s[1] - checks_s[0] == pytest.approx(pause_s, abs=1e-6)
 
@@ -454,7 +461,7 @@ def test_the_queries_of_a_wait_do_not_wait_themselves(server):
         return True
 
     seen = set()
-    server.read(request(new_id(5)), FALLBACK, look=find_markers, has_lost=has_lost)
+    server.read(request(new_id(5)), FALLBACK, check_markers=find_markers, has_lost=has_lost)
     assert seen == {("check", True), ("has_lost", True)}
     assert not is_suppressed()
 
@@ -510,14 +517,14 @@ def test_a_failed_check_does_not_make_a_write_overdue(server):
 
 def test_a_request_stays_on_the_primary_only_for_rules_that_prefer_it(server):
     session = request(server.write(0.3))
-    assert server.read(session, FALLBACK, move=YES) == ("fallback", 0)
-    assert server.read(session, LENIENT, move=YES) == ("read", 0.3)
+    assert server.read(session, FALLBACK, fall_back=YES) == ("fallback", 0)
+    assert server.read(session, LENIENT, fall_back=YES) == ("read", 0.3)
 
 
 def test_a_request_that_has_fallen_back_reads_other_services_from_its_replica(server):
     session = request(new_id())
-    assert server.read(session, FALLBACK, move=YES) == ("fallback", 0)
-    assert server.read(session, replace(FALLBACK, service="mail"), move=YES) == AT_ONCE
+    assert server.read(session, FALLBACK, fall_back=YES) == ("fallback", 0)
+    assert server.read(session, replace(FALLBACK, service="mail"), fall_back=YES) == AT_ONCE
 
 
 def test_a_call_may_proceed_although_its_rule_would_raise(server):
@@ -533,15 +540,18 @@ def test_checks_without_a_pause_cost_none_of_the_time_limit(server, world):
         return markers
 
     session = request(new_id())
-    assert server.read(session, LENIENT, look=find_markers) == ("read", 0.5)
+    assert server.read(session, LENIENT, check_markers=find_markers) == ("read", 0.5)
     session.learn(context(new_id()))
     assert server.read(session, LENIENT) == ("timeout", 1)
 
 
 def test_the_primary_is_no_evidence_for_a_rule_that_trusts_no_connection(server):
     begin_write(session := Session.private("r"))[0].committed()
-    assert server.read(session, witness=SeenMarkers("primary")) == AT_ONCE
-    assert server.read(session, BLIND, witness=SeenMarkers("primary")) == ("VisibilityUnknown", 0)
+    assert server.read(session, seen_markers=SeenMarkers("primary")) == AT_ONCE
+    assert server.read(session, BLIND, seen_markers=SeenMarkers("primary")) == (
+        "VisibilityUnknown",
+        0,
+    )
     assert not server.checks
 
 
@@ -555,7 +565,7 @@ def test_the_primary_is_no_evidence_for_a_rule_that_trusts_no_connection(server)
 def test_the_primary_behind_a_proxy_vouches_where_no_check_can(server, caplog, end, errors):
     end(begin_write(session := Session.private("r"))[0])
     server.errors = list(errors)
-    assert server.read(session, witness=SeenMarkers("primary", is_direct=False)) == AT_ONCE
+    assert server.read(session, seen_markers=SeenMarkers("primary", is_direct=False)) == AT_ONCE
     assert (len(server.checks), caplog.messages) == (1, [])
 
 
@@ -567,7 +577,11 @@ def test_a_read_without_writes_for_its_data_holds_no_server(server):
 
 def test_sources_without_seen_markers_share_what_their_server_has_shown(server):
     session = request(server.write())
-    assert server.read(session, witness=None) == server.read(session, witness=None) == AT_ONCE
+    assert (
+        server.read(session, seen_markers=None)
+        == server.read(session, seen_markers=None)
+        == AT_ONCE
+    )
     assert len(server.checks) == 1
 
 

@@ -140,7 +140,7 @@ def test_the_first_service_asks_only_if_others_may_have_written(
     server.arrivals_s[marker] = 0
     if is_shared:
         session.note_shared()
-    assert server.read(session, witness=SeenMarkers(identity)) == AT_ONCE
+    assert server.read(session, seen_markers=SeenMarkers(identity)) == AT_ONCE
     assert bool(node.calls) == asks
 
 
@@ -166,7 +166,7 @@ def test_the_first_service_asks_only_if_others_may_have_written(
 )
 def test_the_node_answers_with_an_error(server, node, error, fields, rule, outcome):
     node.error = error
-    assert server.read(request(server.write(), **fields), rule, move=answering(True)) == (
+    assert server.read(request(server.write(), **fields), rule, fall_back=answering(True)) == (
         outcome,
         0,
     )
@@ -404,7 +404,7 @@ def test_the_primary_of_a_later_service_does_not_replace_the_node(server, node):
     write.committed()
     node.add(marker, 0, locator=MARKED)
     node.add(new_id(), 0.3)
-    assert server.read(session, witness=SeenMarkers("primary")) == ("read", 0.3)
+    assert server.read(session, seen_markers=SeenMarkers("primary")) == ("read", 0.3)
 
 
 def test_the_first_service_learns_of_a_withdrawal_while_it_waits(server, node, world):
@@ -415,7 +415,7 @@ def test_the_first_service_learns_of_a_withdrawal_while_it_waits(server, node, w
     write, marker = begin_write(session := Session.private("r"))
     write.committed()
     session.note_shared()
-    assert server.read(session, look=find_markers) == ("read", 0.3)
+    assert server.read(session, check_markers=find_markers) == ("read", 0.3)
 
 
 def test_the_revision_of_an_answer_is_that_of_its_first_page(server, node):
@@ -451,7 +451,7 @@ def test_a_blocked_read_waits_at_the_node_only_for_what_is_still_open(server, no
         return []
 
     marker = node.add(new_id(), locator=ELSEWHERE)
-    assert server.read(request(**UNNAMED), look=find_markers)[0] == "unwatched_server"
+    assert server.read(request(**UNNAMED), check_markers=find_markers)[0] == "unwatched_server"
     assert node.verbs == "describe wait wait describe"
 
 
@@ -559,7 +559,7 @@ def test_a_checkpoint_repairs_only_what_no_node_can_name(server, node, fields, c
 
 def test_no_node_is_asked_about_a_lost_context(server, node):
     session = request(unnamed=("*",), unacknowledged=(LOST,))
-    assert server.read(session, LENIENT, upstream=None) == ("context_lost", 0)
+    assert server.read(session, LENIENT, checkpoint_writer=None) == ("context_lost", 0)
     assert not node.calls
 
 

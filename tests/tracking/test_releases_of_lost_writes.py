@@ -73,7 +73,7 @@ def test_a_read_that_would_fail_waits_for_the_new_marker(server):
 def test_later_reads_still_wait_for_data_that_has_only_lost_its_marker(server):
     marker, server.lag_s = new_id(5), inf
     assert [server.read(request(marker))[0] for _ in range(2)] == ["DeadlineExceeded"] * 2
-    assert server.read(request(marker), FALLBACK, move=answering(True))[0] == "fallback"
+    assert server.read(request(marker), FALLBACK, fall_back=answering(True))[0] == "fallback"
 
 
 def test_a_write_is_released_once_its_session_is_gone(server):
@@ -168,7 +168,7 @@ def test_no_marker_precedes_the_end_of_its_write(commit_s, survives, sent_s, lag
 
         world.sleep(sent_s)
         fields = {"uncommitted": (marker,)} if sent_s < commit_s else {}
-        while server.read(request(marker, **fields), rule, look=check)[0] != "read":
+        while server.read(request(marker, **fields), rule, check_markers=check)[0] != "read":
             assert world.now_s < max(end_s, sent_s) + 15
             world.sleep(0.5)
         assert world.now_s >= end_s + lag_s

@@ -104,7 +104,7 @@ def test_such_a_task_is_counted_if_it_gets_no_checkpoint(world, node, has_cluste
     script = script_with(
         server.write(lag_s=9), *(server.write() for _ in range(MARKERS_PER_CHECK_MAX))
     )
-    server.read(task_of(script), LENIENT, upstream=None)
+    server.read(task_of(script), LENIENT, checkpoint_writer=None)
     assert (world.counted.total(), server.error) == (1, None)
 
 
@@ -140,7 +140,7 @@ def test_the_next_task_sees_the_writes_that_a_response_has_omitted(world, node, 
     with use_session(script.fresh_from_now()):
         LOSSES[loss]()
     assert server.read(task_of(script)) == ("read", 0.5)
-    server.read(task_of(script), STRICT, upstream=None)
+    server.read(task_of(script), STRICT, checkpoint_writer=None)
     assert (world.counted.total(), server.error) == (1, None), "it is counted, and never fails"
 
     world.sleep(590)

@@ -66,7 +66,7 @@ def seconds(span):
     ("lag_s", "rule", "source", "expected", "duration_s"),
     [
         (0.3, STRICT, {}, "visible", 0.3),
-        (0.3, FALLBACK, {"move": answering(False)}, "visible", 0.3),
+        (0.3, FALLBACK, {"fall_back": answering(False)}, "visible", 0.3),
         (inf, FALLBACK, {}, "unproven timeout", 1),
         (inf, STRICT, {}, "error DeadlineExceeded", 1),
     ],
@@ -118,8 +118,13 @@ def test_a_span_tells_lag_a_deadline_a_stuck_replica_and_a_lost_write_apart(serv
         for _ in range(6):  # Reads that fall back at once never see their own marker arrive.
             world.sleep(1)
             session = request(server.write(lag_s))
-            server.read(session, FALLBACK, move=answering(True))
-            server.read(session, FALLBACK, look=lambda _, markers: markers, witness=SeenMarkers())
+            server.read(session, FALLBACK, fall_back=answering(True))
+            server.read(
+                session,
+                FALLBACK,
+                check_markers=lambda _, markers: markers,
+                seen_markers=SeenMarkers(),
+            )
         assert page.take("rendezvous.cause")[3:] == [("fallback", cause)] * 3
 
 

@@ -149,7 +149,7 @@ def test_the_primary_gets_one_question_a_second_and_no_write(server, world):
     assert not server.checkpoints
 
 
-@pytest.mark.parametrize("source", [{}, {"move": answering(True)}])
+@pytest.mark.parametrize("source", [{}, {"fall_back": answering(True)}])
 def test_ordinary_lag_and_a_fallback_cost_no_question(server, source):
     lag_s = inf if source else 0.8
     for _ in range(20):
@@ -175,7 +175,10 @@ def test_a_primary_that_has_not_answered_a_fallback_gets_no_question(server, wor
         return False
 
     for _ in range(3):
-        assert server.read(request(server.write(inf)), FALLBACK, move=fall_back) == ("timeout", 1)
+        assert server.read(request(server.write(inf)), FALLBACK, fall_back=fall_back) == (
+            "timeout",
+            1,
+        )
     assert not server.questions
 
 
@@ -199,7 +202,7 @@ def test_one_failed_question_does_not_make_reads_wait_again(server):
 def test_each_server_is_judged_by_its_own_markers(server):
     server.lag_s = inf
     waits(server, "call", 2)
-    healthy = {"look": lambda _, markers: set(markers) - {marker}, "witness": None}
+    healthy = {"check_markers": lambda _, markers: set(markers) - {marker}, "seen_markers": None}
     marker = server.write(inf)
     assert server.read(request(marker), replace(FALLBACK), **healthy)[1] == 1
     assert server.read(request(marker), FALLBACK, **healthy)[1] == 1

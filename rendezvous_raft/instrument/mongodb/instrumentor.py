@@ -347,7 +347,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             markers,
             is_majority=is_majority,
             snapshot=snapshot,
-            move=fall_back,
+            fall_back=fall_back,
             is_replica=partial(_is_replica, member, selector),
         )
         return await self.reader.wait(rules, source, is_async=isinstance(client, AsyncMongoClient))
@@ -398,11 +398,11 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         return Source(
             server=address,
             system="mongodb",
-            look=markers.find_markers,
+            check_markers=markers.find_markers,
             origin=markers.origin_text,
-            witness=seen,
+            seen_markers=seen,
             explain=markers.explain,
-            upstream=partial(
+            checkpoint_writer=partial(
                 MongoDbCheckpointWriter, markers, is_majority, self._clients, self._notes_of
             ),
             **more,
@@ -476,7 +476,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
                     server,
                     origin=origin,
                     is_async=isinstance(writes.client, AsyncMongoClient),
-                    witness=seen,
+                    seen_markers=seen,
                     ulid=partial(notes.clock.ulid, session.request_id),
                     locator=BESIDE + markers.origin_text().encode(),  # for released readers
                 )
@@ -498,7 +498,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         pending = dict(writes.by_database)
         await _mark(writes)
         for (database, _), write in pending.items():
-            notes = self._notes.get(write.witness.identity if write.witness else "")
+            notes = self._notes.get(write.seen_markers.identity if write.seen_markers else "")
             if notes is not None and not notes.is_tidy and write.is_marked:
                 await MarkerCollection(writes.client, writes.member, database).tidy(notes)
             await write.confirm_async()

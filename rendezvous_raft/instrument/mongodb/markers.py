@@ -49,7 +49,7 @@ _BAD_VALUE = 2
 _DUPLICATE_KEY = 11000
 _NOTES = {"_id": {"$gt": horizon.NOTE, "$lt": horizon.AFTER_NOTES}}
 
-_log = Logger("rendezvous_raft.instrument.mongodb_markers")  # users configure this name
+_log = Logger(__name__)
 
 
 @dataclass(slots=True)

@@ -74,7 +74,7 @@ ValueT = TypeVar("ValueT")
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
 _ids = IdFactory(now_ms=clock.time_ms)
-_log = Logger("rendezvous_raft.instrument.work")  # users configure this name
+_log = Logger(__name__)
 
 
 class WorkBlock(Generic[ValueT]):

@@ -23,7 +23,7 @@ UNMATCHED = (
     " is misspelled, its data is not protected"
 )
 
-_log = Logger("rendezvous_raft.instrument.unmatched")  # users configure this name
+_log = Logger(__name__)
 
 
 class UnmatchedPatterns:

@@ -66,7 +66,7 @@ NOT_COVERED = {
 }
 """Other queues and schedulers by their names on PyPI, each with its module."""
 
-_log = Logger("rendezvous_raft.instrument.queues")  # users configure this name
+_log = Logger(__name__)
 
 
 def warn_after_import(tables: Mapping[str, object]) -> None:

@@ -344,7 +344,7 @@ INNOCENT = [
     ("future-annotations", "examples/example.py", "x = 1\n"),
     ("future-annotations", NODE, '"""Text."""\nfrom __future__ import annotations\nx = 1\n'),
     ("empty-names", NODE, "class DatabaseProbe: pass\n"),
-    ("retired-words", NODE, "Write(witness=source.witness); moved_reads()\n"),
+    ("retired-words", NODE, "moved_reads()\n"),
     ("retired-words", NODE, "FileNotFoundError  # twine looks for a look-up\n"),
     ("retired-words", "CHANGELOG.md", "A moved read\n"),
     ("true-assertions", UNIT_TEST, "assert a == (b if c else d)\nassert a == b if c else a < d\n"),

@@ -53,7 +53,7 @@ _DRIVERS_WITH_ADAPTER = {name.lower() for name in DRIVERS}
 _engines: WeakKeyDictionary[Engine, None] = WeakKeyDictionary()
 """All engines of the application, the oldest first."""
 _factories: WeakKeyDictionary[Pool, _EngineFactory] = WeakKeyDictionary()
-_log = Logger("rendezvous_raft.instrument.patcher")  # users configure this name
+_log = Logger(__name__)
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:

@@ -16,7 +16,7 @@ NO_FALLBACK = (
 )
 """What an application loses without the adapters in this package. They load all or none."""
 
-_log = Logger("rendezvous_raft.instrument.patcher")  # users configure this name
+_log = Logger(__name__)
 
 
 def require(owner: object, *names: str, loss: str) -> None:

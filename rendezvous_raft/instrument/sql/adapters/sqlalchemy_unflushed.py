@@ -31,7 +31,7 @@ _NOTE = "_rendezvous_first_change"
 """The attribute in which an ORM session records its first unflushed change. It holds the request,
 how often the request's context had been sent (`exports`), and the name of the model."""
 
-_log = Logger("rendezvous_raft.instrument.sql.adapters.sqlalchemy_orm")  # users configure this name
+_log = Logger(__name__)
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:

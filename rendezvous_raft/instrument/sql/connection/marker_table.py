@@ -45,7 +45,7 @@ NOT_TIDY = (
     " SELECT, INSERT and DELETE on it: %s"
 )
 
-_log = Logger("rendezvous_raft.instrument.sql.notes")  # users configure this name
+_log = Logger(__name__)
 
 
 async def origin_of_write(internal: InternalStatements, rule: Rule) -> str:

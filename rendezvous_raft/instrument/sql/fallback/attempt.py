@@ -61,7 +61,7 @@ _TRANSACTION_TIMES = frozenset(
 )
 """Functions that return the time at which the transaction began, so they need a new one."""
 
-_log = Logger("rendezvous_raft.instrument.sql.primary")  # users configure this name
+_log = Logger(__name__)
 
 
 @dataclass(slots=True, kw_only=True)

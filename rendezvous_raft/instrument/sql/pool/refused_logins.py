@@ -42,7 +42,7 @@ _SERVER_FULL = (
     " or the user"
 )
 
-_log = Logger("rendezvous_raft.instrument.sql.logins")  # users configure this name
+_log = Logger(__name__)
 
 
 async def log_in(
