@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 
 import pytest
+import stored_backlogs
 import stored_shards
 from released_formats import formats
 from stored_replica import BODIES, SNAPSHOTS, Replica
@@ -36,6 +37,22 @@ def test_a_backup_is_restored(release, tmp_path):
     node = Node(tmp_path)
     CURRENT.command("snapshot restore", HERE / release / "cluster.backup", "--config", node.config)
     check_contents(release, node)
+
+
+@pytest.mark.parametrize("source", ["directory", pytest.param("backup", marks=pytest.mark.long)])
+@pytest.mark.parametrize("release", releases_with("backlogs.json"))
+def test_an_evicted_request_stays_in_doubt_only_where_it_was_open(release, source, tmp_path):
+    expected = json.loads((HERE / release / "backlogs.json").read_bytes())
+    assert list(expected["answers"].values()) == [{"eu": "visible", "us": "catching_up"}] * 2
+    unpack(HERE / release / "backlogs.tar.xz", tmp_path)
+    node = Node(tmp_path if source == "directory" else tmp_path / "restored")
+    if source == "backup":
+        CURRENT.command("snapshot restore", tmp_path / "backup", "--config", node.config)
+    for _ in range(2):  # The second run reads the snapshot of the first one.
+        with node.run(CURRENT), Client(node.grpc) as client:
+            node.wait_until_ready()
+            assert stored_backlogs.answers(client, expected["requests"]) == expected["answers"]
+            client.take_snapshot()
 
 
 @pytest.mark.parametrize("release", releases_with("formats.json"))
