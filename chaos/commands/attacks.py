@@ -28,6 +28,7 @@ from google.protobuf.message import Message
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin_pb
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
+from rendezvous_raft.replication.codec import COMMAND_VERSION
 
 ATTACK_S_MAX = 30.0
 """Longest duration of an attack. What is still open then is cut off."""
@@ -399,10 +400,10 @@ async def idle_connections(client: HostileClient) -> None:
 async def raft_frames(client: HostileClient) -> None:
     """Sends Raft messages with the highest numbers, as a stranger and in the name of members."""
     names = ["stranger", *(target.name for target in client.targets)]
-    handshakes = [{}, _handshake(identity=7), _handshake(identity=client.cluster_identity)]
+    handshakes = [_handshake(identity=7), _handshake(identity=client.cluster_identity)]
     calls = []
     for target in client.targets:
-        for name, kind, newer in itertools.product(names, RAFT_TYPES, handshakes):
+        for name, kind, place in itertools.product(names, RAFT_TYPES, handshakes):
             hello = {
                 "type": "hello",
                 "version": 1,
@@ -413,8 +414,10 @@ async def raft_frames(client: HostileClient) -> None:
                 "incarnation": 7,
                 "founding": False,
                 "answering": False,
-                "commands": 2,
-                **newer,
+                "commands": COMMAND_VERSION,
+                "size_version": 2,
+                "state_bytes_max": NUMBER_MAX,
+                **place,
             }
             message = {**_EXTREMES, "type": kind}
             calls.append((target.raft, _frame(hello), _frame(message)))
@@ -431,7 +434,7 @@ def _frame(message: dict[str, object]) -> bytes:
 
 
 def _handshake(*, identity: int) -> dict[str, object]:
-    """Returns what versions that know cluster identities add to a handshake."""
+    """Returns the part of a handshake that claims a place in a cluster."""
     return {
         "identity": identity,
         "is_member": True,

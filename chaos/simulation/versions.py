@@ -16,7 +16,7 @@ from chaos.semantics.late_commands import AT_MS, draw_command, draw_many
 from chaos.semantics.reference import Reference, differences
 from chaos.simulation.host import Host
 from chaos.simulation.judge import Judge
-from chaos.simulation.profile import Profile
+from chaos.simulation.profile import OLD_VERSION, Profile
 from chaos.simulation.scheduler import Scheduler
 from chaos.simulation.workload import Facts
 from rendezvous_raft import errors
@@ -66,7 +66,7 @@ class Versions:
         """Chooses the old members. Call it before the first process starts."""
         profile, rng = self._profile, self._rng
         for host in rng.sample(self._hosts[: profile.nodes], profile.old_members):
-            host.old_version = profile.old_version
+            host.old_version = OLD_VERSION
             self._scheduler.after(rng.uniform(0.1, 0.6) * profile.heal_s, self._upgrade, host)
         if profile.expires:
             self._scheduler.after(PAUSE_S, self._operate)

@@ -125,7 +125,6 @@ Action: TypeAlias = (Order | Part | Snapshot | Report | Reset | Skip) | (
 )
 _ACTIONS: tuple[Callable[..., Action], ...] = get_args(Action)
 """The position is the code of an action in the log."""
-BEFORE_VERSION_2 = frozenset((Order, Snapshot, Report, Reset, Skip, Activate))
 _TYPES = [(int, str, int, int, int, int, *get_type_hints(action).values()) for action in _ACTIONS]
 
 

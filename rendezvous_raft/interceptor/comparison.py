@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from rendezvous_raft import errors
-from rendezvous_raft.interceptor.commands import PART_BYTES, VERSION, Report, Settle
+from rendezvous_raft.interceptor.commands import PART_BYTES, Report, Settle
 from rendezvous_raft.interceptor.differences import Kind
 from rendezvous_raft.interceptor.digests import (
     DIGEST_BYTES,
@@ -57,9 +57,7 @@ class Comparison:
     async def digest(self, message: bytes, answer: Answer) -> bytes:
         """Returns the digest of the answer to a request."""
         config = self._config
-        # Older replicas, which exist until the version is active, compute other digests.
-        is_upgrading = self._log.history.version < VERSION
-        if answer.error or is_upgrading or has_path(message, config.unchecked_paths):
+        if answer.error or has_path(message, config.unchecked_paths):
             return UNCHECKED
         weight = Weight.NONE if is_read(message) else Weight.STATUS
         weight = Weight.CONTENT if config.is_strict else weight
@@ -135,7 +133,7 @@ class Comparison:
         """Ends the wait for missing votes on the requests that have waited for `SETTLE_S`."""
         history, now_s = self._log.history, time.monotonic()
         if history.agreed < self._undecided:
-            if now_s < self._undecided_s + SETTLE_S or history.version < VERSION:
+            if now_s < self._undecided_s + SETTLE_S:
                 return
             await self._log.propose(Settle(self._undecided, self._log.voters))
         self._undecided, self._undecided_s = self.reported, now_s

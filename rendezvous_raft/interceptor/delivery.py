@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from rendezvous_raft import errors
 from rendezvous_raft.interceptor import snapshots
 from rendezvous_raft.interceptor.application import CANNOT_START, STOP_S, Application, Broken, Stuck
-from rendezvous_raft.interceptor.commands import VERSION, Crash, Heal, Rejoin, Reset, Snapshot
+from rendezvous_raft.interceptor.commands import Crash, Heal, Rejoin, Reset, Snapshot
 from rendezvous_raft.interceptor.comparison import Comparison
 from rendezvous_raft.interceptor.differences import (
     SAMPLE_BYTES,
@@ -284,7 +284,7 @@ class Delivery:
             return
         await self._comparison.report()
         history = self._log.history
-        may_skip = self._app.is_child and not self._config.is_strict and history.version >= VERSION
+        may_skip = self._app.is_child and not self._config.is_strict
         if isinstance(error, _Crashed) and may_skip and self._sent > history.agreed:
             self._crashed_at = self._sent
             with suppress(errors.RendezvousError):  # the next crash is reported too
@@ -355,9 +355,9 @@ class Delivery:
         while True:
             with suppress(errors.RendezvousError):
                 await self._log.propose(Reset())
-                break
+                await self._log.activate()  # a new cluster compares from its first request on
+                return
             await asyncio.sleep(REPORT_S)
-        await self._log.activate()
 
     def _mark_unknown(self) -> None:
         self._distrust.touch()
@@ -390,7 +390,6 @@ class Delivery:
     # Delivering
 
     async def _deliver_all(self) -> None:
-        await self._log.activate()  # a new cluster compares from its first request on
         target = self._log.history.last
         self._first_files = self._app.files() if self._app.workers.pids else {}
         self._problem = f"catching up from request {self.delivered} to {target}"

@@ -180,11 +180,10 @@ class Interceptor(ClusterMember[History, Command, Result]):
         return f"its state differs since request {self._log.differs_at}, and no other copy serves"
 
     async def _attend(self) -> None:
-        """Activates new commands, logs disputes, and serves `ask_to_skip`."""
+        """Logs disputes, and serves `ask_to_skip`."""
         asked, disputed = self._config.directory / _SKIP, 0
         while True:
             await asyncio.sleep(REPORT_S)
-            await self._log.activate()
             history = self._log.history
             if history.is_disputed and disputed <= history.agreed:
                 disputed = history.agreed + 1

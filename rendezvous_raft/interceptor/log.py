@@ -5,11 +5,9 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Iterable
-from contextlib import suppress
 
 from rendezvous_raft import errors
 from rendezvous_raft.interceptor.commands import (
-    BEFORE_VERSION_2,
     VERSION,
     Action,
     Activate,
@@ -17,9 +15,9 @@ from rendezvous_raft.interceptor.commands import (
     Part,
     Result,
 )
-from rendezvous_raft.interceptor.machine import History
+from rendezvous_raft.interceptor.machine import KIND, History
 from rendezvous_raft.protocol.consensus import Replicator
-from rendezvous_raft.types import Role, Standing
+from rendezvous_raft.types import Standing
 
 TIMEOUT_S = 10.0
 """How long a command may take to be committed, or a read to be confirmed."""
@@ -53,18 +51,12 @@ class Log:
         return " ".join(one.name for one in members if one.standing is Standing.VOTER)
 
     async def activate(self) -> None:
-        """Turns on the newest version of the commands, if this leader sees that all know it."""
-        if self.history.version >= VERSION:
-            return
-        status = self.engine.status()
-        if status.role is Role.LEADER and status.command_version >= VERSION:
-            with suppress(errors.RendezvousError):  # the caller tries again
-                await self.propose(Activate(VERSION))
+        """Turns on the version of commands that every member knows. Errors as in `propose`."""
+        if self.history.version < KIND.command_version_min:
+            await self.propose(Activate(KIND.command_version_min))
 
     async def propose(self, action: Action, parts: Iterable[bytes] = ()) -> Result:
         """Proposes the parts one by one, then the action. Errors as in `Replicator.propose`."""
-        if self.history.version < VERSION and type(action) not in BEFORE_VERSION_2:
-            raise errors.Unavailable("not all replicas know this command; upgrade them")
         number = self._number = self._number + 1
         self._pending[number] = None
         try:

@@ -396,7 +396,7 @@ class _Capture:
     def __init__(self, history: History) -> None:
         self._head: list[Row] = [["history", _FORMAT, *(getattr(history, n) for n in _NUMBERS)]]
         self._head += (["diverged", *item] for item in sorted(history.diverged.items()))
-        if history.version > 1:  # until then, older replicas must be able to read the rows
+        if history.version > 1:  # stored snapshots of version 1 lack this row
             self._head.append(["version", *(getattr(history, n) for n in _LATER_NUMBERS)])
         self._head += (["crash", name, *at] for name, at in sorted(history.crashes.items()))
         self._parts = [(0, 0, history.snapshot, len(history.snapshot))]
@@ -472,6 +472,7 @@ class _Kind(MachineKind[History, Command, Result]):
 
     name = "replicate"
     command_version = VERSION
+    command_version_min = 2
 
     def version_in_use(self, machine: History) -> int:
         return machine.version

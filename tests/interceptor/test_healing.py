@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 
 import pytest
 from replicas import call, running
 from support.waiting import until
 
-from rendezvous_raft import errors
-from rendezvous_raft.interceptor import commands, comparison, delivery, machine, relay
+from rendezvous_raft.interceptor import comparison, delivery, relay
 
 pytestmark = pytest.mark.slow
 
@@ -161,17 +159,3 @@ async def test_a_request_that_crashes_every_copy_is_skipped(tmp_path):
         for one in replicas:
             await one.serves()
         assert await pages(replicas) == [b"a"] * 3
-
-
-async def test_the_new_commands_wait_for_the_last_member(tmp_path, monkeypatch):
-    monkeypatch.setattr(machine.KIND, "command_version", 1)
-    async with running(tmp_path) as replicas:
-        await asyncio.gather(*(one.call("GET /random") for one in replicas))
-        await until(lambda: replicas[0].state["agreed_index"] == 3)
-        assert [(one.state["command_version"], one.problem) for one in replicas] == [(1, "")] * 3
-        with pytest.raises(errors.Unavailable):  # an older member would halt at it
-            await replicas[0].server.node._log.propose(commands.RollCall())
-        monkeypatch.setattr(machine.KIND, "command_version", 2)
-        for one in replicas:
-            await one.restart()
-        await until(lambda: all(one.state["command_version"] == 2 for one in replicas))

@@ -113,38 +113,6 @@ async def test_the_leader_activates_what_every_member_says_it_knows(cluster: Raf
             )
 
 
-async def test_a_member_that_is_down_counts_as_the_oldest_version(cluster: RaftCluster) -> None:
-    """It may come back as an older program, which halts on what newer commands bring."""
-    # semantics: U5
-    leader = await cluster.leader()
-    gone = (await cluster.followers())[0].status().name
-    await until(lambda: leader.status().command_version == COMMAND_VERSION, "all have said so")
-    await cluster.stop(gone)
-    await until(lambda: leader.status().command_version == 1, "the word of one is missing")
-    await cluster.restart(gone)
-    await until(lambda: leader.status().command_version == COMMAND_VERSION, "it has said so again")
-
-
-async def test_a_member_that_has_not_said_so_keeps_the_cluster_at_its_version(
-    cluster: RaftCluster,
-) -> None:
-    """A node of an older version names no command version in its handshake."""
-    # semantics: U5, U5.3
-    leader = await cluster.leader()
-    (first, _) = await cluster.followers()
-    leader._raft.record_handshake(leader._raft.peers[0], first._raft.birth, 1)
-    assert leader.status().command_version == 1
-    async with pulsing_nodes(cluster) as nodes:
-        pair = [Watcher(node) for node in list(nodes.values())[:2]]
-        await until(lambda: all(watcher.synced for watcher in pair), "both have their list")
-        await open_all(leader, names("b"))
-        await until(lambda: all(len(w.told) == 60 for w in pair), "both have all of it")
-        assert leader.machine.state.version == 1
-        assert not leader.machine.state.group_members
-        for watcher in pair:
-            await watcher.stop()
-
-
 async def test_two_members_divide_until_one_leaves(cluster: RaftCluster) -> None:
     # semantics: U5, U5.1
     leader = await cluster.leader()
