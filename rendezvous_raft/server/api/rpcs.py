@@ -19,7 +19,8 @@ import grpc
 from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 
-from rendezvous_raft.errors import InvalidArgument, LimitExceeded, RendezvousError
+from rendezvous_raft.errors import InvalidArgument, LimitExceeded, RendezvousError, Unavailable
+from rendezvous_raft.protocol.compatibility import why_caller_is_too_old
 from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.server.api.failures import message_of, status_of
 from rendezvous_raft.server.api.fields import check_id
@@ -182,7 +183,7 @@ class RpcHandlers:
                     remaining_s = duration_max_s
                 try:
                     response = await call_method(
-                        request, Call(context, deadline_s=monotonic_s() + remaining_s, ids=ids)
+                        request, _unless_too_old(Call(context, monotonic_s() + remaining_s, ids))
                     )
                     if response is not None:
                         check_size(response)
@@ -212,6 +213,13 @@ class RpcHandlers:
             return await ending
 
         return serve
+
+
+def _unless_too_old(call: Call) -> Call:
+    # `Unavailable` makes an application treat the refusal as an outage, in which it fails open.
+    if reason := why_caller_is_too_old(call.metadata("user-agent") or ""):
+        raise Unavailable(reason)
+    return call
 
 
 def _method_handler(
