@@ -33,7 +33,7 @@ BRANCHES_PER_ROW = 8
 HORIZONS_PER_ROW = 200
 _NUMBER_MAX = 2**62
 _SEEN = "!"
-"""Ends the locator of a branch in `Past.seen`. Older versions skip what is not Base64 there."""
+"""Ends the locator of a branch in `Past.seen`. It is no character of Base64."""
 _ID_SETS = ("withdrawn", "expired requests", "expired branches", "lost")
 _STORED_DOUBTS = ("", *(one for one in Doubt if one is not Doubt.CATCHING_UP))
 
@@ -168,7 +168,7 @@ def _past_rows(
 
 
 def _branch_fields(branch: Branch, past: Past) -> Row:
-    # The names take the place of `true`, because versions without them accept any true value there.
+    # The names take the place of `true`, which the parts in stored logs may have.
     has_names = branch.monitored and (branch.writer or branch.ended_by)
     return [
         [branch.branch_id, branch.service, branch.tag, branch.zone, branch.parent_branch_id],

@@ -69,7 +69,7 @@ class Names:
     def _lacking(self) -> tuple[tuple[Service, Region], ...]:
         machine = self._replicator.machine
         state = machine.state
-        if state.past is None or state.announced_count >= machine.limits.announced_max:
+        if state.announced_count >= machine.limits.announced_max:
             return ()
         lacking = (name for name in self._watched() if not state.is_announced(*name))
         return tuple(islice(lacking, NAMES_PER_COMMAND))
@@ -111,6 +111,7 @@ class Names:
 
     def _knows_all_monitors(self) -> bool:
         is_announcing = self._announcing is not None and not self._announcing.done()
+        # Upgrade from 0.10.0: its members announce no monitors while the state has no past.
         return self._replicator.machine.state.past is not None and not is_announcing
 
 

@@ -8,7 +8,6 @@ import pytest
 from node_bench import LOCAL, R1, Reader, branch, key, scope, timed
 
 from chaos.benches.virtual_time import advance, settle
-from rendezvous_raft import errors
 from rendezvous_raft.core.commands import AnnounceNames
 from rendezvous_raft.node import names
 from rendezvous_raft.node.calls import SubscriptionKey
@@ -45,15 +44,13 @@ async def test_only_a_monitor_of_one_service_in_one_region_announces_them(bench)
     assert await announced(bench) == [("post", "eu"), ("post", "us")]
 
 
-async def test_monitors_that_came_before_the_upgrade_are_announced_with_it(bench, monkeypatch):
+async def test_many_names_take_several_commands(bench, monkeypatch):
     # semantics: N1
     monkeypatch.setattr(names, "NAMES_PER_COMMAND", 2)
+    bench.engine.machine.limits = StateLimits(announced_max=0)
     await subscribe(bench, *(key(region=region) for region in "abc"))
-    for call in announced(bench), bench.node.forget_names("post", "", deadline_s=bench.deadline_s):
-        with pytest.raises(errors.Unavailable, match="keeps no announced names yet"):
-            await call
-    assert bench.engine.proposed == []
-    bench.remembering()
+    bench.engine.machine.limits = StateLimits()
+    bench.node.names.keep()
     assert await announced(bench) == [("post", region) for region in "abc"]
     assert [len(command.names) for command in bench.engine.proposed] == [2, 1]
 

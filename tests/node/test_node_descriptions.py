@@ -220,7 +220,7 @@ async def test_a_description_says_whose_it_is_and_how_long_the_request_stays(
     assert (found.node, found.node_region) == ("n1", "eu")
     assert found.answered_at_ms == bench.clock.wall_ms()
     assert found.missing_branches == ("b9",)
-    assert found.expires_in_s == bench.limits.open_ttl_ms / 1000 - 5
+    assert found.expires_in_s == bench.limits.overdue_ttl_ms / 1000 - 5
     bench.elsewhere(bench.closing(close("b1", "eu")))
     settled = await bench.describe()
     assert (settled.status, settled.expires_in_s) == (
@@ -452,16 +452,9 @@ async def test_a_stream_that_waits_for_its_request_or_its_revision_ends(bench: N
     assert isinstance(stream.result(), errors.NoLeader)
 
 
-@pytest.mark.parametrize(
-    ("has_past", "monitored", "limit"),
-    [(True, True, "overdue_ttl_ms"), (True, False, "open_ttl_ms"), (False, True, "open_ttl_ms")],
-)
-async def test_a_request_whose_data_may_still_arrive_stays_longer(
-    bench, has_past, monitored, limit
-):
+@pytest.mark.parametrize(("monitored", "limit"), [(True, "overdue_ttl_ms"), (False, "open_ttl_ms")])
+async def test_a_request_whose_data_may_still_arrive_stays_longer(bench, monitored, limit):
     # semantics: L2, T2
-    if has_past:
-        bench.remembering()
     bench.opened(branch("b", "eu", monitored=monitored))
     assert (await bench.describe()).expires_in_s == getattr(bench.limits, limit) / 1000
 

@@ -306,7 +306,7 @@ async def test_statistics_are_a_picture_of_one_instant(bench: NodeBench) -> None
     before = bench.node.statistics()
     bench.opened(branch("b5", "eu"), branch("b6", "eu"))
     after = bench.node.statistics()
-    assert before.revision == Revision(2)
+    assert before.revision == after.revision - 1
     assert (before.requests, before.branches_open) == (2, 3)
     assert before.branches_open_by_region == {"eu": 2, "us": 1, "": 1}
     assert (before.waits_in_progress, before.proposals_in_flight) == (1, 1)

@@ -45,7 +45,8 @@ async def test_what_is_open_is_listed_oldest_first_then_synced(bench: NodeBench)
 
 async def test_an_event_says_all_that_a_monitor_needs(bench: NodeBench) -> None:
     # semantics: U1, W2
-    at_ms = bench.clock.wall_ms()
+    bench.remembering(("post", "eu"), ("post", "us"))
+    at_ms, before = bench.clock.wall_ms(), bench.engine.machine.revision
     bench.opened(branch("b1", tag="t"))
     listed, _ = await Reader(bench, key()).read()
     reader = Reader(bench, key(region="us"))
@@ -59,7 +60,7 @@ async def test_an_event_says_all_that_a_monitor_needs(bench: NodeBench) -> None:
         locator=b"",
         registered_at_ms=at_ms,
         is_global=True,
-        revision=Revision(1),
+        revision=Revision(before + 1),
     )
     assert watched == BranchIsOpen(
         branch_id=BranchId("b2"),
@@ -68,7 +69,7 @@ async def test_an_event_says_all_that_a_monitor_needs(bench: NodeBench) -> None:
         locator=b"",
         registered_at_ms=at_ms,
         is_global=False,
-        revision=Revision(2),
+        revision=Revision(before + 2),
     )
 
 

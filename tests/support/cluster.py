@@ -13,6 +13,7 @@ import msgpack
 from chaos.benches.fake_clock import LoopClock
 from chaos.benches.virtual_time import advance
 from rendezvous_raft.core import invariants, snapshot
+from rendezvous_raft.core.commands import EVIDENCE_VERSION, BeginPast
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.ports import SilentObserver
 from rendezvous_raft.node.system import RandomIds
@@ -73,12 +74,17 @@ class JumpingClock(LoopClock):
 
 
 class _Engine(LocalReplicator):
-    """One member. With a lower `version`, it stands for a cluster that has older members."""
+    """One member. With a lower `version`, it builds the state that an older release has stored."""
 
     version = COMMAND_VERSION
 
     def status(self):
         return replace(super().status(), command_version=self.version)
+
+    async def propose(self, command, **options):
+        if isinstance(command, BeginPast) and self.version < EVIDENCE_VERSION:
+            return None
+        return await super().propose(command, **options)
 
 
 class VirtualCluster:

@@ -110,8 +110,8 @@ if TYPE_CHECKING:
 _Names: TypeAlias = tuple[Service, Tag, BranchKind, tuple[Region, ...], Zone]
 _checked_names: dict[object, _Names] = {}
 """Names of branches that are valid, by what the client sent. Most branches have the same."""
-_RELEASED_PATIENCE_S = 3.0
-"""Released SDKs name no patience. They try all their endpoints after an error, and then return."""
+_DEFAULT_PATIENCE_S = 3.0
+"""How long an item of `Execute` without `cut_off_patience_ms` stays on a node that is cut off."""
 _SCOPE_BYTES_MAX = 1_024
 """The largest scope whose check is remembered."""
 _CHECKED_NAMES_MAX = 256
@@ -355,8 +355,8 @@ def _cut_off_patience_s(
 ) -> float:
     if request.HasField("cut_off_patience_ms"):
         return request.cut_off_patience_ms / 1000
-    is_long_item = is_item and timeout_s >= 2 * _RELEASED_PATIENCE_S
-    return _RELEASED_PATIENCE_S if is_long_item else math.inf
+    is_long_item = is_item and timeout_s >= 2 * _DEFAULT_PATIENCE_S
+    return _DEFAULT_PATIENCE_S if is_long_item else math.inf
 
 
 def _required_branches(branch_ids: Sequence[str]) -> tuple[BranchId, ...]:

@@ -93,6 +93,7 @@ class ShardService:
             branches_open=state.branches_open,
             state_bytes=self._node.replicator.state_bytes,
             state_bytes_max=self._node.replicator.state_bytes_max,
+            # Upgrade from 0.10.0: its `shard remove` reads these two fields.
             has_backlogs=bool(state.past and state.past.backlogs),
             adopts_backlogs=state.version >= BACKLOGS_VERSION,
         )

@@ -150,7 +150,7 @@ async def test_a_wait_that_another_shard_forwards_stays_on_the_only_node_of_its_
 
 async def test_without_a_patience_only_a_long_item_of_a_stream_is_sent_back(world, monkeypatch):
     """Released SDKs send such items. A unary caller may not know how to retry."""
-    monkeypatch.setattr(convert, "_RELEASED_PATIENCE_S", 0.1)
+    monkeypatch.setattr(convert, "_DEFAULT_PATIENCE_S", 0.1)
     stub = world.stub(cut(await member(world)))
 
     def request(ms):

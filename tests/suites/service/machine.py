@@ -38,6 +38,7 @@ from support.line_machine import LineMachine
 
 from chaos.semantics.model import Branch, Lease, Model, Scope
 from rendezvous_raft.replication.codec import COMMAND_VERSION
+from rendezvous_raft.replication.store import STORE
 
 T = TypeVar("T")
 
@@ -90,8 +91,8 @@ mutual_scopes = st.one_of(
 places = st.sampled_from([*REGIONS, *REGIONS, "", "all"])
 patience = st.sampled_from([0.0, 0.0, 0.0, 1.0, 3.0])
 timeouts = st.sampled_from([30.0, 1.0, 5.0])
-versions = st.sampled_from([COMMAND_VERSION] * 2 * COMMAND_VERSION + [*range(1, COMMAND_VERSION)])
-"""Mostly the newest. A cluster has an older one during an upgrade."""
+versions = st.sampled_from([COMMAND_VERSION, COMMAND_VERSION, STORE.command_version_min])
+"""Mostly the newest. A cluster has that of the previous release during an upgrade."""
 how_fresh = st.sampled_from(["", "", "session", "future", "local"])
 
 

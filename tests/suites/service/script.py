@@ -1,6 +1,6 @@
 """Performs the lines of an example: calls by clients, time, and faults.
 
-    version 2                               as the first line: not the newest version of commands
+    version 7                               as the first line: not the newest version of commands
     calls travel alone                      from here on, no call uses `Execute`
     n1: open b1 service=post request=r1     a call to a node (see `operations`); also within=2, its
                                             deadline in seconds

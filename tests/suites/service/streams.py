@@ -24,8 +24,6 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 OPEN = pb.SUBSCRIPTION_EVENT_KIND_OPEN
 CLOSED = pb.SUBSCRIPTION_EVENT_KIND_CLOSED
 SYNCED = pb.SUBSCRIPTION_EVENT_KIND_SYNCED
-GROUPS_VERSION = 2
-"""From this version of commands on, the members of a group share branches across nodes."""
 ENDS = {"RESOURCE_EXHAUSTED": "subscription_overflow", "UNAVAILABLE": "draining"}
 """The statuses with which a node may end a stream, and the error code of each."""
 
@@ -63,14 +61,14 @@ def _judge_streams_of_a_node(world: World, calls: list[Call]) -> None:
         operation = call.operation
         assert isinstance(operation, Subscribe)
         model = world.chronicle.history[call.life.revision]
-        if not operation.group or model.version < GROUPS_VERSION:
+        if not operation.group:
             _judge_coverage(world, model, operation.service, operation.region, [call])
 
 
 def _judge_groups(world: World) -> None:
     """Where all nodes know all members, each open branch must have reached one (U5, U5.1)."""
     model, lives = world.model, world.lives.values()
-    if model.version < GROUPS_VERSION or world.log.holding:
+    if world.log.holding:
         return
     if any(not life.alive or life.revision != model.revision for life in lives):
         return

@@ -1193,7 +1193,7 @@ class DescribeShardResponse(_message.Message):
     has_backlogs: _builtins.bool
     """Whether the cluster remembers where evicted requests were still open."""
     adopts_backlogs: _builtins.bool
-    """Whether the cluster can adopt that memory. All its members need release 0.10.0 or later."""
+    """Whether the cluster can adopt that memory."""
     @_builtins.property
     def shard_map(self) -> _types_pb2.ShardMap:
         """The map, or the shard's copy of it."""
