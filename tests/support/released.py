@@ -1,7 +1,7 @@
 """Runs programs with the package of a release, which comes from the git history.
 
     def test_an_old_service_passes_the_context_on(released):
-        answer = released("60db8ccb").answer("-c", PROGRAM, endpoints)
+        answer = released(PREVIOUS).answer("-c", PROGRAM, endpoints)
 
 `CURRENT` runs them with the package of this checkout. Both use today's dependencies.
 """

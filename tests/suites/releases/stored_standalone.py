@@ -34,20 +34,19 @@ def rules_for(store, written):
     return re.sub(r"(?<=127.0.0.1:)\d+", lambda port: str(ports[int(port[0])]), written["rules"])
 
 
-async def record(version, directory, target, *, with_pairs):
+async def record(version, directory, target):
     """Sets each datastore up with `init --standalone`, and lets the site write to it."""
     contents = {}
     for name, kind in STORES.items():
         (files := directory / name).mkdir(parents=True)
         async with kind(files, one_way_s=0) as store:
-            contents[name] = await asyncio.to_thread(_record_writes, version, store, with_pairs)
+            contents[name] = await asyncio.to_thread(_record_writes, version, store)
     (target / "standalone.json").write_text(json.dumps(contents, indent=1) + "\n")
 
 
-def _record_writes(version, store, with_pairs):
+def _record_writes(version, store):
     create_tables(store, "")
-    regions = ("eu", "us") if with_pairs else ("eu",)
-    urls = [url_of(store, region) + "/blog" * (store.name == "mongodb") for region in regions]
+    urls = [url_of(store, region) + "/blog" * (store.name == "mongodb") for region in ("eu", "us")]
     init = ["init", "--standalone", "--apply-schema", "--service", "notes", *urls]
     with version.python("-m", "rendezvous_raft", *init) as process:
         assert process.wait(PATIENCE_S) == 0
