@@ -34,6 +34,7 @@ def test_all_files_name_the_same_version() -> None:
     with (root / "pyproject.toml").open("rb") as file:
         version = tomllib.load(file)["project"]["version"]
     for name, text in (
+        ("rendezvous_raft/protocol/compatibility.py", f'\nRELEASE = "{version}"\n'),
         ("Dockerfile", f"ARG VERSION={version}\n"),
         ("deploy/aws/cluster.toml", f"rendezvous_raft-{version}-py3"),
         ("deploy/aws/local.toml", f"rendezvous_raft-{version}-py3"),
