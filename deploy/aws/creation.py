@@ -41,7 +41,7 @@ from deploy.aws.launching import DISK, Size, explain, start, wanted_size
 from deploy.aws.layout import Layout
 from deploy.aws.network import check_zone, firewall, network, peering
 from deploy.aws.permissions import permissions, policy, role_name
-from rendezvous_raft.admin.machines import UNITS, packaged, python_choice, shell_script
+from rendezvous_raft.admin.machines import PYTHON_CHOICE, UNITS, packaged, shell_script
 
 ROOT = Path(__file__).resolve().parents[2]
 PARAMETER_BYTES_MAX = 8192
@@ -321,7 +321,7 @@ def installation(account: Account, machine: Machine) -> str:
             "parameters": f"{account.path}{machine.name}",
             "secrets": " ".join(secret_names(account, machine)),
             "wheel": account.cluster.wheel.name,
-            **python_choice(account.cluster.wheel.name),
+            **PYTHON_CHOICE,
         }
     here = Path(__file__).parent
     parts = [(here / name).read_text(encoding="utf-8") for name in ("install.sh", own)]

@@ -403,7 +403,7 @@ def _write_directory(
         # The name constraints.txt is left to the operator, whose pins win.
         files["default-constraints.txt"] = machines.packaged("constraints.txt").encode()
         values = {"unit": plan.unit, "identity": name, "wheel": wheel_name}
-        values |= machines.python_choice(wheel_name)
+        values |= machines.PYTHON_CHOICE
         parts = [machines.packaged(part) for part in ("install.sh", "install_service.sh")]
         files["install.sh"] = machines.shell_script(parts, values).encode()
         files[f"{plan.unit}.service"] = machines.packaged(f"{plan.unit}.service").encode()

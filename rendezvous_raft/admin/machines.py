@@ -7,7 +7,6 @@ same layout and the same protection.
 from __future__ import annotations
 
 import ipaddress
-import re
 import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -108,24 +107,22 @@ def _spelled(host: str) -> str:
     return host.lower()
 
 
+PYTHON_CHOICE = {
+    "pythons": "python3.14 python3.13 python3.12 python3.11 python3",
+    "python_check": "import sys; v = sys.version_info;"
+    " sys.exit(v < (3, 11) or (3, 14) <= v < (3, 14, 5))",
+}
+"""The values with which an installation script chooses its interpreter.
+
+`pythons` lists the interpreters, the best first. `python_check` is a program that fails on an
+unsuitable one: 3.14.0 to 3.14.4 pause a node for garbage collection long enough to cause an
+election.
+"""
+
+
 def packaged(name: str) -> str:
     """Returns a unit or a script from the directory `files` of this package."""
     return (resources.files("rendezvous_raft.admin") / "files" / name).read_text(encoding="utf-8")
-
-
-def python_choice(wheel: str) -> dict[str, str]:
-    """Returns the values with which an installation script chooses its interpreter for a wheel.
-
-    `pythons` lists the interpreters, and begins with the one that the wheel was released with. So a
-    downgrade restores both. `python_check` is a program that fails on an unsuitable one: 3.14.0 to
-    3.14.4 pause a node for garbage collection long enough to cause an election.
-    """
-    minors = range(11, 15) if re.match(r"rendezvous_raft-0\.[1-8]\.", wheel) else range(14, 10, -1)
-    return {
-        "pythons": " ".join([*(f"python3.{minor}" for minor in minors), "python3"]),
-        "python_check": "import sys; v = sys.version_info;"
-        " sys.exit(v < (3, 11) or (3, 14) <= v < (3, 14, 5))",
-    }
 
 
 def shell_script(parts: Sequence[str], values: Mapping[str, str]) -> str:

@@ -68,11 +68,7 @@ fi
 
 # Step 2: note what works, because that must work afterwards, too.
 
-check() {
-  local module=("$target"/lib/*/site-packages/rendezvous_raft/admin/readiness.py)
-  # On EC2, the wheel may be from a release without that module.
-  [ ${#module[@]} = 0 ] || "$target/bin/python" -m rendezvous_raft.admin.readiness "$@"
-}
+check() { "$target/bin/python" -m rendezvous_raft.admin.readiness "$@"; }
 ask() { check --pid "$(systemctl show "$1" --property MainPID --value)" "${@:2}"; }
 declare -A before
 for one in rendezvous rendezvous-monitor rendezvous-gateway; do

@@ -19,7 +19,7 @@ from rendezvous_raft.admin import machines
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
 
-OLD, NEW = (f"rendezvous_raft-{version}-py3-none-any.whl" for version in ("0.8.0", "0.10.0"))
+OLD, NEW = (f"rendezvous_raft-{version}-py3-none-any.whl" for version in ("0.8.0", "0.11.0"))
 RELEASED_PARTS = (
     "2bd8a627:deploy/aws/install_rendezvous.sh",
     "2bd8a627:rendezvous_raft/admin/files/install_service.sh",
@@ -94,7 +94,7 @@ class Node:
             (work / name).write_text(name, "utf-8")
         values = {"unit": "rendezvous", "identity": "n", "wheel": wheel}
         parts = [machines.packaged(part) for part in ("install.sh", "install_service.sh")]
-        script = machines.shell_script(parts, values | machines.python_choice(wheel))
+        script = machines.shell_script(parts, values | machines.PYTHON_CHOICE)
         script = script.replace('$(dirname "$0")', "$MACHINE/bucket").replace('"$(id -u)"', "0")
         return self._machine.run(script)
 
@@ -110,17 +110,13 @@ def node(tmp_path, released):
         yield Node(aws, tmp_path / "machine")
 
 
-@pytest.mark.parametrize(
-    ("in_image", "chosen", "by_old_scripts"),
-    [("3,14,9", "3.14.9", False), ("3,14,4", "3.14.8", True)],
-)
-def test_an_update_changes_the_python_once_and_can_go_back(node, in_image, chosen, by_old_scripts):
+@pytest.mark.parametrize(("in_image", "chosen"), [("3,14,9", "3.14.9"), ("3,14,4", "3.14.8")])
+def test_an_update_changes_the_python_once(node, in_image, chosen):
     (node.directory / "in-image").write_text(in_image + "\n")
     for _ in range(2):
         done = node.update(NEW)
         assert done.returncode == 0, done.stderr
-    assert node.update(OLD, by_old_scripts=by_old_scripts).returncode == 0
-    assert node.starts() == ["3.11.17", chosen, "3.11.17"]
+    assert node.starts() == ["3.11.17", chosen]
 
 
 @pytest.mark.parametrize(("newest", "chosen"), [("3,14,5", "3.14.5"), ("3,14,4", "3.12.1")])
