@@ -222,7 +222,7 @@ async def _digest(
 def _other_history(own: ClusterDescription, ready: Sequence[ClusterDescription]) -> str:
     """Finds a member that has got more commands from no more log entries, or the reverse.
 
-    Such members never meet at one revision. Members of older releases do not notice that.
+    Such members never meet at one revision.
     """
     for other in ready if own.ready else ():
         entries, commands = own.applied_index - other.applied_index, own.revision - other.revision

@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     from rendezvous_raft.client.arguments import CloseSpec
     from rendezvous_raft.client.results import CloseResult
 
-# An older node commits the closes, so a call without an answer may have had an effect.
+# A write, because a call without an answer may have ended waits.
 _RELEASE: _messages.Method[pb.CloseBranchesResponse, pb.CloseBranchesResponse] = _messages.Method(
     "MetadataService", "CloseBranches", pb.CloseBranchesResponse, lambda same: same, CallKind.WRITE
 )
 
 
-class Releases:
+class ReleaseSender:
     """Sends releases over the connections of a client.
 
     `new_retries` returns the retry state for the endpoints of one shard.

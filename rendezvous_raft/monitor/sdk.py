@@ -10,7 +10,7 @@ from typing import Protocol
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.arguments import CloseSpec
 from rendezvous_raft.client.relay import OneRound
-from rendezvous_raft.client.releases import Releases
+from rendezvous_raft.client.releases import ReleaseSender
 from rendezvous_raft.client.results import CloseBranchesResult, CloseResult, SubscriptionEvent
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.monitor.ports import Selection
@@ -66,7 +66,9 @@ class SdkMetadataService:
             self._subscribe = partial(client.subscribe, newest_first=True)
         self._client = client
         self._shards: tuple[str, ...] = ()
-        self._releases = Releases(client, OneRound) if isinstance(client, AsyncClient) else None
+        self._releases = (
+            ReleaseSender(client, OneRound) if isinstance(client, AsyncClient) else None
+        )
 
     async def shards(self) -> tuple[str, ...]:
         """See `ShardedService`. The subscriptions report a service that does not answer."""

@@ -30,11 +30,11 @@ from rendezvous_raft.server.api.rpcs import Call
 class Stream:
     """A stream to a node whose engine keeps all proposals in its queue until `commit`."""
 
-    def __init__(self, version, **settings):
+    def __init__(self, **settings):
         limits, clock, ids = NodeLimits(**settings), LoopClock(), RandomIds()
         member = MemberConfig("n1", "eu", "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")
         self.engine = LocalReplicator(member, machine=STORE, limits=limits, clock=clock)
-        self.engine.machine.state.version = self.version = version
+        self.engine.machine.state.version = STORE.command_version
         self.book, self.registry, self.results = Book(), MetricsRegistry(), {}
         self.node = Node(
             name="n1",

@@ -19,7 +19,6 @@ from node_bench import LOCAL, R1, NodeBench, Reader, branch, close, key, scope
 from chaos.benches.virtual_time import advance, settle, turns
 from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.core.commands import BATCHES_VERSION
 from rendezvous_raft.node.calls import WaitQuery
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.slices import STEPS_MAX
@@ -144,7 +143,7 @@ async def test_a_lone_wait_does_not_queue_behind_a_crowd(bench):
 @pytest.fixture
 async def stream():
     """An `Execute` stream whose request `r` has an open branch."""
-    stream = Stream(BATCHES_VERSION)
+    stream = Stream()
     await stream.commit()
     spec = {"branch_id": "b", "service": "post", "regions": ["eu"]}
     await stream.send(pb.ExecuteItem(register_branch={"request_id": "r", "branch": spec}))

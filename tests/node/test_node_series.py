@@ -9,7 +9,6 @@ from execute_stream import Stream
 
 from chaos.benches.virtual_time import advance
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.core.commands import BATCHES_VERSION, WRITERS_VERSION
 from rendezvous_raft.errors import InvalidArgument
 
 POST = {"service": "post", "regions": ["us", "eu"]}
@@ -72,8 +71,7 @@ async def play(form, seed):
     calls = numbered(rng.randint(2, 9), len(branches))
     victim, other = rng.sample(range(len(calls)), 2)
     mishap = MISHAPS[seed % len(MISHAPS)]
-    version = WRITERS_VERSION if mishap == "old member" else BATCHES_VERSION
-    stream = Stream(version, **({mishap: 4} if mishap.endswith("_max") else {}))
+    stream = Stream(**({mishap: 4} if mishap.endswith("_max") else {}))
     match mishap:
         case "invalid id":
             calls[victim][rng.randint(0, len(branches))] = "not valid"
@@ -115,7 +113,7 @@ async def play(form, seed):
 
 
 MISHAPS = (
-    *("none", "old member", "invalid id", "invalid name", "same request", "same branch"),
+    *("none", "invalid id", "invalid name", "same request", "same branch"),
     *("wrong clock", "other shard", "repeated", "conflict", "cancelled", "stream ends", "timeout"),
     *("entry_commands_max", "proposals_in_flight_max", "execute_items_in_flight_max"),
 )
@@ -130,7 +128,7 @@ async def test_a_series_means_what_its_single_items_mean(mishap):
 
 @pytest.fixture
 async def stream():
-    stream = Stream(BATCHES_VERSION, entry_commands_max=30)
+    stream = Stream(entry_commands_max=30)
     yield stream
     await stream.end()
     await stream.node.close()

@@ -5,8 +5,6 @@
 3. Followers add the digest to their acknowledgements.
 4. If digests differ, the leader repeats the check. If they differ again, it appends a `Verdict`.
 5. Each member that applies the verdict and has another digest stops, also the leader.
-
-Older versions take both entries for no-ops, and report nothing.
 """
 
 from __future__ import annotations

@@ -167,8 +167,8 @@ def _problems(
             yield f"{one['name']} in {one['region']} is down"
         elif isinstance(node.error, errors.Unavailable):
             yield f"{node.name} does not answer on its gRPC port"
-    # Older versions report neither memory nor calls. The sizes after the colon keep changing.
-    memory = (view.get("memory_problem", "").partition(":")[0] for view in shard.views)
+    # The sizes after the colon keep changing.
+    memory = (view["memory_problem"].partition(":")[0] for view in shard.views)
     yield from filter(None, dict.fromkeys(memory))
     lags = [
         text
@@ -182,7 +182,7 @@ def _problems(
         )[:1]
     ]
     yield from lags if len(lags) < LISTED_MAX else [f"visibility lags in {len(lags)} places"]
-    calls = [f"{v['name']}: {text}" for v in shard.views for text in v.get("failing_calls", ())]
+    calls = [f"{v['name']}: {text}" for v in shard.views for text in v["failing_calls"]]
     yield from calls[:LISTED_MAX]
 
 
@@ -244,7 +244,7 @@ def _member(node: Answer, listed: View) -> View:
     lag = listed.get("lag")
     if node.view:
         warnings = list(node.view["security"]["warnings"]) if node.view["security"] else []
-        warnings += node.view.get("disk_warnings", ())  # older versions have none
+        warnings += node.view["disk_warnings"]
         if health == "down" and not node.view["not_ready"]:
             warnings.append("another member cannot reach its Raft port")
         problem = "; ".join(node.view["not_ready"]) or None
@@ -254,7 +254,7 @@ def _member(node: Answer, listed: View) -> View:
         # Its Raft port refuses this node's certificate too, and so it only seems to be down.
         health, problem = "up" if health == "up" else "unknown", node.reason
     elif not isinstance(node.error, errors.Unavailable):
-        # It has refused the call, or is too old to know it. Only Raft has evidence then.
+        # It has refused the call. Only Raft has evidence then.
         problem = listed.get("problem") if health == "down" else node.reason
     elif health == "up":
         warnings = [f"it replicates, but its gRPC port does not answer: {node.reason}"]
@@ -279,12 +279,12 @@ def _member(node: Answer, listed: View) -> View:
 
 
 def _load_warnings(shards: Sequence[ShardAnswers]) -> list[str]:
-    """Returns which services each shard sheds. Older versions report none."""
+    """Returns which services each shard sheds."""
     return [
         text
         for shard in shards
         for text in shed_warnings(
-            (one for view in shard.views for one in view.get("shed_services", {}).items()),
+            (one for view in shard.views for one in view["shed_services"].items()),
             shard=shard.name if len(shards) > 1 else "",
         )
     ]

@@ -212,7 +212,7 @@ def tls_files(config: NodeConfig | GatewayConfig) -> ClientTlsFiles | None:
 
 
 def check_gateway(certificate: Certificate) -> None:
-    """Raises `ValueError` for any role but `gateway`: an older node would grant it to callers."""
+    """Raises `ValueError` for any role but `gateway`, which is all that a gateway may have."""
     if identity_of(certificate, None).role is not ClientRole.GATEWAY:
         raise ValueError(
             "the certificate lacks the role gateway; create one with `rendezvous cert create"

@@ -77,15 +77,6 @@ def by_outcome(metric: str, labels: str = 'node="n1"', **per_minute: int) -> Ser
     }
 
 
-def open_branches(subscribers: int) -> Series:
-    """Returns three open branches in eu, which this many monitors watch."""
-    return {
-        'rendezvous_branches_open{node="n1", region="eu"}': "3x60",
-        'rendezvous_subscribers{node="n2", service="posts", region="eu"}': f"{subscribers}x60",
-        'rendezvous_subscribers{node="n2", service="posts", region="us"}': "2x60",
-    }
-
-
 def visibility(then: int, now: int) -> Series:
     """Returns branches that become visible within 1 s, or within 10 s from minute 30 on.
 
@@ -150,7 +141,7 @@ SHED = 'rendezvous_registrations_shed_total{node="n1", service="import", cause="
 USAGE = 'rendezvous_limit_usage_ratio{node="n1", limit="waiters_max"}'
 UNPROTECTED = 'rendezvous_reads_without_evidence_total{job="shop", reason="%s"}'
 WAL, SNAPSHOT = "rendezvous_wal_size_bytes", "rendezvous_raft_snapshot_size_bytes"
-PROPOSALS, WAITS = "rendezvous_raft_proposals_total", "rendezvous_wait_duration_seconds_count"
+PROPOSALS, WAITS = "rendezvous_raft_proposals_total", "rendezvous_waits_total"
 RESYNCS = 'rendezvous_subscription_resyncs_total{node="n1", reason="overflow"}'
 DENIED = 'rendezvous_access_denied_total{node="n1", decision="%s", cause="role"}'
 EXPIRED = "rendezvous_requests_expired_total"
@@ -209,8 +200,8 @@ CASES: dict[str, tuple[Series, Series]] = {
     "ReplicaStuck": (stuck(31), stuck(29) | stuck(900, 'instance="b"', until=56)),
     "DigestMismatch": (digests(revision=7), digests(revision=8)),
     "ProposalsFailing": (
-        by_outcome(PROPOSALS, applied=100, no_leader=2),
-        by_outcome(PROPOSALS, applied=100, rejected=50, cancelled=50),
+        calls("register", ok=100, no_leader=2),
+        calls("register", ok=100, queue_delay=50, state_bytes_max=50),
     ),
     "ProposalsOutcomeUnknown": (
         by_outcome(PROPOSALS, applied=100, leader_changed=1),
@@ -295,10 +286,10 @@ CASES: dict[str, tuple[Series, Series]] = {
         nodes(HISTORY, "81x60") | nodes(f"{HISTORY}_max", "100x60"),
         nodes(HISTORY, "79x60") | nodes(f"{HISTORY}_max", "100x60"),
     ),
-    "MonitorMissing": (open_branches(subscribers=0), open_branches(subscribers=1)),
+    "MonitorMissing": (lagging("posts", monitors=0), lagging("posts", monitors=1)),
     "WaitTimeoutsHigh": (
-        by_outcome(WAITS, 'region="eu"', immediate=90, timed_out=10),
-        by_outcome(WAITS, 'region="eu"', immediate=90, blocked=7, timed_out=3),
+        by_outcome(WAITS, 'region="eu"', ok=90, timed_out=10),
+        by_outcome(WAITS, 'region="eu"', ok=97, timed_out=3),
     ),
     "OpenRequestsExpired": (
         {f'{EXPIRED}{{node="n1", state="open"}}': "0x50 1x10"},
@@ -313,12 +304,12 @@ CASES: dict[str, tuple[Series, Series]] = {
 """For each alert, series with which it fires after an hour, and similar ones with which not."""
 GONE = "1x20 stale"
 """Discovery drops a machine or pod that is gone, so its series end."""
-GROUP = 'rendezvous_subscription_group_members{node="n1", service="posts", region="eu"}'
+
 ONE_LINK_DOWN = peers(n2=1, n3=0) | {
     'rendezvous_raft_peer_connected{node="n2", instance="n2", peer="n3"}': "1x60"
 }
 CURRENT = up("node", "1x60") | nodes("rendezvous_member_too_small", "0x60")
-"""A node that is newer than 0.6.0."""
+"""A healthy node."""
 SITUATIONS: dict[str, tuple[Series, set[str]]] = {
     "a standalone installation is healthy": (SHOP, set()),
     "Prometheus finds monitors but no node": (SHOP | up("monitor", "1x60"), {"NoNodeAnswers"}),
@@ -392,14 +383,13 @@ SITUATIONS: dict[str, tuple[Series, set[str]]] = {
         {"LoadShed"},
     ),
     "a flood has ended": (CURRENT | {SHED: "0+900x58 52200 52200"}, set()),
-    "only jobs are open": (CURRENT | open_branches(subscribers=0), set()),
+    "only jobs are open": (
+        CURRENT | {'rendezvous_branches_open{node="n1", region="eu"}': "3x60"},
+        set(),
+    ),
     "one of two services has no monitor": (
         CURRENT | lagging("posts", monitors=1) | lagging("orders", monitors=0),
         {"MonitorMissing"},
-    ),
-    "the monitor uses an older node": (
-        CURRENT | lagging("posts", monitors=0) | open_branches(subscribers=1),
-        set(),
     ),
     "the monitor waits for its datastore": (
         CURRENT | lagging("posts", monitors=0) | {ENDPOINT: "0x60"},
@@ -436,14 +426,6 @@ SITUATIONS: dict[str, tuple[Series, set[str]]] = {
         up("node", "1x60", "0x60", "0x60") | voters(7, of=9),
         {"MembersDown"},
     ),
-    "a region sees the monitors of another one only as a group": (
-        up("node", "1x60") | open_branches(subscribers=0) | {GROUP: "2x60"},
-        set(),
-    ),
-    "the group is empty": (
-        up("node", "1x60") | open_branches(subscribers=0) | {GROUP: "0x60"},
-        {"MonitorMissing"},
-    ),
     "only the leader does not hear a member": (
         up("node", "1x60") | ONE_LINK_DOWN | nodes("rendezvous_raft_is_leader", "1x60"),
         {"MembersDown"},
@@ -472,11 +454,6 @@ SITUATIONS: dict[str, tuple[Series, set[str]]] = {
         up("node", "1x60") | peers(n2=1, n3=0) | voters(0, of=1),
         {"MembersDown", "InsufficientMembers"},
     ),
-    "an older version has no majority": (
-        up("node", "1x60") | peers(n2=0, n3=0),
-        {"MembersDown", "InsufficientMembers"},
-    ),
-    "an older version has a majority": (up("node", "1x60") | peers(n2=1, n3=0), {"MembersDown"}),
 }
 """Series, and all alerts that fire with them after an hour."""
 
@@ -611,7 +588,7 @@ def test_no_panel_looks_healthy_when_nobody_reports(tmp_path: Path) -> None:
 
     tiles, (table,) = queries("stat"), queries("table")
     rows = f"count({table})"
-    elsewhere = open_branches(subscribers=0) | {GROUP: "2x60"}
+    elsewhere = lagging("posts", monitors=2)
     check(
         tmp_path,
         expecting(cluster("1x60") | elsewhere, {one: {"{}": 0} for one in tiles} | {table: {}}),
@@ -628,12 +605,14 @@ def test_the_overview_covers_all_shards_of_one_cluster(tmp_path: Path) -> None:
     text = (ROOT / "deploy/grafana/dashboards/overview.json").read_text(encoding="utf-8")
     panels = json.loads(text.replace("$cluster", "shop"))["panels"]
     query = {panel["title"]: panel["targets"][0]["expr"] for panel in panels}
-    series = {'rendezvous_subscribers{cluster="shop", service="posts", region="eu"}': "1x60"}
+    series = {'rendezvous_monitors{cluster="shop", service="posts", region="eu"}': "1x60"}
     for cluster in ("shop", "shop/s2", "shopping"):  # their nodes have the same names
         series[f'up{{job="rendezvous", role="node", cluster="{cluster}", node="n3"}}'] = "0x60"
         for labels in (f'cluster="{cluster}", node="{node}"' for node in ("n1", "n2")):
             series[f"rendezvous_raft_has_leader{{{labels}}}"] = "1x60"
             series[f'rendezvous_branches_open{{{labels}, region="eu"}}'] = "5x60"
+            place = f'{labels}, service="posts", region="eu"'
+            series[f"rendezvous_oldest_open_branch_seconds{{{place}}}"] = "9x60"
     results = {
         query["Nodes down"]: {"{}": 2},
         query["Open branches"]: {'{region="eu"}': 10},

@@ -1,7 +1,7 @@
 """The metadata file: whose directory this is, its cluster, the current term and the vote.
 
-The file is small and always replaced as a whole. Fields that versions before the cluster identity
-do not know are written only when they are set.
+The file is small and always replaced as a whole. The oldest stored files lack the fields that have
+a default, and these are written only when they are set.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """What a Raft log entry can contain, and the membership as bytes.
 
 The first byte of a payload is its kind. PySyncObj defined the first two. A no-op can carry a
-*note*, which versions that do not know it ignore.
+*note*. A member ignores a note that it does not know.
 """
 
 from __future__ import annotations
@@ -77,8 +77,7 @@ def note_in(payload: bytes) -> Note | None:
 def encode_membership(membership: Membership) -> bytes:
     """Returns a membership as bytes: versioned msgpack.
 
-    The identity of the cluster is only there if it is known, because versions before it cannot read
-    a membership with a third element.
+    The identity of the cluster is only there if it is known, which it is not in the oldest logs.
     """
     rows = [
         (
