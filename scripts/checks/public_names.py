@@ -83,18 +83,13 @@ def problems(root: Path, modules: griffe.ModulesCollection) -> Iterator[str]:
     """Yields each difference between the list and what the pages below `root` show."""
     listed = {name.path: name for name in public_names(root)}
     words: set[str] = set()
-    for file in sorted({file for pattern in _SHOWING for file in root.glob(pattern)}):
-        if file == root / PAGE or "node_modules" in file.parts:
-            continue
-        code = file.read_text(encoding="utf-8")
-        if file.suffix == ".md":
-            code = "\n".join(re.findall(r"```.*?```|`[^`\n]+`", code, re.DOTALL))
+    for file, code in code_in(root).items():
         words.update(re.findall(r"\w+", code))
-        for path in _paths_in(code):
+        for path in paths_in(code):
             if (found := find(modules, path)) is None:
-                yield f"{file.relative_to(root)} shows {path}, which does not exist"
+                yield f"{file} shows {path}, which does not exist"
             elif not found.is_module and path not in listed:
-                yield f"{file.relative_to(root)} shows {path}, which the list lacks"
+                yield f"{file} shows {path}, which the list lacks"
     yield from (f"{path} does not exist" for path in listed if not find(modules, path))
     defined = [(name, found) for name in listed.values() if (found := find(modules, name.path))]
     for name, found in defined:
@@ -104,16 +99,28 @@ def problems(root: Path, modules: griffe.ModulesCollection) -> Iterator[str]:
     yield from _problems_of_types(defined, words, modules)
 
 
-def _is_field(member: Any) -> bool:
-    return "instance-attribute" in member.labels and member.name[0] != "_"
+def code_in(root: Path) -> dict[str, str]:
+    """Returns the code in each page and example below `root`, by the path of the file."""
+    found = {}
+    for file in sorted({file for pattern in _SHOWING for file in root.glob(pattern)}):
+        if file != root / PAGE and "node_modules" not in file.parts:
+            code = file.read_text(encoding="utf-8")
+            if file.suffix == ".md":
+                code = "\n".join(re.findall(r"```.*?```|`[^`\n]+`", code, re.DOTALL))
+            found[file.relative_to(root).as_posix()] = code
+    return found
 
 
-def _paths_in(code: str) -> Iterator[str]:
+def paths_in(code: str) -> Iterator[str]:
     """Yields the names of the package that code imports, or spells out."""
     imports = rf"from ({PACKAGE}[\w.]*) import (\([^)]*|[\w, ]+)"
     for module, names in re.findall(imports, code):
         yield from (f"{module}.{name}" for name in re.findall(r"(?:^|[(,])\s*(\w+)", names))
     yield from re.findall(rf"(?<![\w/]){PACKAGE}(?:\.\w+)+", code)
+
+
+def _is_field(member: Any) -> bool:
+    return "instance-attribute" in member.labels and member.name[0] != "_"
 
 
 def _problems_of_types(

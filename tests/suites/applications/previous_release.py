@@ -7,7 +7,6 @@ release beside the applications, so no other test of this directory may run at t
 from __future__ import annotations
 
 import asyncio
-import re
 import shutil
 from dataclasses import dataclass
 
@@ -17,6 +16,7 @@ from installations import PATIENCE_S, ROOT, install_rendezvous
 from visits import APPLICATIONS, MLflow
 
 from chaos.metering.costs import ADDED_STATEMENTS_MAX
+from scripts.checks.check_releases import PREVIOUS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(4 * PATIENCE_S)]
 
@@ -74,8 +74,7 @@ def test_only_more_protection_may_cost_more_statements(stale_before, healthy, st
 @pytest.mark.xdist_group("previous-release")  # On a busy machine, every edit meets a timer.
 @pytest.mark.parametrize("application", [*APPLICATIONS, MLflow()], ids=lambda one: one.name)
 async def test_nothing_is_worse(application, postgres, released, tmp_path):
-    manual = (ROOT / "docs" / "upgrading.md").read_text(encoding="utf-8")
-    previous = released(re.search(r"^\| \d[\d.]+ \| `(\S+)` \|", manual, re.MULTILINE)[1])
+    previous = released(PREVIOUS)
     for name in ("README.md", "LICENSE", "constraints.txt"):  # which the build needs
         shutil.copy(ROOT / name, previous.tree)
     crowd = Crowd(application, postgres, tmp_path, users=1, counts_stale=True)

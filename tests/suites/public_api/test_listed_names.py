@@ -25,6 +25,10 @@ def test_each_name_can_be_imported_from_its_module():
         assert resolve_name(f"{module}:{name}") is not None
 
 
+def test_the_list_is_in_step(modules):
+    assert list(problems(ROOT, modules)) == []
+
+
 def test_the_package_exports_only_public_names():
     listed = {name.path for name in public_names()}
     assert {f"rendezvous_raft.{one}" for one in resolve_name("rendezvous_raft").__all__} <= listed
@@ -47,7 +51,6 @@ def test_the_check_finds_a_list_that_is_out_of_step(modules, tmp_path, file, old
     for directory in ("docs", "examples"):
         ignored = shutil.ignore_patterns("node_modules", "*.png")
         shutil.copytree(ROOT / directory, tmp_path / directory, ignore=ignored)
-    assert list(problems(tmp_path, modules)) == []
     text = (tmp_path / file).read_text()
     assert old in text
     (tmp_path / file).write_text(text.replace(old, new))

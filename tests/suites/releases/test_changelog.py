@@ -1,4 +1,4 @@
-"""Each release has its own number, on which the changelog, the manual and the gate agree."""
+"""Each release has its own number, on which the changelog, the package and the gate agree."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ import tomllib
 
 from packaging.version import Version
 
-from scripts.checks.check_releases import RELEASES, ROOT
+from rendezvous_raft.protocol.compatibility import PREVIOUS_RELEASE
+from scripts.checks.check_releases import PREVIOUS, RELEASES, ROOT
+from scripts.programs import hosts
 
 
 def read(name: str) -> str:
@@ -16,7 +18,7 @@ def read(name: str) -> str:
 
 VERSION = tomllib.loads(read("pyproject.toml"))["project"]["version"]
 SECTIONS = re.findall(r"^## (\S+) \((.*)\)$", read("CHANGELOG.md"), re.MULTILINE)
-LISTED = re.findall(r"^\| (\d[\d.]+) \| `(\S+)` \|", read("docs/upgrading.md"), re.MULTILINE)
+LISTED = re.findall(r"^\| (\d[\d.]+) \| `(\S+)` \|", read("CHANGELOG.md"), re.MULTILINE)
 
 
 def test_every_recorded_release_has_a_number_and_a_dated_section():
@@ -24,6 +26,11 @@ def test_every_recorded_release_has_a_number_and_a_dated_section():
     assert sorted(commit for _, commit in LISTED) == RELEASES
     assert [number for number, _ in SECTIONS] == [VERSION, *(number for number, _ in LISTED)]
     assert all(re.fullmatch(r"\d{4}-\d\d-\d\d", date) for _, date in SECTIONS[1:])
+
+
+def test_the_gate_and_the_nodes_take_the_newest_release_for_the_previous_one():
+    assert LISTED[0] == (PREVIOUS_RELEASE, PREVIOUS)
+    assert hosts.PREVIOUS_RELEASE == PREVIOUS
 
 
 def test_no_released_number_is_used_again():
