@@ -14,6 +14,7 @@ adds these fields to format 1. Released SDKs ignore them:
 | `b` | those earlier requests with their branches, for holds: `request!id!id,request` |
 | `x` | markers that those in `m` have replaced, so that a caller can drop them |
 | `o` | present if markers may be uncommitted. It lists those that the sender keeps open |
+| `d` | the writes that an unverified caller has claimed. See `claims.py` |
 """
 
 from __future__ import annotations
@@ -33,6 +34,8 @@ CUT_OFF = "+"
 """In `Lineage.unnamed`: markers for which the text had no space."""
 UNREPORTED = "?"
 """In `Lineage.unnamed`: a task or a service has ended without saying whether it has written."""
+IN_FLIGHT = "!"
+"""In `Lineage.claims`: precedes the id of a write whose registration is not confirmed."""
 
 UNCOMMITTED_MAX = 4
 """The most open transactions that a context lists when it is short of space."""
@@ -67,19 +70,22 @@ class Lineage:
     that only this list is incomplete."""
     is_damaged: bool = field(default=False, compare=False, kw_only=True)
     """Whether the lineage's text could not be read."""
+    claims: tuple[str, ...] = field(default=(), kw_only=True)
+    """The writes that an unverified caller has named: ids, `<service>-` and `ANY_SERVICE`."""
 
     def encode(self, space: int) -> str:
         """Returns the fields, each after a `;`, in at most `space` characters.
 
-        If not everything fits, the text says that it is incomplete. The replaced markers and the
-        ids of earlier requests are left out first, then the markers of earlier requests, and
-        finally the request's own markers. Within a list, the oldest markers go first.
+        If not everything fits, the text says that it is incomplete. The ids of claims, the replaced
+        markers and the ids of earlier requests are left out first, then the markers of earlier
+        requests, and finally the request's own markers. Within a list, the oldest markers go first.
         """
         if len(text := _text(self)) <= space:
             return text
         uncommitted = self.uncommitted and self.uncommitted[-UNCOMMITTED_MAX:]
         # Without `x` and the ids in `b`. A sign in `b` says what is missing.
-        own = Lineage(self.markers, self.unnamed, uncommitted=uncommitted)
+        claims = (ANY_SERVICE,) if self.claims else ()
+        own = Lineage(self.markers, self.unnamed, uncommitted=uncommitted, claims=claims)
         if self.earlier or self.earlier_requests:
             sign = CUT_OFF if CUT_OFF in self.earlier_requests else UNREPORTED
             text = _text(replace(own, earlier=self.earlier, earlier_requests=(sign,)))
@@ -107,13 +113,17 @@ class Lineage:
         if "m" not in fields:
             return None
         try:
+            requests = _parse_requests(fields["b"]) if "b" in fields else ()
+            claims = _parse_claims(fields["d"]) if "d" in fields else ()
             return cls(
                 _parse_markers(fields["m"]),
                 _parse_ids(fields["u"], ANY_SERVICE, CUT_OFF, UNREPORTED) if "u" in fields else (),
                 _parse_markers(fields["e"]) if "e" in fields else (),
                 _parse_ids(fields["x"]) if "x" in fields else (),
                 _parse_ids(fields["o"]) if "o" in fields else None,
-                _parse_requests(fields["b"]) if "b" in fields else (),
+                # Beside claims, `CUT_OFF` is only for readers that do not know them. See `_text`.
+                tuple(one for one in requests if one != CUT_OFF) if claims else requests,
+                claims=claims,
             )
         except ValueError:
             return cls(unnamed=(ANY_SERVICE,), is_damaged=True)
@@ -131,6 +141,7 @@ class Lineage:
             earlier_requests=tuple(
                 dict.fromkeys(request for one in lineages for request in one.earlier_requests)
             ),
+            claims=tuple(dict.fromkeys(claim for one in lineages for claim in one.claims)),
         )
 
 
@@ -146,8 +157,17 @@ def _text(lineage: Lineage) -> str:
         text += ";u=" + ",".join(lineage.unnamed)
     if lineage.earlier:
         text += f";e={_format_markers(lineage.earlier)}"
-    if lineage.earlier_requests:
-        text += ";b=" + ",".join(lineage.earlier_requests)
+    requests, claims = lineage.earlier_requests, lineage.claims
+    if claims:
+        # `CUT_OFF` gives a fresh read to a reader that does not know claims. Other readers ignore
+        # it, so the claims must say if the earlier requests really lack writes.
+        if CUT_OFF not in requests:
+            requests = (*requests, CUT_OFF)
+        elif ANY_SERVICE not in claims:
+            claims = (*claims, ANY_SERVICE)
+        text += ";d=" + ",".join(claims)
+    if requests:
+        text += ";b=" + ",".join(requests)
     if lineage.replaced:
         text += ";x=" + ",".join(lineage.replaced)
     if lineage.uncommitted is not None:
@@ -204,6 +224,13 @@ def _parse_requests(text: str) -> tuple[str, ...]:
         if request not in (CUT_OFF, UNREPORTED) and not all(map(_is_id, request.split("!"))):
             raise ValueError("not a list of requests")
     return requests
+
+
+def _parse_claims(text: str) -> tuple[str, ...]:
+    claims = tuple(text.split(",")) if text else ()
+    if not all(one == ANY_SERVICE or _is_id(one.removeprefix(IN_FLIGHT)) for one in claims):
+        raise ValueError("not a list of claims")
+    return claims
 
 
 def _parse_ids(text: str, *others: str) -> tuple[str, ...]:

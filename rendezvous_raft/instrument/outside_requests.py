@@ -36,6 +36,7 @@ from weakref import ref
 
 from rendezvous_raft import context
 from rendezvous_raft.context import Session, current_session, use_session
+from rendezvous_raft.context.claims import claims_of
 from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library, LibraryPatcher
 from rendezvous_raft.instrument.request import incoming
@@ -138,6 +139,8 @@ class _ThreadSession:
             self._session = script = ScriptSession(incoming.new_request_id, markers, lambda: True)
             if any(one.others_open for one in requests):
                 script.note_uncommitted()
+            if claims_of(session):
+                script.note_loss(in_response=True)
             # `bool()` returns False. Dropping the old function frees the request that it refers to.
             self._is_over = bool
         return self._session
@@ -182,13 +185,15 @@ def _encoded(*others: Session | None) -> str:
     and the child would wait for that commit in turn.
 
     The text also says whether markers are missing. `CUT_OFF` in `unnamed` means that a size limit
-    has dropped some. `CUT_OFF` in `earlier_requests` means that a response may have omitted some.
+    has dropped some. `CUT_OFF` in `earlier_requests` means that a response may have omitted some,
+    or that an unverified caller has claimed some.
     """
     sessions = [one for one in (*others, current_session()) if one is not None]
     requests = list(chain(*map(_requests_behind, sessions)))
     markers = tuple(committed_markers(requests).items())
     scripts = [one for one in sessions if isinstance(one, ScriptSession)]
-    lost = (CUT_OFF,) if any(one.lacks_response for one in scripts) else ()
+    has_others = any(one.lacks_response for one in scripts) or any(map(claims_of, sessions))
+    lost = (CUT_OFF,) if has_others else ()
     if not (markers or lost):
         return ""
     unnamed = (CUT_OFF,) if any(one.lacks_markers for one in scripts) else sessions[0].unnamed

@@ -19,6 +19,7 @@ from urllib.parse import quote
 
 from rendezvous_raft.context import LOST, RendezvousContext, baggage
 from rendezvous_raft.propagation.dropped_contexts import report_drop
+from rendezvous_raft.propagation.signatures import signed
 
 Metadata = tuple[tuple[str, str | bytes], ...]
 
@@ -78,7 +79,7 @@ def _merged(header: str, context: RendezvousContext) -> str:
 
     If the context is too long, the header gets a short context that reports the loss to readers.
     """
-    text = context.encode()
+    text = signed(context.encode())
     lost = RendezvousContext(context.request_id, unacknowledged=(LOST,))
     header = baggage.merged(header, (text, lost.encode()))
     if baggage.find(header) != text:

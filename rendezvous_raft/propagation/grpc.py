@@ -26,6 +26,8 @@ import grpc
 import grpc.aio
 
 from rendezvous_raft.context import (
+    CONTEXT_HEADER,
+    CONTEXT_HEADER_JMS,
     DropHook,
     RendezvousContext,
     Session,
@@ -33,6 +35,7 @@ from rendezvous_raft.context import (
     serving,
     workload,
 )
+from rendezvous_raft.context.claims import is_unverified
 from rendezvous_raft.context.deadline import TIMEOUT_HEADER, note_timeout, timeout_headers
 from rendezvous_raft.propagation.baggage import in_metadata
 from rendezvous_raft.propagation.calls import (
@@ -46,6 +49,7 @@ from rendezvous_raft.propagation.calls import (
 )
 from rendezvous_raft.propagation.dropped_contexts import counting_drops
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS
+from rendezvous_raft.propagation.signatures import signed
 from rendezvous_raft.system import process
 
 ResultT = TypeVar("ResultT")
@@ -273,8 +277,10 @@ class ClientInterceptor(
 def _extended(own: Metadata, session: Session, context: RendezvousContext) -> Metadata:
     """Adds the context and the request's deadline. gRPC sends the call's own deadline by itself."""
     timeout = timeout_headers(session, own=dict(own).get(TIMEOUT_HEADER))
-    kept = (pair for pair in own if pair[0] not in timeout)
-    return (*kept, *context.to_headers().items(), *timeout.items())
+    # The application may have copied an unverified context, which must not travel on as it is.
+    replaced = {*timeout, CONTEXT_HEADER, CONTEXT_HEADER_JMS} if is_unverified(session) else timeout
+    kept = (pair for pair in own if pair[0] not in replaced)
+    return (*kept, (CONTEXT_HEADER, signed(context.encode())), *timeout.items())
 
 
 class _Details(grpc.ClientCallDetails):

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import FIRST_REVISION, LOST, UNCONFIRMED, Session, use_session
+from rendezvous_raft.context.claims import claimed_branches
 from rendezvous_raft.context.lineage import ANY_SERVICE
 from rendezvous_raft.errors import (
     DeadlineExceeded,
@@ -65,6 +66,8 @@ class CloseWaiter:
         named: Iterable[str],
         selects: Callable[[BranchDescription], bool],
         timeout_s: float,
+        *,
+        with_claims: bool = True,
     ) -> None:
         """Returns when no selected branch is open. With a `Client`, it never suspends.
 
@@ -74,6 +77,8 @@ class CloseWaiter:
             named: The ids of branches that must be registered before the wait can end.
             selects: Returns whether to wait for an open branch.
             timeout_s: How long to wait. The node is asked at least once.
+            with_claims: Whether the branches that an unverified caller has claimed get time to be
+                registered too.
 
         Raises:
             RendezvousError: A branch is still open, or its state is not known.
@@ -87,6 +92,10 @@ class CloseWaiter:
         began_s = clock.monotonic()
         try:
             with use_session(session):
+                if with_claims and (claimed := claimed_branches(session)):
+                    waiting = self.client._await_claims(session, max(timeout_s, 0))  # noqa: SLF001
+                    if not await resolved(waiting):
+                        raise _timed_out([], claimed)
                 required = sorted(set(named) - {UNCONFIRMED})
                 await self._wait_until_closed(session, required, selects, began_s + timeout_s)
         except RendezvousError as error:

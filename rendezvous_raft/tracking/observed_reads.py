@@ -8,6 +8,8 @@ from __future__ import annotations
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session
+from rendezvous_raft.context.claims import claimed_markers
+from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.system import tracing
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import missing_evidence, observations
@@ -39,6 +41,7 @@ async def observe(
     # Collect the markers that the read needs for all its requests, and check for them once.
     all_required = [RequiredWrites(one, rule, None, answers) for one in requests]
     wanted = {k: v for one in all_required for k, v in one.wanted(in_snapshot=False).items()}
+    wanted |= dict.fromkeys(claimed_markers(session, branch_prefix(rule.service)) or (), "")
     checks = MarkerChecks(session, rule, source)
     absent = await checks.absent(wanted)
     # An *uncertainty* is an error that says why the read may need more than these markers.

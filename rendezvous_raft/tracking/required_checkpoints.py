@@ -30,6 +30,8 @@ class CheckpointCause(Enum):
     """A fresh request or block has begun."""
     CONTEXT = auto()
     """A full or unreadable context has arrived."""
+    CLAIM = auto()
+    """The server lacks a write that an unverified caller has named (`context/claims.py`)."""
     COOKIE = auto()
     """An incomplete cookie has arrived. No read fails because of a cookie."""
     STARTUP = auto()

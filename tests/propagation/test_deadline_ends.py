@@ -34,7 +34,7 @@ class Steps(dict):
             return SimpleNamespace(wait=lambda: self.note("hold", session), wait_async=wait_async)
 
         return SimpleNamespace(
-            cookie=None, proceeds=False, accepts=lambda *_: True, hold_of=hold_of
+            cookie=None, proceeds=False, accepts=lambda *_: True, believes=bool, hold_of=hold_of
         )
 
 

@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from rendezvous_raft.context import CONTEXT_HEADER, RendezvousContext, Session
+from rendezvous_raft.context.claims import unverified_session
 from rendezvous_raft.instrument import Rule
-from rendezvous_raft.propagation import cookie
+from rendezvous_raft.propagation import cookie, signatures
 from rendezvous_raft.propagation.calls import learn
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
@@ -40,6 +41,7 @@ def described(session):
     The keys are the letters of a context's fields in `proto/FORMAT.md`. Empty fields are left out.
     """
     context = session.context
+    uncommitted = context.lineage and context.lineage.uncommitted
     fields = {
         "r": context.request_id,
         "v": str(context.min_revision or ""),
@@ -49,6 +51,8 @@ def described(session):
         "e": context.lineage and dict(context.lineage.earlier),
         "u": sorted(session.unnamed),
         "x": context.lineage and sorted(context.lineage.replaced),
+        "o": uncommitted is not None and f"[{','.join(sorted(uncommitted))}]",
+        "d": context.lineage and sorted(context.lineage.claims),
     }
     return {name: value for name, value in fields.items() if value}
 
@@ -66,6 +70,26 @@ def test_a_response_is_merged(vector):
     session = received(vector["text"])
     learn(session, {CONTEXT_HEADER: vector["response"]}, None)
     assert described(session) == vector["context"]
+
+
+@each("unverified")
+def test_an_unverified_context_is_passed_on_as_claims(vector):
+    passed_on = unverified_session(RendezvousContext.decode(vector["text"])).context.encode()
+    assert described(received(passed_on)) == vector["context"]
+    assert (";b=+" in passed_on) == ("d" in vector["context"])
+
+
+@each("signatures")
+def test_a_signature_covers_the_whole_context(vector):
+    secret, text, value = vector["secret"], vector["text"], vector["value"]
+    signatures.sign_with(secret)
+    try:
+        assert signatures.signed(text) == value
+    finally:
+        signatures.sign_with("")
+    texts = value, text, value.replace("r=", "r=x")
+    verdicts = [signatures.are_signed(secret, {CONTEXT_HEADER: one}) for one in texts]
+    assert verdicts == [True, False, False]
 
 
 @each("reads")

@@ -33,6 +33,8 @@ function described(context) {
     e: origins(context.earlier),
     u: [...context.unnamed].sort(),
     x: context.replaced.toSorted(),
+    o: context.open ? `[${context.open.toSorted()}]` : "",
+    d: context.claims.toSorted(),
   };
   return Object.fromEntries(Object.entries(fields).filter(([, one]) => Object.keys(one).length));
 }
@@ -47,6 +49,18 @@ each("responses", ({ text, response, context }) => {
   const caller = Context.parse(text);
   caller.learn(response);
   assert.deepEqual(described(caller), context);
+});
+
+each("unverified", ({ text, context }) => {
+  const passedOn = Context.parse(text).unverified().toString();
+  assert.deepEqual(described(Context.parse(passedOn)), context);
+  assert.equal(passedOn.includes(";b=+"), "d" in context);
+});
+
+each("signatures", ({ secret, text, value }) => {
+  assert.equal(format.signContext(secret, text), value);
+  assert.ok(format.isSigned(secret, value));
+  assert.ok(![text, value.replace("r=", "r=x")].some((one) => format.isSigned(secret, one)));
 });
 
 each("reads", ({ text, service, ids, complete }) => {

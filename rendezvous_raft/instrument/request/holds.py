@@ -21,7 +21,8 @@ from typing import TYPE_CHECKING
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.context import RendezvousContext, Session, current_session
-from rendezvous_raft.context.lineage import CUT_OFF, UNREPORTED
+from rendezvous_raft.context.claims import claims_of
+from rendezvous_raft.context.lineage import CUT_OFF, IN_FLIGHT, UNREPORTED
 from rendezvous_raft.context.session import EarlierRequests
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.instrument.request import cluster_client
@@ -107,7 +108,10 @@ class Hold:
         # `is_lasting` marks the session of code outside of requests, which no cluster knows.
         session = None if session and session.is_lasting else session
         self._session, self._timeout_s, self._is_response = session, timeout_s, is_response
-        self._inherited = frozenset(session.markers if session and is_response else ())
+        self._inherited: frozenset[str] = frozenset()
+        if session and is_response:
+            claimed = (one.removeprefix(IN_FLIGHT) for one in claims_of(session))
+            self._inherited = frozenset((*session.markers, *claimed))
         self._changes = -1
         self._is_visible = True
 
@@ -180,7 +184,10 @@ class Hold:
 
         waiter = cluster_client.close_waiter(is_async=is_async)
         if not session.is_blank:
-            await waiter.wait(session, named - uncommitted, selects, deadline_s - clock.monotonic())
+            left_s, with_claims = deadline_s - clock.monotonic(), not self._is_response
+            await waiter.wait(
+                session, named - uncommitted, selects, left_s, with_claims=with_claims
+            )
         # A page that follows a redirect may announce what the request before it has written.
         if (earlier := session.earlier) is not None and not self._is_response:
             for one in _requests_in(earlier, session.request_id):

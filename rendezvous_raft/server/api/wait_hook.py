@@ -16,7 +16,14 @@ from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.context import CONTEXT_HEADER, FIRST_REVISION, LOST, RendezvousContext
-from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, UNREPORTED, Lineage, Marker
+from rendezvous_raft.context.lineage import (
+    ANY_SERVICE,
+    CUT_OFF,
+    IN_FLIGHT,
+    UNREPORTED,
+    Lineage,
+    Marker,
+)
 from rendezvous_raft.context.value import UNCONFIRMED
 from rendezvous_raft.core.past import prefix_of
 from rendezvous_raft.protocol.hooks import HookQuery
@@ -80,8 +87,13 @@ class WaitHook:
             raise _cannot_know(f"the call has no header {CONTEXT_HEADER}", "no_context")
         wait = _Wait(self._node, self._api, caller, query)
         await wait.for_request(context)
-        await wait.for_earlier(context.lineage.earlier if context.lineage else ())
-        if context.lineage and CUT_OFF in context.lineage.earlier_requests:
+        lineage = context.lineage or Lineage()
+        # Among an unverified caller's claims, `for_request` has covered those without an id.
+        claimed = [(one.removeprefix(IN_FLIGHT), "") for one in lineage.claims if one[-1] != "-"]
+        await wait.for_earlier(
+            [*lineage.earlier, *(one for one in claimed if one[0] != ANY_SERVICE)]
+        )
+        if CUT_OFF in lineage.earlier_requests or ANY_SERVICE in lineage.claims:
             raise _cannot_know("its context lacks writes of the user's earlier requests")
         return "visible"
 

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import hmac
 import os
 import shutil
 import socket
@@ -219,6 +220,10 @@ def item():
 
 
 def context(text="1;r=r1"):
+    """Returns the header of a call from a service with the same secret. Bytes stay unsigned."""
+    if isinstance(text, str):
+        digest = hmac.digest(SECRET.encode(), f"rendezvous-context-1:{text}".encode(), "sha256")
+        text += f";h={digest[:16].hex()}"
     return {CONTEXT_HEADER: text}
 
 
@@ -340,7 +345,11 @@ def test_a_marker_replaces_only_those_that_its_server_has(python, other, item):
     first = context_of(python.post(item, context()))
     ((replaced, origin),) = markers_of(first).items()
     still_open = marker()
-    sent = first[CONTEXT_HEADER].replace(f"!{replaced}", f"!{replaced}!{still_open}")
+    sent = (
+        first[CONTEXT_HEADER]
+        .partition(";h=")[0]
+        .replace(f"!{replaced}", f"!{replaced}!{still_open}")
+    )
     second = context_of(other.post(f"{item}-2", context(sent)))
     assert list(markers_of(second).values()) == [origin, origin]
     assert markers_of(second).keys() & {replaced, still_open} == {still_open}
@@ -389,7 +398,26 @@ def test_a_damaged_header_causes_no_error_page(start, other, python, item):
 def test_unknown_fields_are_passed_on(other, item):
     sent = "1;r=r1;z=a%20b;v=9223372036854775807;c=0f1e2d3c4b5a6978;m=;future=1=2,3;empty="
     passed_on = other.get(f"/next{item}", context(sent)).text
-    assert sorted(passed_on.split(";")) == sorted(sent.split(";"))
+    assert sorted(passed_on.split(";")[:-1]) == sorted(sent.split(";"))
+    assert context(passed_on.partition(";h=")[0]) == {CONTEXT_HEADER: passed_on}
+
+
+def test_a_visitor_costs_one_read_on_the_primary_and_passes_on_no_marker(other, item):
+    other.post(item)
+    invented = marker()
+    visitor = context(f"1;r=r1;v=7;q={invented};m=!{invented}".encode())
+    with other.counting(moved_read=1):
+        assert other.get(item, visitor).status_code == 200
+    passed_on = RendezvousContext.decode(other.get(f"/next{item}", visitor).text)
+    assert passed_on == RendezvousContext("r1")
+    assert (passed_on.lineage.markers, passed_on.lineage.claims) == ((), (f"!{invented}",))
+
+
+def test_a_service_that_does_not_sign_stays_protected(python, other, item):
+    for writer, reader in (python, other), (other, python):
+        path = f"{item}-{uuid4().hex}"
+        written = writer.post(path, context(b"1;r=r1")).headers[CONTEXT_HEADER]
+        assert reader.get(path, context(written.encode())).status_code == 200
 
 
 def test_a_read_goes_ahead_on_the_replica_if_the_primary_is_silent(start, python, database, item):

@@ -51,7 +51,7 @@ type Store struct {
 	Primary, Replica *sql.DB
 	Wait             time.Duration // how long all reads of a request together wait for the replica
 	Timeout          time.Duration // limits each check or write of a marker. 0: 2 s
-	// Secret signs the cookie and the token. Set it only where users call the service directly.
+	// Secret signs the cookie, the token and calls. Set it only where users call the service directly.
 	Secret string
 	// Count gets the name of an event and perhaps its error, for your metrics. Nil: they are logged.
 	Count func(event string, err error)
@@ -66,7 +66,8 @@ type Querier interface {
 }
 
 type request struct {
-	lines []tokenLine // of the cookie and the token
+	lines  []tokenLine // of the cookie and the token
+	secret string
 
 	sync.Mutex // for the rest
 	state
@@ -96,6 +97,7 @@ func (s *Store) Middleware(next http.Handler) http.Handler {
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		req, isReceived := s.receive(r)
+		req.secret = s.Secret
 		known := slices.Clone(req.unacknowledged)
 		response := &responseWriter{w, sync.OnceFunc(func() {
 			req.Lock()
@@ -117,7 +119,11 @@ func (s *Store) receive(r *http.Request) (req *request, isReceived bool) {
 	if texts == nil && member != "" {
 		texts = []string{member}
 	}
-	if received, ok := parse(strings.Join(texts, ",")); ok {
+	text := strings.Join(texts, ",")
+	if received, ok := parse(text); ok {
+		if s.Secret != "" && !isSigned(s.Secret, text) {
+			received = received.unverified()
+		}
 		return &request{state: received}, true
 	}
 	req = &request{state: newState(ulid(time.Now().UnixMilli()))}
@@ -157,7 +163,7 @@ func Inject(ctx context.Context, h http.Header) {
 	req.Lock()
 	defer req.Unlock()
 	req.hasLeft = true
-	h.Set(header, req.encode())
+	h.Set(header, signContext(req.secret, req.encode()))
 }
 
 // Learn adds what a called service has written. It takes the headers of the response.
@@ -219,20 +225,20 @@ func (s *Store) Read(ctx context.Context, work func(Querier) error) error {
 	req := requestOf(ctx)
 	req.Lock()
 	ids, isComplete := req.idsOf(s.Service), req.isComplete(s.Service)
-	isCut := slices.ContainsFunc(req.others, cutField.MatchString)
+	claimed, hasAllIDs := req.claimedIDsOf(s.Service)
 	req.Unlock()
 	for _, line := range req.lines {
 		isComplete = isComplete && line.isComplete(s.Service)
 	}
-	canLook := isComplete && !isCut // only the primary has what a cookie has lost
-	if canLook && len(ids) == 0 {
+	canLook := isComplete && hasAllIDs // only the primary has writes without an id
+	if canLook && len(ids)+len(claimed) == 0 {
 		return work(s.Replica)
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // ends the transactions of marker checks that have timed out
 
 	for pause := 2 * time.Millisecond; canLook; pause = min(2*pause, 100*time.Millisecond) {
-		tx, hasAll := s.checkMarkers(ctx, req, s.Replica, ids)
+		tx, hasAll := s.checkMarkers(ctx, req, s.Replica, slices.Concat(ids, claimed))
 		if tx == nil {
 			break
 		}
@@ -241,6 +247,9 @@ func (s *Store) Read(ctx context.Context, work func(Querier) error) error {
 			return work(tx) // in the same transaction, because a pooler may send the next elsewhere
 		}
 		go tx.Rollback()
+		if len(claimed) > 0 { // a visitor may have invented them
+			break
+		}
 		left := req.budgetLeft(s.Wait)
 		if left <= 0 {
 			break
@@ -605,6 +614,9 @@ type state struct {
 	markers, earlier map[string]string // m and e: the origin of each id
 	unnamed          []string          // u
 	replaced         []string          // x
+	mayBeOpen        bool              // whether o is present
+	open             []string          // o
+	claims           []string          // d
 	others           []string          // fields that are only passed on, each as name=value
 }
 
@@ -624,7 +636,7 @@ func parse(text string) (c state, ok bool) {
 			return c, false
 		}
 		fields[name] = value
-		if len(name) != 1 || !strings.Contains("rvcqmuex", name) {
+		if len(name) != 1 || !strings.Contains("rvcqmuexodh", name) { // h holds only for this text
 			c.others = append(c.others, pair)
 		}
 	}
@@ -662,7 +674,10 @@ func parse(text string) (c state, ok bool) {
 }
 
 func (c *state) parseLineage(fields map[string]string) bool {
-	ok := areIDs(split(fields["x"])...)
+	ok := areIDs(split(fields["x"])...) && areIDs(split(fields["o"])...)
+	for _, one := range split(fields["d"]) {
+		ok = ok && (areIDs(strings.TrimPrefix(one, "!")) || one == "*")
+	}
 	for _, one := range split(fields["u"]) {
 		ok = ok && (areIDs(one) || one == "*" || one == "+" || one == "?")
 	}
@@ -678,6 +693,8 @@ func (c *state) parseLineage(fields map[string]string) bool {
 	}
 	if markers, earlier := list(fields["m"]), list(fields["e"]); ok {
 		c.markers, c.earlier, c.unnamed = markers, earlier, union(nil, split(fields["u"])...)
+		_, c.mayBeOpen = fields["o"]
+		c.open, c.claims = split(fields["o"]), split(fields["d"])
 		c.drop(split(fields["x"])...)
 	}
 	return ok
@@ -709,8 +726,15 @@ func (c state) encode() string {
 		text += fmt.Sprintf(";v=%d", c.revision)
 	}
 	text += field("c", c.cluster) + field("q", branches...) + field("u", c.unnamed...)
-	earlier := field("e", list(c.earlier))
-	for _, optional := range []string{earlier + field("x", c.replaced...), earlier, ""} {
+	if c.mayBeOpen {
+		text += ";o=" + strings.Join(c.open, ",")
+	}
+	earlier, anyClaim := field("e", list(c.earlier)), ""
+	if len(c.claims) > 0 {
+		anyClaim = ";d=*"
+	}
+	all := earlier + field("x", c.replaced...) + field("d", c.claims...)
+	for _, optional := range []string{all, earlier + anyClaim, anyClaim} {
 		if len(text+optional) <= 2048 {
 			return text + optional
 		}
@@ -719,9 +743,34 @@ func (c state) encode() string {
 	return "1;r=" + c.id + ";q=" + lost + ";m=;u=*"
 }
 
+// unverified returns what remains of a context that a visitor may have invented.
+func (c state) unverified() state {
+	claims := slices.Concat(c.claims, without(c.unnamed, "?", "+"))
+	if slices.Contains(c.unnamed, "+") || c.isCut() {
+		claims = append(claims, "*")
+	}
+	ids := slices.AppendSeq(slices.Collect(maps.Keys(c.markers)), maps.Keys(c.earlier))
+	claims = append(claims, without(ids, c.unacknowledged...)...)
+	for _, id := range c.unacknowledged {
+		claims = append(claims, "!"+id)
+	}
+	kept := newState(c.id)
+	kept.claims = union(nil, claims...)
+	for _, field := range c.others {
+		if strings.HasPrefix(field, "z=") {
+			kept.others = append(kept.others, field)
+		}
+	}
+	if len(claims) > 0 {
+		kept.others = append(kept.others, "b=+") // for readers that do not know d
+	}
+	return kept
+}
+
 // response returns the header for a caller that has sent the branches in known.
 func (c state) response(known []string) string {
-	c.unacknowledged, c.earlier = without(c.unacknowledged, known...), nil
+	c.unacknowledged, c.earlier, c.claims = without(c.unacknowledged, known...), nil, nil
+	c.others = slices.DeleteFunc(slices.Clone(c.others), cutField.MatchString)
 	return c.encode()
 }
 
@@ -742,6 +791,7 @@ func (c *state) learn(text string) {
 	c.unacknowledged = union(c.unacknowledged, answer.unacknowledged...)
 	c.unnamed = union(c.unnamed, answer.unnamed...)
 	maps.Copy(c.markers, answer.markers)
+	c.mayBeOpen = c.mayBeOpen || answer.mayBeOpen // its transactions wait for no call of this service
 	c.drop(answer.replaced...)
 }
 
@@ -774,9 +824,42 @@ func (c state) idsOf(service string) (ids []string) {
 	return ids
 }
 
+// claimedIDsOf returns the claimed markers of a service, and false if claims or a cookie omit ids.
+func (c state) claimedIDsOf(service string) (ids []string, hasAll bool) {
+	prefix := prefixOf(service)
+	for _, claim := range c.claims {
+		if claim == "*" || claim == prefix {
+			return nil, false
+		}
+		if id := strings.TrimPrefix(claim, "!"); id[:strings.LastIndex(id, "-")+1] == prefix {
+			ids = append(ids, id)
+		}
+	}
+	return ids, !c.isCut()
+}
+
+func (c state) isCut() bool {
+	return len(c.claims) == 0 && slices.ContainsFunc(c.others, cutField.MatchString)
+}
+
 // isComplete returns whether the markers stand for all writes of a service.
 func (c state) isComplete(service string) bool {
 	return len(without(c.unnamed, "*", "+", prefixOf(service))) == len(c.unnamed)
+}
+
+// signContext adds the signature that tells a service's call from a visitor's, if it can.
+func signContext(secret, text string) string {
+	mac := hmac.New(sha256.New, []byte(secret))
+	mac.Write([]byte("rendezvous-context-1:" + text))
+	if signed := fmt.Sprintf("%s;h=%x", text, mac.Sum(nil)[:16]); secret != "" && len(signed) <= 2048 {
+		return signed
+	}
+	return text
+}
+
+func isSigned(secret, text string) bool {
+	end := strings.LastIndex(text, ";h=")
+	return end >= 0 && hmac.Equal([]byte(text), []byte(signContext(secret, text[:end])))
 }
 
 func fromBaggage(baggage string) string {

@@ -16,9 +16,9 @@ import (
 
 // described is a context as the vectors describe it.
 type described struct {
-	R, V, C string
-	Q, U, X []string
-	M, E    map[string]string
+	R, V, C, O string
+	Q, U, X, D []string
+	M, E       map[string]string
 }
 
 type vector struct {
@@ -45,6 +45,10 @@ func describe(c state, ok bool) *described {
 	}
 	d := described{R: c.id, C: c.cluster, M: origins(c.markers), E: origins(c.earlier)}
 	d.Q, d.U, d.X = sorted(c.unacknowledged), sorted(c.unnamed), sorted(c.replaced)
+	d.D = sorted(c.claims)
+	if c.mayBeOpen {
+		d.O = "[" + strings.Join(sorted(c.open), ",") + "]"
+	}
 	if c.revision > 0 {
 		d.V = fmt.Sprint(c.revision)
 	}
@@ -84,6 +88,14 @@ func check(t *testing.T, kind string, v vector) {
 	case "responses":
 		c.learn(v.Response)
 		equal(describe(c, ok), v.Context)
+	case "unverified":
+		passedOn := c.unverified().encode()
+		equal(describe(parse(passedOn)), v.Context)
+		equal(strings.Contains(passedOn, ";b=+"), len(v.Context.D) > 0)
+	case "signatures":
+		equal(signContext(v.Secret, v.Text), v.Value)
+		equal(isSigned(v.Secret, v.Value), true)
+		equal(isSigned(v.Secret, v.Text) || isSigned(v.Secret, "1;r=x"+v.Value[4:]), false)
 	case "reads":
 		equal(sorted(c.idsOf(v.Service)), v.IDs)
 		equal(c.isComplete(v.Service), v.Complete)

@@ -1,0 +1,48 @@
+"""Signs the context of a call, so that the called service can tell its sender from a visitor.
+
+No address proves that: behind a proxy that adds no header, every visitor has a private address. The
+key is the secret of the cookie. A context without a valid signature is not refused, but its writes
+count only as claims (`context/claims.py`).
+
+Only calls are signed. A visitor cannot reach a queue, and a response may go to a visitor.
+"""
+
+from __future__ import annotations
+
+import hmac
+
+from rendezvous_raft.context.value import Headers, context_texts
+from rendezvous_raft.protocol.call_limits import CONTEXT_BYTES_MAX
+
+_FIELD = ";h="
+_secret = ""
+
+
+def sign_with(secret: str) -> None:
+    """Sets the secret for the calls that this process sends. Empty: they are not signed."""
+    global _secret  # noqa: PLW0603 - a setting of the whole process
+    _secret = secret
+
+
+def signed(text: str) -> str:
+    """Returns the text of a context with its signature, if there is a secret and enough space."""
+    if not _secret:
+        return text
+    result = f"{text}{_FIELD}{_signature(_secret, text)}"
+    return result if len(result) <= CONTEXT_BYTES_MAX else text
+
+
+def are_signed(secret: str, headers: Headers) -> bool:
+    """Returns whether each context among a call's headers has a signature of this secret."""
+    return bool(secret) and all(_is_signed(secret, one) for one in context_texts(headers))
+
+
+def _is_signed(secret: str, value: object) -> bool:
+    text = value.decode("latin-1") if isinstance(value, bytes) else str(value)
+    text, _, given = text.rpartition(_FIELD)
+    return given.isascii() and hmac.compare_digest(given, _signature(secret, text))
+
+
+def _signature(secret: str, text: str) -> str:
+    message = f"rendezvous-context-1:{text}".encode(errors="replace")
+    return hmac.digest(secret.encode(), message, "sha256")[:16].hex()
