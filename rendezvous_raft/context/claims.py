@@ -29,10 +29,11 @@ PATIENCE_S = 2.0
 """For how long after a request's arrival its claimed branches may still be registered."""
 
 
-def unverified_session(context: RendezvousContext) -> Session:
+def unverified_session(context: RendezvousContext, request_id: str) -> Session:
     """Returns the session of a call whose context anybody may have invented.
 
-    The session has no revision and no cluster, so its calls to a node ask the leader.
+    The session has no revision and no cluster, so its calls to a node ask the leader. If
+    `request_id` is not the context's, no node knows the caller's writes, so all reads are fresh.
     """
     told = Session(context)
     in_flight, earlier = told.unacknowledged, told.earlier
@@ -40,7 +41,7 @@ def unverified_session(context: RendezvousContext) -> Session:
     for one in earlier.sessions if earlier else ():
         markers |= one.markers
     unnamed = [ANY_SERVICE if one == CUT_OFF else one for one in told.unnamed if one != UNREPORTED]
-    if earlier and earlier.is_cut:
+    if (earlier and earlier.is_cut) or request_id != context.request_id:
         unnamed.append(ANY_SERVICE)
     claims = (
         *claims_of(told),
@@ -48,7 +49,7 @@ def unverified_session(context: RendezvousContext) -> Session:
         *(one for one in markers if one not in in_flight),
         *(IN_FLIGHT + one for one in in_flight),
     )
-    session = Session(RendezvousContext(context.request_id, context.zone))
+    session = Session(RendezvousContext(request_id, context.zone))
     note_claims(session, *claims)
     return session
 

@@ -23,6 +23,7 @@ from requests.adapters import HTTPAdapter
 
 from rendezvous_raft import RendezvousContext, current_context, use_context
 from rendezvous_raft.context import CONTEXT_HEADER, Session, deadline, use_session
+from rendezvous_raft.context.claims import unverified_session
 from rendezvous_raft.instrument.propagate import HTTP_CLIENTS, ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.request.holds import Hold
 from rendezvous_raft.instrument.transports import http_clients
@@ -371,6 +372,15 @@ def test_a_timeout_header_that_equals_the_received_one_by_chance_still_wins(
     with use_session(call.session):
         requests.get(f"{server.own}/200", headers=headers, timeout=40)
     assert server.got("rendezvous-timeout") == [[sent]]
+
+
+def test_a_copy_of_a_visitors_header_is_passed_on_as_claims(server):
+    instrument()
+    invented = f"shop-{'0' * 26}"
+    received = {CONTEXT_HEADER: f"1;r=r1;v=900;m=!{invented}"}
+    with use_session(unverified_session(RendezvousContext.from_headers(received), "r1")):
+        requests.get(f"{server.own}/200", headers=received, timeout=40)
+    assert server.got(CONTEXT_HEADER) == [[f"1;r=r1;m=;d={invented};b=+"]]
 
 
 async def test_a_client_says_how_its_timeout_applies_to_a_streamed_body(server):

@@ -12,11 +12,12 @@ from rendezvous_raft.context import CONTEXT_HEADER, Session, claims, use_session
 from rendezvous_raft.context.deadline import seconds_to_deadline
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
-from rendezvous_raft.instrument.request.incoming import IncomingPolicy
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy, use_shards_of
 from rendezvous_raft.propagation import asgi, context_headers, wsgi
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall, learn
 from rendezvous_raft.propagation.grpc import ClientInterceptor
 from rendezvous_raft.protocol.ids import IdFactory
+from rendezvous_raft.protocol.shard_map import request_id_in
 
 SECRET = "s" * 16
 EDGE = IncomingPolicy(start_requests=True, contexts_from="private", secret=SECRET)
@@ -100,6 +101,16 @@ def test_a_gateway_that_copies_a_visitors_header_passes_on_only_claims():
     with use_session(call({CONTEXT_HEADER: TEXT}).session), pytest.raises(ConnectionError):
         ClientInterceptor().intercept_unary_unary(send_grpc, Call(), b"")
     assert RendezvousContext.from_headers(sent[0]).lineage == Lineage(claims=(f"!{MARKER}",))
+
+
+def test_an_invented_shard_causes_no_failed_call_to_the_cluster(rendezvous_server):
+    client = rendezvous_server.client("eu")
+    use_shards_of(client)
+    served = call({CONTEXT_HEADER: f"1;r={request_id_in('invented', IdFactory().request_id())}"})
+    with use_session(served.session):
+        client.register_branch("shop", regions=["eu"])
+        assert current_context().lineage.claims == ("*",)
+    assert served.response_headers() == {CONTEXT_HEADER: "cut"}
 
 
 def test_claims_without_room_still_cause_a_fresh_read():

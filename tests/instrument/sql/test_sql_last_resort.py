@@ -23,7 +23,7 @@ from rendezvous_raft.context.deadline import note_timeout
 from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.instrument import receiving
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
-from rendezvous_raft.propagation import context_headers, update_context
+from rendezvous_raft.propagation import context_headers, signatures, update_context
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.cookie import BrowserCookie
 from rendezvous_raft.propagation.edge import http_headers
@@ -34,13 +34,21 @@ from rendezvous_raft.tracking.writes import recent_writes
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 COOKIE = BrowserCookie(secret="of this test", timeout_s=0.2, max_age_s=600)  # noqa: S106
-EDGE = IncomingPolicy(start_requests=True, cookie=COOKIE)
+EDGE = IncomingPolicy(start_requests=True, cookie=COOKIE, secret=COOKIE.secret)
 BRIEF = generated() | {"timeout": 0.2}
 
 
 @pytest.fixture
 def costs(monkeypatch, caplog):
     return Costs(monkeypatch, caplog)
+
+
+@pytest.fixture(autouse=True)
+def _signing():
+    """Makes the calls of these tests those of an own service."""
+    signatures.sign_with(COOKIE.secret)
+    yield
+    signatures.sign_with("")
 
 
 @contextmanager
