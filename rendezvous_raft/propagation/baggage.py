@@ -79,7 +79,7 @@ def _merged(header: str, context: RendezvousContext) -> str:
 
     If the context is too long, the header gets a short context that reports the loss to readers.
     """
-    text = signed(context.encode())
+    text = signed(context)
     lost = RendezvousContext(context.request_id, unacknowledged=(LOST,))
     header = baggage.merged(header, (text, lost.encode()))
     if baggage.find(header) != text:

@@ -280,7 +280,7 @@ def _extended(own: Metadata, session: Session, context: RendezvousContext) -> Me
     # The application may have copied an unverified context, which must not travel on as it is.
     replaced = {*timeout, CONTEXT_HEADER, CONTEXT_HEADER_JMS} if is_unverified(session) else timeout
     kept = (pair for pair in own if pair[0] not in replaced)
-    return (*kept, (CONTEXT_HEADER, signed(context.encode())), *timeout.items())
+    return (*kept, (CONTEXT_HEADER, signed(context)), *timeout.items())
 
 
 class _Details(grpc.ClientCallDetails):

@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import hmac
 
-from rendezvous_raft.context.value import Headers, context_texts
+from rendezvous_raft.context.value import Headers, RendezvousContext, context_texts
 from rendezvous_raft.protocol.call_limits import CONTEXT_BYTES_MAX
 
 _FIELD = ";h="
+_TEXT_BYTES_MAX = CONTEXT_BYTES_MAX - len(_FIELD) - 32
 _secret = ""
 
 
@@ -24,12 +25,17 @@ def sign_with(secret: str) -> None:
     _secret = secret
 
 
-def signed(text: str) -> str:
-    """Returns the text of a context with its signature, if there is a secret and enough space."""
+def signed(context: RendezvousContext) -> str:
+    """Returns the text of a context, with its signature if there is a secret and enough space."""
+    text = context.encode()
     if not _secret:
         return text
-    result = f"{text}{_FIELD}{_signature(_secret, text)}"
-    return result if len(result) <= CONTEXT_BYTES_MAX else text
+    if len(text) > _TEXT_BYTES_MAX and context.lineage:  # The lineage gives way, and says so.
+        text = text.partition(";m=")[0]
+        text += context.lineage.encode(_TEXT_BYTES_MAX - len(text))
+    if len(text) > _TEXT_BYTES_MAX or (context.lineage and ";m=" not in text):
+        return context.encode()
+    return f"{text}{_FIELD}{_signature(_secret, text)}"
 
 
 def are_signed(secret: str, headers: Headers) -> bool:

@@ -84,7 +84,7 @@ def test_a_signature_covers_the_whole_context(vector):
     secret, text, value = vector["secret"], vector["text"], vector["value"]
     signatures.sign_with(secret)
     try:
-        assert signatures.signed(text) == value
+        assert signatures.signed(RendezvousContext.decode(text)) == value
     finally:
         signatures.sign_with("")
     texts = value, text, value.replace("r=", "r=x")
