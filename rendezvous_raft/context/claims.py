@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, IN_FLIGHT, UNREPORTED
 from rendezvous_raft.context.session import Session
-from rendezvous_raft.context.value import RendezvousContext
+from rendezvous_raft.context.value import LOST, RendezvousContext
 from rendezvous_raft.protocol.call_limits import CONTEXT_BRANCHES_MAX
 from rendezvous_raft.system import clock
 
@@ -72,12 +72,16 @@ def claims_of(session: Session) -> tuple[str, ...]:
     return (*own, *(claim for one in earlier.sessions for claim in one._progress.claims or ()))
 
 
-def claimed_markers(session: Session, prefix: str) -> list[str] | None:
-    """Returns the claimed markers whose ids have a prefix. None: the claims omit some ids."""
+def claimed_markers(session: Session, prefix: str, *, has_node: bool = False) -> list[str] | None:
+    """Returns the claimed markers whose ids have a prefix. None: the claims omit some ids.
+
+    `has_node` says that a node has named the request's other writes, unless a context was lost.
+    """
     claims = claims_of(session)
-    if ANY_SERVICE in claims or prefix in claims:
+    signs = {IN_FLIGHT + LOST} if has_node else {ANY_SERVICE, prefix}
+    if not signs.isdisjoint(claims):
         return None
-    branch_ids = (one.removeprefix(IN_FLIGHT) for one in claims)
+    branch_ids = (one.removeprefix(IN_FLIGHT) for one in claims if one != prefix)
     return [one for one in branch_ids if one[: one.rfind("-") + 1] == prefix]
 
 

@@ -100,3 +100,12 @@ def test_the_write_of_a_parallel_service_is_awaited(world, node):
     server = Server(world, node)
     node.add(server.write(0.5), locator=BESIDE + HERE.encode())
     assert server.read(call("1;r=r;v=1")) == ("read", 0.5)
+
+
+@pytest.mark.parametrize(("fields", "outcome"), [("v=7", "read"), (f"q={LOST}", "context_lost")])
+def test_without_checkpoints_the_cluster_names_the_writes_that_have_no_id(
+    world, node, fields, outcome
+):
+    server = Server(world, node)
+    server.commit = answering(NoCheckpoint("read-only user"))
+    assert server.read(call(f"1;r=r;{fields}"), LENIENT) == (outcome, 0)

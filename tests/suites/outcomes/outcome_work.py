@@ -15,7 +15,7 @@ from rendezvous_raft.context import CONTEXT_HEADER, Session, current_session, us
 from rendezvous_raft.context.deadline import timeout_headers
 from rendezvous_raft.instrument.request.incoming import new_request, new_request_id
 from rendezvous_raft.instrument.tasks import jobs
-from rendezvous_raft.propagation import context_headers, update_context
+from rendezvous_raft.propagation import context_headers, signatures, update_context
 from rendezvous_raft.tracking.read_source import Snapshot
 from rendezvous_raft.tracking.script_session import ScriptSession
 
@@ -217,7 +217,11 @@ def call_after_write(app, timeout_s):
     """Writes in another service, and returns the row and the headers of that service's call."""
     with use_session(caller := new_request()):
         timeout = timeout_headers(caller, timeout_s) | {"rendezvous-timeout-scope": "part"}
-        return app.write(), context_headers() | timeout
+        signatures.sign_with(app.incoming.secret)
+        try:
+            return app.write(), context_headers() | timeout
+        finally:
+            signatures.sign_with("")
 
 
 async def call(app, *, timeout_s, queries=1, is_fresh=False, **options):
