@@ -206,7 +206,7 @@ def _requests_in(earlier: EarlierRequests, own_id: str) -> list[Session]:
     # `CUT_OFF` and `UNREPORTED` only say that this list is incomplete.
     requests = [one.split("!") for one in earlier.passed_on if one not in (CUT_OFF, UNREPORTED)]
     listed = {branch_id for request in requests for branch_id in request}
-    # Older callers send only the markers. Monitors look up those that nobody has registered.
+    # That list is optional, unlike the markers. Monitors look up those that nobody has registered.
     unlisted = [one for cookie in earlier.sessions for one in cookie.markers if one not in listed]
     if unlisted:
         requests.append([own_id, *unlisted])

@@ -103,7 +103,7 @@ def closing(name: str) -> CloseBranches:
     return CloseBranches(IDS.command_id(), (Close(BranchId(name), Region("eu")),), 1)
 
 
-async def test_a_wait_on_a_follower_with_a_revision_sends_no_message_to_the_leader(
+async def test_a_wait_on_a_follower_with_a_revision_asks_the_leader_nothing(
     cluster: RaftCluster,
 ) -> None:
     # semantics: G3.2, R5, R7
@@ -129,6 +129,8 @@ async def test_a_wait_on_a_follower_with_a_revision_sends_no_message_to_the_lead
     late = asyncio.create_task(follower.wait(newer))
     await leader.propose(opening("elsewhere", RequestId("r2")), deadline_s=soon_s())
     assert await late is WaitOutcome.IMMEDIATE
+    # While any waits are blocked, the node tells the leader now and then to delay no commands.
+    assert follower.sent.pop("hurry", 0) < CALLS
     assert follower.asked() == ({}, Counter())
 
 
