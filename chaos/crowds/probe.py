@@ -15,11 +15,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import uvloop
+
 from rendezvous_raft.__main__ import main
 from rendezvous_raft.cli.server import die_with
 from rendezvous_raft.replication.raft import snapshot_transfer
 from rendezvous_raft.replication.raft.rules.raft import Raft
-from rendezvous_raft.server import main as server_main
 
 TICK_S = 0.005
 """Shorter turns add up between two ticks, so a reading is at most this much too high."""
@@ -50,7 +51,7 @@ def turns_in(path: Path) -> Turns:
 
 def _run() -> None:
     die_with(os.getppid())
-    turns, loop = turns_in(Path(sys.argv.pop(1))), server_main.loop_factory()()
+    turns, loop = turns_in(Path(sys.argv.pop(1))), uvloop.new_event_loop()
 
     def tick(cpu_before_s: float, wall_before_s: float) -> None:
         cpu_s, wall_s = time.thread_time(), time.monotonic()
@@ -68,7 +69,7 @@ def _run() -> None:
 
     receive = Raft.receive
     setattr(Raft, "receive", receive_unless_deaf)  # noqa: B010 (type checkers refuse an assignment)
-    server_main.loop_factory = lambda: ticking_loop
+    setattr(uvloop, "new_event_loop", ticking_loop)  # noqa: B010
     # A follower that has missed any entry before a snapshot must install that snapshot.
     snapshot_transfer.DEFAULT_POLICY = replace(snapshot_transfer.DEFAULT_POLICY, entries_kept=0)
     main()

@@ -22,6 +22,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import BinaryIO
 
+import aiohttp
+
 from rendezvous_raft.admin.failures import OperationFailed
 from rendezvous_raft.admin.json_values import to_json
 from rendezvous_raft.admin.members import (
@@ -38,12 +40,13 @@ from rendezvous_raft.protocol.limits import NODE_NAME_PATTERN
 from rendezvous_raft.protocol.shard_map import SHARD_NAME_PATTERN, Shard
 from rendezvous_raft.settings.inputs import expand_path
 from rendezvous_raft.system.installation import installed_versions
-from rendezvous_raft.system.pages import NotHttp, get_page
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.types import identity_text
 
 STATUS, STATUSZ, SETTINGS = "status.json", "statusz.json", "settings.json"
 METRICS, READYZ = "metrics.txt", "readyz.txt"
+PAGE_BYTES_MAX = 16 * 1024 * 1024
+_NO_COMPRESSION = ("Accept-Encoding",)
 FILES = (STATUS, STATUSZ, SETTINGS, METRICS, READYZ)
 """What the bundle holds of each member."""
 _ROOT = "rendezvous-debug"
@@ -284,7 +287,7 @@ async def _page(member: Member, tls: ClientTlsFiles, path: str, *files: str) -> 
         if member.scheme == "http":
             try:
                 return await _get(member.http_address, path, None)
-            except NotHttp:
+            except _NotHttp:
                 if not tls.tls_ca:
                     raise
             member.scheme = "https"
@@ -297,14 +300,40 @@ async def _page(member: Member, tls: ClientTlsFiles, path: str, *files: str) -> 
         return None
 
 
+class _NotHttp(ValueError):
+    """The port accepts connections, but does not answer in HTTP. It may want TLS."""
+
+
 async def _get(address: str, path: str, context: ssl.SSLContext | None) -> bytes:
-    status, body = await get_page(address, path, context)
-    if status == 426:
-        raise NotHttp("the node has the setting http_tls; give the --tls-… options")
-    # The page of a node that is not ready has the status 503.
-    if status != 200 and not (status == 503 and path.startswith("/readyz")):
-        raise ValueError(f"{path} has the status {status}")
-    return body
+    """Returns a whole page. Uses no proxy, and follows no redirect."""
+    if not re.fullmatch(r"\[?[\w.:%-]+\]?:\d{1,5}", address, re.ASCII):
+        raise ValueError("the address is not host:port")
+    try:
+        async with (
+            aiohttp.ClientSession(auto_decompress=False, skip_auto_headers=_NO_COMPRESSION) as http,
+            http.get(
+                f"{'https' if context else 'http'}://{address}{path}",
+                ssl=context or True,
+                allow_redirects=False,
+            ) as answer,
+        ):
+            if answer.status == 426:
+                raise _NotHttp("the node has the setting http_tls; give the --tls-… options")
+            # The page of a node that is not ready has the status 503.
+            if answer.status != 200 and not (answer.status == 503 and path.startswith("/readyz")):
+                raise ValueError(f"{path} has the status {answer.status}")
+            if answer.content_length is None or answer.content_length > PAGE_BYTES_MAX:
+                raise ValueError(f"{path} states no length, or more than {PAGE_BYTES_MAX} bytes")
+            return await answer.read()
+    except aiohttp.ClientConnectorError as error:
+        # For a refused certificate, the cause is no `os_error`.
+        raise error.__cause__ or error from None
+    except aiohttp.ClientPayloadError:
+        raise ValueError(f"{path} was cut off") from None
+    except aiohttp.ClientError:
+        raise _NotHttp(
+            "no answer in HTTP; if the port uses TLS, check the --tls-… options"
+        ) from None
 
 
 def _tls_context(tls: ClientTlsFiles) -> ssl.SSLContext:

@@ -17,8 +17,9 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+import aiohttp
+
 from rendezvous_raft.devcluster.child_process import ChildProcess
-from rendezvous_raft.system.pages import get_page
 
 POLL_INTERVAL_S = 0.05
 """Pause between two readiness checks of a node that is starting."""
@@ -127,8 +128,14 @@ async def fetch_page(address: str, path: str) -> tuple[int, str]:
         ValueError: The answer is not HTTP.
     """
     try:
-        async with asyncio.timeout(ANSWER_TIMEOUT_S):
-            status, body = await get_page(address, path, needs_length=False)
+        async with (
+            asyncio.timeout(ANSWER_TIMEOUT_S),
+            aiohttp.request("GET", f"http://{address}{path}", allow_redirects=False) as answer,
+        ):
+            return answer.status, (await answer.text("utf-8", errors="replace")).strip()
     except TimeoutError:
         raise TimeoutError(f"no answer within {ANSWER_TIMEOUT_S:g} s") from None
-    return status, body.decode("utf-8", errors="replace").strip()
+    except aiohttp.ClientConnectorError as error:
+        raise error.os_error from None
+    except aiohttp.ClientError as error:
+        raise ValueError(f"no complete answer in HTTP: {error}") from None

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 import structlog
 
 from rendezvous_raft.settings.inputs import expand_path
-from rendezvous_raft.system.installation import install_command
 from rendezvous_raft.tls.expiry import CertificateExpiry, ExpiryLog
 
 if TYPE_CHECKING:
@@ -32,7 +31,7 @@ class MonitorCertificates:
         """Reads the files. One that cannot be used keeps its last value, as in the client."""
         for setting, path in self._paths.items():
             if path:
-                with suppress(ValueError, ModuleNotFoundError):
+                with suppress(ValueError):
                     self._known[setting] = CertificateExpiry(setting, _expires_at_s(setting, path))
         return list(self._known.values())
 
@@ -47,7 +46,7 @@ class MonitorCertificates:
     async def keep_logging(self) -> None:
         """Logs the certificates that expire soon, until it is cancelled."""
         if any(self._paths.values()) and not self.current():
-            _log.warning("certificate_expiry_unknown", next=f"run: {install_command('tls')}")
+            _log.warning("certificate_expiry_unknown", next="check the files tls_cert and tls_ca")
         log = ExpiryLog(_log)
         while self._known:
             log.review(self.current(), time.time())

@@ -14,7 +14,6 @@ import pytest
 from rendezvous_raft.admin import bundle
 from rendezvous_raft.admin.members import MemberAnswer
 from rendezvous_raft.cli.session import ExitCode
-from rendezvous_raft.system.pages import PAGE_BYTES_MAX
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 
@@ -45,12 +44,14 @@ async def collect(reply, tls=None, context=None):
     ("reply", "reason"),
     [
         (answer(STATUSZ, more=1), "was cut off"),
-        (answer(STATUSZ, more=PAGE_BYTES_MAX), "more than"),
+        (answer(STATUSZ, more=bundle.PAGE_BYTES_MAX), "more than"),
         (answer(STATUSZ, status=403), "status 403"),
         (answer(STATUSZ, status=302), "status 302"),
         (answer(b'{"name": "n2"}'), "the node 'n2' answers"),
         (answer(b"<html>"), "not a node"),
         (b"", "no answer in HTTP"),
+        (b"SSH-2.0-OpenSSH\r\n\r\n", "no answer in HTTP"),
+        (b"HTTP/1.0 200 OK\r\n\r\n" + STATUSZ, "states no length"),
     ],
 )
 async def test_a_doubtful_page_is_missing(reply, reason):
