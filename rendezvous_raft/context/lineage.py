@@ -4,7 +4,7 @@ A *marker* is written together with a write's data, so a reader can check for th
 *origin* identifies the database that took the write. A *lineage* lists the markers of a context.
 
 `value.py` calls this module when it encodes or decodes a context. In a context's text, the lineage
-adds these fields to format 1. Released SDKs ignore them:
+adds these fields to format 1. A reader that does not know them ignores them:
 
 | field | contents |
 |---|---|

@@ -38,6 +38,7 @@ RULES: dict[str, Rule] = {
     "future-annotations": code_rules.future_annotations,
     "empty-names": code_rules.empty_names,
     "retired-words": word_rules.retired_words,
+    "dated-text": word_rules.dated_text,
     "sleeping-tests": code_rules.sleeping_tests,
     "true-assertions": code_rules.true_assertions,
     "second-until": code_rules.second_until,
@@ -220,6 +221,23 @@ PLANTED_ORDERS = [
     "later = names\n    for x in later: pass",
     "yield from names",
 ]
+
+
+@pytest.mark.parametrize(
+    ("path", "text", "count"),
+    [
+        ("docs/a.md", "Since 0.9.0, reads wait.", 1),
+        (NODE, "# An alias for d8b66183.", 1),
+        (NODE, "# Upgrade from 0.9.0: its members send this.", 0),
+        (NODE, "# A stored context of 0.9.0 lacks this field.", 0),
+        ("docs/a.md", "Listen on 10.0.9.0, or on 0.9.0.1.", 0),
+    ],
+)
+def test_only_stored_data_and_upgrades_name_a_release(path: str, text: str, count: int) -> None:
+    tree = Tree.of(Source("CHANGELOG.md", "| 0.9.0 | `d8b66183` | new |"), Source(path, text))
+    assert len(breaches("dated-text", tree)) == count
+
+
 INNOCENT_ORDERS = [
     "for x in sorted(names): pass",
     "for x in ordered: pass",
@@ -251,7 +269,7 @@ def test_planted_breach_is_found(rule: str, path: str, text: str) -> None:
 
 
 def test_every_rule_has_a_planted_breach() -> None:
-    elsewhere = {"set-order", "test-modules", "import-circles"}
+    elsewhere = {"set-order", "test-modules", "import-circles", "dated-text"}
     assert {rule for rule, _, _ in PLANTED} | elsewhere == set(RULES)
 
 
