@@ -7,6 +7,7 @@ extra to install.
 from __future__ import annotations
 
 import gc
+import os
 import re
 import sys
 from importlib import import_module
@@ -47,6 +48,7 @@ WITHOUT_EXTRAS = {
 }
 """What works without an extra, by the command that has asked for one."""
 WITHOUT_CLICK = ("init", "doctor", "run")
+"""The commands of `cli/parser.py`. All others need click."""
 ON_FILES = {
     ("cluster", "create"),
     ("cluster", "recover"),
@@ -63,22 +65,13 @@ OPTIONS_WITH_VALUES = {"-o", "--output", "--endpoints", "--tls-ca", "--tls-cert"
 def main() -> None:
     """Runs the command line."""
     command, arguments = _split(sys.argv[1:])
-    if command == "run":
-        gc.disable()  # the application replaces this process, so its garbage does not matter
-        from rendezvous_raft.cli.launch import try_launch  # noqa: PLC0415
-
-        try_launch(arguments)
-        gc.enable()
-    if not command and {"-h", "--help", "--version"} & {*arguments} and not _has_click():
-        from rendezvous_raft.cli.without_click import describe  # noqa: PLC0415
-
-        sys.exit(describe(WITHOUT_CLICK, arguments))
-    if command in WITHOUT_CLICK and not _has_click():
-        from rendezvous_raft.cli import without_click  # noqa: PLC0415
-
-        if (status := without_click.execute(command, arguments)) is not None:
-            sys.exit(status)
     try:
+        if command in WITHOUT_CLICK:
+            sys.exit(_execute(command, arguments))
+        if not command and {"-h", "--help", "--version"} & {*arguments} and not _has_click():
+            from rendezvous_raft.cli.parser import describe  # noqa: PLC0415
+
+            sys.exit(describe(WITHOUT_CLICK, arguments))
         from rendezvous_raft.cli import app  # noqa: PLC0415 - needs an extra
 
         app.main()
@@ -94,6 +87,21 @@ def main() -> None:
         sys.exit(_advice(package, command, _extras("click", command, arguments)))
 
 
+def _execute(command: str, arguments: list[str]) -> int:
+    """Runs a command that needs no click, and returns its exit status."""
+    if command == "run":
+        gc.disable()  # the application replaces this process, so its garbage does not matter
+    try:
+        from rendezvous_raft.cli.parser import execute  # noqa: PLC0415
+
+        return execute(command, arguments)
+    except KeyboardInterrupt:
+        return 130
+    except BrokenPipeError:  # The reader has left, as `head` does. The exit must not flush again.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        return 1
+
+
 def _split(words: list[str]) -> tuple[str, list[str]]:
     """Returns the name of the command, and all other words."""
     place = 0
@@ -103,14 +111,13 @@ def _split(words: list[str]) -> tuple[str, list[str]]:
 
 
 def _has_click() -> bool:
-    """Returns whether click is usable. Makes later imports treat a damaged click as missing."""
+    """Returns whether click is usable."""
     from importlib.metadata import version  # noqa: PLC0415 - loads slowly
 
     try:
         import_module("click.core")  # another module may have the name `click`
         return tuple(map(int, re.findall(r"\d+", version("click")))) >= CLICK_MIN
-    except Exception:  # noqa: BLE001 - a damaged installation must not stop `run`
-        sys.modules["click"] = None  # type: ignore[assignment]
+    except Exception:  # noqa: BLE001 - a damaged installation counts as none
         return False
 
 

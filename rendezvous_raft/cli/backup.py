@@ -14,13 +14,8 @@ from typing import TYPE_CHECKING
 import click
 
 from rendezvous_raft.admin.backups import backup_files, save_backup
-from rendezvous_raft.cli.offline import inspect_snapshot
-from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.session import (
-    ExitCode,
-    Session,
+from rendezvous_raft.cli.invocation import (
     confirm,
-    examples,
     fail,
     output_options,
     reported,
@@ -28,6 +23,10 @@ from rendezvous_raft.cli.session import (
     session_of,
     shared_options,
 )
+from rendezvous_raft.cli.offline import inspect_snapshot
+from rendezvous_raft.cli.output import Table
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import ExitCode, Session
 from rendezvous_raft.cli.settings import config_option, load
 
 if TYPE_CHECKING:

@@ -9,16 +9,11 @@ from typing import Any, TextIO
 
 import click
 
+from rendezvous_raft.cli.invocation import run, same_command, session_of, shared_options
 from rendezvous_raft.cli.options import DURATION, revision_text, timeout_option
 from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.session import (
-    ExitCode,
-    examples,
-    run,
-    same_command,
-    session_of,
-    shared_options,
-)
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.client import BranchSpec, CloseSpec
 from rendezvous_raft.client.results import (
     CloseBranchesResult,

@@ -12,16 +12,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from rendezvous_raft.cli.invocation import fail, output_options, reported, session_of
 from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.session import (
-    ExitCode,
-    Session,
-    examples,
-    fail,
-    output_options,
-    reported,
-    session_of,
-)
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import ExitCode, Session
 from rendezvous_raft.tls.identity import (
     ROLE_SCHEME,
     ClientIdentity,

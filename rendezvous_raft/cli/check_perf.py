@@ -10,9 +10,11 @@ import click
 
 from rendezvous_raft.admin.figures import for_json
 from rendezvous_raft.admin.perf_check import PerfCheck, check_perf
+from rendezvous_raft.cli.invocation import run, session_of, shared_options
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.session import ExitCode, examples, run, session_of, shared_options
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.system.signals import cancelled_by
 
 BUSY_SHARE = 0.8

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
+from rendezvous_raft.cli.invocation import fail, output_options, session_of
 from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.session import ExitCode, examples, fail, output_options, session_of
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.protocol.shard_map import HOME
 
 if TYPE_CHECKING:

@@ -11,16 +11,11 @@ from rendezvous_raft.admin.bundle import (
     Member,
     write_bundle,
 )
+from rendezvous_raft.cli.invocation import fail, run, session_of, shared_options
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.session import (
-    ExitCode,
-    examples,
-    fail,
-    run,
-    session_of,
-    shared_options,
-)
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import ExitCode
 
 
 @click.group()

@@ -16,15 +16,10 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
+from rendezvous_raft.cli.invocation import fail, output_options, session_of
 from rendezvous_raft.cli.output import print_json_line
-from rendezvous_raft.cli.session import (
-    ExitCode,
-    Session,
-    examples,
-    fail,
-    output_options,
-    session_of,
-)
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import ExitCode, Session
 from rendezvous_raft.devcluster.announcements import wait_until_announced
 from rendezvous_raft.devcluster.cluster import (
     CLIENT_NAMES,

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from pathlib import Path
 
 from rendezvous_raft.admin.failures import Cause, OperationFailed
@@ -13,12 +12,12 @@ from rendezvous_raft.admin.servers import parse_servers
 from rendezvous_raft.admin.standalone import diagnose
 from rendezvous_raft.cli.declaration import Command, parameter
 from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.session import ExitCode, Session, examples, run
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.instrument.automatic import RULES_FILE, RULES_VARIABLE
 from rendezvous_raft.settings.datastores import MONITOR_FILE
 
 
-@dataclass(frozen=True)
 class Doctor(Command):
     """Test the set-up from write to read, and report what is missing.
 
@@ -39,17 +38,17 @@ class Doctor(Command):
         more="Exit status 0: no check has failed. Otherwise the exit status is 1.",
     )
     urls: tuple[str, ...] = parameter(metavar="[PRIMARY_URL [REPLICA_URL...]]", repeats=True)
-    config: Path = parameter(  # noqa: RUF009 - it returns a field
+    config: str = parameter(
         "-c --config",
         f"Monitors' settings.  [default: {MONITOR_FILE}]",
         kind="file",
-        default=Path(MONITOR_FILE),
+        default=MONITOR_FILE,
     )
-    rules: Path = parameter(  # noqa: RUF009 - it returns a field
+    rules: str = parameter(
         "--rules",
         f"Rules of the application.  [default: {RULES_FILE}, if it exists]",
         kind="file",
-        default=Path(RULES_FILE),
+        default=RULES_FILE,
         variable=RULES_VARIABLE,
     )
     primaries: tuple[str, ...] = parameter(
@@ -69,16 +68,15 @@ class Doctor(Command):
         default=10.0,
     )
 
-    def uses_cluster(self) -> bool:
-        """See `Command.uses_cluster`."""
-        return "config" in self.given or not is_standalone(self.rules, default=bool(self.urls))
-
-    def execute(self, session: Session) -> int:
+    def execute(self) -> int:
         """Runs the checks, and prints their findings."""
-        findings = self._check_cluster(session) if self.uses_cluster() else self._check_standalone()
+        is_alone = "config" not in self.given and is_standalone(
+            Path(self.rules), default=bool(self.urls)
+        )
+        findings = self._check_standalone() if is_alone else self._check_cluster()
         rows = tuple((one.result, one.subject, one.detail, one.next) for one in findings)
         table = Table(("result", "subject", "detail", "next"), rows)
-        session.print_answer(findings, table, lines=findings, text=list(as_lines(findings)))
+        self.session.print_answer(findings, table, lines=findings, text=list(as_lines(findings)))
         return ExitCode.FAILED if any(one.result == "failed" for one in findings) else ExitCode.OK
 
     def _check_standalone(self) -> list[Finding]:
@@ -87,25 +85,30 @@ class Doctor(Command):
             servers = parse_servers(urls) if urls else []
         except ValueError as error:
             raise OperationFailed(str(error), cause=Cause.USAGE) from None
-        return diagnose(self.rules, servers, self.timeout)
+        return diagnose(Path(self.rules), servers, self.timeout)
 
-    def _check_cluster(self, session: Session) -> list[Finding]:
-        from click import UsageError
-
-        if not self.config.exists():
-            raise UsageError(f"there is no {self.config}; run `rendezvous init`, or give --config")
+    def _check_cluster(self) -> list[Finding]:
+        session, config = self.session, Path(self.config)
+        if not config.exists():
+            raise OperationFailed(
+                f"there is no {config}",
+                next_step="run `rendezvous init`, or give --config",
+                cause=Cause.USAGE,
+            )
         from rendezvous_raft.admin.doctor import compare_settings, try_routes
+        from rendezvous_raft.cli.invocation import outside_click, run
         from rendezvous_raft.cli.monitor import load_settings, usable_settings
 
-        settings = load_settings(session, self.config, {})
-        rules = self.rules if "rules" in self.given else None
+        with outside_click():
+            settings = load_settings(session, config, {})
+        rules = Path(self.rules) if "rules" in self.given else None
         try:
             servers = parse_servers(self.urls) if self.urls else []
             findings, routes = compare_settings(
                 rules, settings.watch, self.primaries, self.region, servers
             )
         except ValueError as error:
-            raise UsageError(str(error)) from None
-        with usable_settings(session):
+            raise OperationFailed(str(error), cause=Cause.USAGE) from None
+        with outside_click(), usable_settings(session):
             tried = run(session, lambda: try_routes(settings, routes, self.timeout), writes=False)
         return findings + tried

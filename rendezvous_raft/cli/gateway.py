@@ -6,8 +6,9 @@ from pathlib import Path
 
 import click
 
+from rendezvous_raft.cli.invocation import output_options, session_of
+from rendezvous_raft.cli.parameters import examples
 from rendezvous_raft.cli.server import die_with
-from rendezvous_raft.cli.session import examples, output_options, session_of
 from rendezvous_raft.cli.settings import (
     SettingsCommand,
     load,

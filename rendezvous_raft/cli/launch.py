@@ -1,13 +1,4 @@
-"""Replaces the process of `rendezvous run` by the application.
-
-All that this process loads delays the application's start, and the application then loads its own
-modules. A parser for command lines would take longer to load than the check of the rules. So
-`try_launch` handles the usual, correct command line alone. It leaves everything else to `run.py`:
-help, `--observe`, the tables of other packages, and each mistake with its message.
-
-If the application runs in this Python environment, its first process checks the rules before any of
-its code runs. That process needs the classes of the rules anyway, so they load only once.
-"""
+"""Prepares the start of an application for `rendezvous run`."""
 
 from __future__ import annotations
 
@@ -15,58 +6,17 @@ import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from importlib.util import find_spec
 
 from rendezvous_raft.instrument.rules_file import (
-    RULES_FILE,
     RULES_VARIABLE,
-    UNCHECKED_VARIABLE,
-    is_faultless,
 )
-from rendezvous_raft.settings import inputs
 
 # pathlib loads slowly.
-# ruff: noqa: PTH100, PTH109, PTH110, PTH111, PTH112, PTH113, PTH114, PTH115, PTH117, PTH118, PTH120
+# ruff: noqa: PTH100, PTH109, PTH110, PTH112, PTH113, PTH114, PTH115, PTH117, PTH118, PTH120
 # ruff: noqa: PTH121, PTH123
 STARTUP = "rendezvous_raft.instrument.startup.sitecustomize"
 """The module that instruments each Python process of the application."""
-OPTIONS = {
-    "--rules": RULES_VARIABLE,
-    "--region": "RENDEZVOUS_REGION",
-    "--endpoints": "RENDEZVOUS_ENDPOINTS",
-    "--tls-ca": "RENDEZVOUS_TLS_CA",
-    "--tls-cert": "RENDEZVOUS_TLS_CERT",
-    "--tls-key": "RENDEZVOUS_TLS_KEY",
-}
-"""The options of `run` that the application gets as variables."""
-
-
-def try_launch(arguments: Sequence[str]) -> None:
-    """Replaces this process by the application, or returns without having changed anything."""
-    if any(name.startswith(("RENDEZVOUS_OBSERVE", "RENDEZVOUS_RUN_")) for name in os.environ):
-        return
-    settings = {name: os.environ.get(name, "") for name in OPTIONS.values()}
-    words = list(arguments)
-    while words and words[0].startswith("-"):
-        if (word := words.pop(0)) == "--":
-            break
-        flag, separator, value = word.partition("=")
-        value = words.pop(0) if words and not separator else value
-        if flag not in OPTIONS or not value:
-            return
-        settings[OPTIONS[flag]] = value
-    rules = os.path.expanduser(settings[RULES_VARIABLE] or RULES_FILE)
-    if not (words and os.path.isfile(rules)) or is_stream(rules):
-        return
-    if _starts_this_python(words):
-        settings[UNCHECKED_VARIABLE] = rules
-    elif not is_faultless(rules):
-        return
-    with suppress(OSError, ValueError):
-        endpoints = settings["RENDEZVOUS_ENDPOINTS"] or inputs.DEFAULT_ENDPOINTS
-        settings["RENDEZVOUS_ENDPOINTS"] = inputs.parse_endpoints(endpoints)
-        os.execvpe(words[0], words, environment_for(rules, settings))  # noqa: S606 - as asked
 
 
 def environment_for(rules: str, settings: Mapping[str, str | None]) -> dict[str, str]:
@@ -100,7 +50,7 @@ def is_stream(path: str) -> bool:
         path = os.path.join(directory, os.readlink(path))
 
 
-def _starts_this_python(command: Sequence[str]) -> bool:
+def starts_this_python(command: Sequence[str]) -> bool:
     """Returns whether a command surely starts this environment's Python with `sitecustomize`."""
     program, first = command[0], "".join(command[1:2])
     directories = [""] if os.sep in program else os.get_exec_path()

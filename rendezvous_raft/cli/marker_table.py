@@ -11,17 +11,11 @@ import click
 
 from rendezvous_raft.admin.monitors import failing_cleanly, finish
 from rendezvous_raft.admin.trial import Trial
+from rendezvous_raft.cli.invocation import fail, output_options, reported, session_of
 from rendezvous_raft.cli.options import DurationType
 from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.session import (
-    ExitCode,
-    Session,
-    examples,
-    fail,
-    output_options,
-    reported,
-    session_of,
-)
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import ExitCode, Session
 from rendezvous_raft.monitor.primaries import (
     DATABASES,
     clean_table,

@@ -13,18 +13,13 @@ from typing import Any, TypeVar
 import click
 
 from rendezvous_raft.admin.probing import audit_markers, find_branch
+from rendezvous_raft.cli.invocation import fail, session_of, shared_options
+from rendezvous_raft.cli.invocation import run as run_work
 from rendezvous_raft.cli.marker_table import clean, release, schema
 from rendezvous_raft.cli.options import CALL_TIMEOUT_S, DURATION, timeout_option
 from rendezvous_raft.cli.output import Table, duration_text, lines_with_problems, table_lines
-from rendezvous_raft.cli.session import (
-    ExitCode,
-    Session,
-    examples,
-    fail,
-    session_of,
-    shared_options,
-)
-from rendezvous_raft.cli.session import run as run_work
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import ExitCode, Session
 from rendezvous_raft.cli.settings import (
     SettingsCommand,
     load,

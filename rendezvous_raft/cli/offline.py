@@ -14,15 +14,10 @@ from typing import TYPE_CHECKING, TypeVar
 import click
 
 from rendezvous_raft.admin.json_values import fields_of, to_json
+from rendezvous_raft.cli.invocation import fail, output_options, session_of
 from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.session import (
-    ExitCode,
-    Session,
-    examples,
-    fail,
-    output_options,
-    session_of,
-)
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import ExitCode, Session
 
 if TYPE_CHECKING:
     from rendezvous_raft.replication.raft.tools.inspect import (

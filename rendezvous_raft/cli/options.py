@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 import click
 
+from rendezvous_raft.cli.parameters import DURATION_S_MAX, seconds_of
 from rendezvous_raft.client.results import ScopeDescription
 from rendezvous_raft.context import (
     CLUSTER_IDENTITY_PATTERN,
@@ -16,11 +17,8 @@ from rendezvous_raft.context import (
     use_context,
 )
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.settings.inputs import parse_seconds
 from rendezvous_raft.types import Consistency
 
-DURATION_S_MAX = 7 * 24 * 3_600.0
-"""Longest duration that most options accept: one week."""
 CALL_TIMEOUT_S = 10.0
 
 _F = TypeVar("_F", bound=Callable[..., Any])
@@ -41,12 +39,9 @@ class DurationType(click.ParamType):  # type: ignore[type-arg]  # generic since 
         if isinstance(value, int | float):
             return float(value)
         try:
-            seconds = parse_seconds(value)
+            return seconds_of(value, self._seconds_max)
         except ValueError as error:
             self.fail(str(error), param, ctx)
-        if seconds > self._seconds_max:
-            self.fail(f"{value!r} is longer than {self._seconds_max / 86_400:g} days", param, ctx)
-        return seconds
 
 
 DURATION = DurationType()

@@ -13,26 +13,14 @@ from collections.abc import Iterable, Sequence
 from typing import TextIO
 
 from rendezvous_raft.admin.json_values import to_json
-
-try:
-    from click import echo as echo  # noqa: PLC0414 - for `session.py` too
-    from click import style as style  # noqa: PLC0414
-except ImportError:  # see `declaration.py`
-
-    def echo(text: str, *, err: bool = False, **_: object) -> None:  # type: ignore[misc]
-        """Prints a line on standard output or standard error."""
-        print(text, file=sys.stderr if err else sys.stdout, flush=True)
-
-    def style(text: str, **_: object) -> str:  # type: ignore[misc]
-        """Returns the text without any style."""
-        return text
-
+from rendezvous_raft.system.manual import cited_files
 
 COLUMNS = 80
 """Longest line of text for people, unless a single name is longer."""
 GAP = "  "
 """Between two columns of a table."""
 _COMMAND = re.compile(r"`[^`]+`")
+_STYLE = re.compile(r"\x1b\[[;?0-9]*[a-zA-Z]")
 _NO_BREAK = "\N{NO-BREAK SPACE}"
 
 
@@ -112,6 +100,15 @@ def print_answer(
                 print_text([*[""] * (index > 0), *table_lines(table)], color=color)
 
 
+def echo(text: str, *, err: bool = False, color: bool | None = None) -> None:
+    """Prints a line at once. It keeps its styles only on a terminal, unless `color` decides."""
+    stream = sys.stderr if err else sys.stdout
+    if stream is not None:  # The process has started with a closed descriptor.
+        is_styled = stream.isatty() if color is None else color
+        stream.write(f"{text if is_styled else _STYLE.sub('', text)}\n")
+        stream.flush()
+
+
 def print_text(lines: Iterable[str], *, color: bool | None, err: bool = False) -> None:
     """Prints lines for people. Styles are removed if the output is not a terminal."""
     for line in lines:
@@ -134,7 +131,8 @@ def table_lines(table: Table) -> list[str]:
     If a row does not fit into the terminal, each cell gets its own line instead, after its heading.
     No id or address is broken into pieces, so all of them can be read and copied.
     """
-    from rich.cells import cell_len  # noqa: PLC0415 - only tables need it
+    from click import style  # noqa: PLC0415 - only tables need the extra `cli`
+    from rich.cells import cell_len  # noqa: PLC0415
 
     title = [style(table.title, bold=True)] if table.title else []
     if table.headings[1:] == ("",):
@@ -171,6 +169,8 @@ def lines_with_problems(table: Table, *shown: str) -> list[str]:
 
 def _pair_lines(pairs: Iterable[Sequence[str]]) -> list[str]:
     """Returns lines of a name and its value. Leaves out pairs without a value."""
+    from click import style  # noqa: PLC0415 - only tables need the extra `cli`
+
     known = [(name, _one_line(value)) for name, value in pairs if value]
     indent = " " * (max((len(name) for name, _ in known), default=0) + len(GAP))
     lines: list[str] = []
@@ -196,6 +196,13 @@ def wrapped(text: str, indent: str = "", *, first_indent: str | None = None) -> 
         break_on_hyphens=False,
     )
     return [line.replace(_NO_BREAK, " ") for line in lines]
+
+
+def with_cited_files(epilog: str, description: str = "") -> str:
+    """Ends the last part of a help text with the paths of the pages that the help cites."""
+    paths = [path for path in cited_files(f"{description} {epilog}") if path not in epilog]
+    # After a line with only \b, click does not wrap the paths.
+    return "\n  ".join([f"{epilog}\n\n\b\nInstalled manual:", *paths]) if paths else epilog
 
 
 def duration_text(seconds: float) -> str:

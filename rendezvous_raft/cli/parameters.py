@@ -1,16 +1,17 @@
-"""Describes options and arguments without click, and lists the options that all commands share."""
+"""Describes options, arguments and examples without click, and lists the shared options."""
 
 from __future__ import annotations
 
-import dataclasses
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.settings.inputs import DEFAULT_ENDPOINTS
 
+DURATION_S_MAX = 7 * 24 * 3_600.0
+"""Longest duration that most options accept: one week."""
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Parameter:
+
+class Parameter(NamedTuple):
     """An option with its flags, such as `-c --config`, or an argument, which has none."""
 
     flags: str = ""
@@ -32,12 +33,30 @@ def items_of(value: Any, metavar: str | None) -> list[Any]:
     return (inputs.parse_list(value) if is_list else []) or [value]
 
 
+def seconds_of(text: str, seconds_max: float = DURATION_S_MAX) -> float:
+    """Reads a duration such as `500ms`, `1m30s` or `5`. Raises `ValueError`."""
+    if (seconds := inputs.parse_seconds(text)) > seconds_max:
+        raise ValueError(f"{text!r} is longer than {seconds_max / 86_400:g} days")
+    return seconds
+
+
+def examples(*lines: str, more: str = "") -> str:
+    """Returns the end of a help text: commands that work when pasted, then `more`.
+
+    A line that begins with a space continues the command above it.
+    """
+    # After a line with only \b, click keeps the line breaks of the paragraph.
+    count = sum(not line.startswith(" ") for line in lines)
+    title = "Example:" if count == 1 else "Examples:"
+    text = "\n".join(("\b", title, *(f"  {line}" for line in lines)))
+    return f"{text}\n\n{more}" if more else text
+
+
 def _shared(*options: Parameter) -> dict[str, Parameter]:
     """Names options after their flags. Each has the same variable in all commands."""
     named = {one.flags.partition("--")[2].replace("-", "_"): one for one in options}
     return {
-        name: dataclasses.replace(one, variable=inputs.PREFIX + name.upper())
-        for name, one in named.items()
+        name: one._replace(variable=inputs.PREFIX + name.upper()) for name, one in named.items()
     }
 
 

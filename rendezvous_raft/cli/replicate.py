@@ -10,16 +10,11 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
+from rendezvous_raft.cli.invocation import fail, output_options, session_of
 from rendezvous_raft.cli.output import print_json_line
+from rendezvous_raft.cli.parameters import examples
 from rendezvous_raft.cli.server import die_with, member_options
-from rendezvous_raft.cli.session import (
-    ExitCode,
-    Session,
-    examples,
-    fail,
-    output_options,
-    session_of,
-)
+from rendezvous_raft.cli.session import ExitCode, Session
 from rendezvous_raft.cli.settings import (
     SettingsCommand,
     config_option,

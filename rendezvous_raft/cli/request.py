@@ -19,6 +19,14 @@ from rendezvous_raft.admin.requests import (
     list_requests,
     open_branches,
 )
+from rendezvous_raft.cli.invocation import (
+    confirm,
+    fail,
+    run,
+    same_command,
+    session_of,
+    shared_options,
+)
 from rendezvous_raft.cli.options import (
     freshness_options,
     revision_text,
@@ -26,19 +34,10 @@ from rendezvous_raft.cli.options import (
     timeout_option,
 )
 from rendezvous_raft.cli.output import Table, duration_text, table_lines
+from rendezvous_raft.cli.parameters import examples
 from rendezvous_raft.cli.request_views import request_tables, timestamp, tree_lines
 from rendezvous_raft.cli.request_wait import wait
-from rendezvous_raft.cli.session import (
-    ExitCode,
-    Session,
-    confirm,
-    examples,
-    fail,
-    run,
-    same_command,
-    session_of,
-    shared_options,
-)
+from rendezvous_raft.cli.session import ExitCode, Session
 from rendezvous_raft.client.results import (
     CheckResult,
     Dependencies,

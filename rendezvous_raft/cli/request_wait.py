@@ -17,6 +17,7 @@ import click
 
 from rendezvous_raft.admin.failures import in_plain_words
 from rendezvous_raft.admin.request_report import RequestReport, report_of_all_nodes
+from rendezvous_raft.cli.invocation import run, session_of, shared_options
 from rendezvous_raft.cli.options import DURATION, freshness_options, scope_options
 from rendezvous_raft.cli.output import (
     Table,
@@ -26,6 +27,7 @@ from rendezvous_raft.cli.output import (
     table_lines,
     wrapped,
 )
+from rendezvous_raft.cli.parameters import examples
 from rendezvous_raft.cli.request_views import (
     VERDICT_TEXTS,
     branch_facts,
@@ -38,7 +40,7 @@ from rendezvous_raft.cli.request_views import (
     scope_text,
     waiter_lines,
 )
-from rendezvous_raft.cli.session import ExitCode, Session, examples, run, session_of, shared_options
+from rendezvous_raft.cli.session import ExitCode, Session
 from rendezvous_raft.client import AsyncClient, mistakes
 from rendezvous_raft.client.results import (
     BranchDescription,

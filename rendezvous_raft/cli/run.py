@@ -1,25 +1,31 @@
-"""`rendezvous run`: runs an application with instrumented libraries."""
+"""`rendezvous run`: runs an application with instrumented libraries.
+
+All that this process loads delays the application's start. So it loads the instrumentors only if a
+quick check doubts the rules. If the application runs in this Python environment, its first process
+makes even that check, because it needs the classes of the rules anyway. In case of doubt, that
+process runs this command again (`instrument/automatic.py`).
+"""
+# ruff: noqa: PLC0415 - only mistakes and `--observe` need these modules
 
 from __future__ import annotations
 
 import os
-import shutil
-from dataclasses import asdict, dataclass
-from pathlib import Path
 from typing import NoReturn
 
 from rendezvous_raft.admin.failures import Cause, OperationFailed
 from rendezvous_raft.cli.declaration import Command, parameter
-from rendezvous_raft.cli.launch import environment_for, is_stream
-from rendezvous_raft.cli.observe import fork_observed
-from rendezvous_raft.cli.session import Session, examples
+from rendezvous_raft.cli.launch import environment_for, is_stream, starts_this_python
+from rendezvous_raft.cli.parameters import CONNECTION_OPTIONS, examples
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument.automatic import RULES_FILE, RULES_VARIABLE, load_rules
+from rendezvous_raft.instrument.rules_file import (
+    RULES_FILE,
+    RULES_VARIABLE,
+    UNCHECKED_VARIABLE,
+    is_faultless,
+)
 from rendezvous_raft.settings import inputs
-from rendezvous_raft.tracking import observations
 
 
-@dataclass(frozen=True)
 class Run(Command):
     """Run a Python application with read-your-writes consistency.
 
@@ -34,11 +40,11 @@ class Run(Command):
         "rendezvous run --observe gunicorn app:app",
         "rendezvous run --rules rules.toml --region eu gunicorn app:app",
     )
-    rules: Path = parameter(  # noqa: RUF009 - it returns a field
+    rules: str = parameter(
         "--rules",
         f"File that says which data belongs to which service (TOML).  [default: {RULES_FILE}]",
         kind="file",
-        default=Path(RULES_FILE),
+        default=RULES_FILE,
         variable=RULES_VARIABLE,
     )
     region: str | None = parameter(
@@ -51,28 +57,36 @@ class Run(Command):
     )
     command: tuple[str, ...] = parameter(metavar="COMMAND...", kind="rest", repeats=True)
 
-    def execute(self, session: Session) -> NoReturn:
+    def execute(self) -> NoReturn:
         """Replaces this process by the application. To observe, it replaces a child instead."""
-        if is_stream(str(self.rules)):
+        if is_stream(self.rules):
             raise OperationFailed(
                 f"{self.rules}: is a pipe, a device or a file descriptor. Each process of the"
                 " application reads the rules again, and would find none there",
                 next_step="save the rules in a regular file, and give its path to --rules",
                 cause=Cause.USAGE,
             )
-        try:
-            load_rules(self.rules)
-        except InvalidArgument as error:
-            new = "run `rendezvous init --standalone --apply-schema PRIMARY_URL`, or give --rules"
-            next_step = "correct the file" if os.path.lexists(self.rules) else new
-            raise OperationFailed(error.message, next_step=next_step, cause=Cause.USAGE) from None
-        settings = {"endpoints": session.endpoints, "region": self.region, **asdict(session.tls)}
-        variables = {inputs.PREFIX + name.upper(): value for name, value in settings.items()}
-        environment = environment_for(str(self.rules), variables)
         program = self.command[0]
-        # For a command that cannot be run, there is an error and no summary.
-        if (self.observe or observations.is_on()) and shutil.which(program):
-            environment |= fork_observed()
+        observes = self.observe or inputs.is_switched_on(inputs.PREFIX + "OBSERVE", os.environ)
+        settings = {"endpoints": inputs.DEFAULT_ENDPOINTS} | self.given
+        variables = {
+            inputs.PREFIX + name.upper(): settings.get(name)
+            for name in (*CONNECTION_OPTIONS, "region")
+        }
+        is_doubted = bool(os.environ.pop(UNCHECKED_VARIABLE, ""))
+        may_defer = not (is_doubted or observes) and os.path.isfile(self.rules)  # noqa: PTH113
+        if may_defer and starts_this_python(self.command):
+            variables[UNCHECKED_VARIABLE] = self.rules
+        elif not is_faultless(self.rules):
+            self._check_rules()
+        environment = environment_for(self.rules, variables)
+        if observes:
+            from shutil import which
+
+            from rendezvous_raft.cli.observe import fork_observed
+
+            if which(program):  # For a command that cannot be run, there is no summary.
+                environment |= fork_observed()
         try:
             os.execvpe(program, self.command, environment)  # noqa: S606 - the user asks for it
         except (OSError, ValueError) as error:  # the latter for an empty name
@@ -83,3 +97,16 @@ class Run(Command):
                 next_step="check the command after the options",
                 cause=Cause.USAGE,
             ) from None
+
+    def _check_rules(self) -> None:
+        """Loads the rules as the application will, which logs their warnings."""
+        from pathlib import Path
+
+        from rendezvous_raft.instrument.automatic import load_rules
+
+        try:
+            load_rules(Path(self.rules))
+        except InvalidArgument as error:
+            new = "run `rendezvous init --standalone --apply-schema PRIMARY_URL`, or give --rules"
+            next_step = "correct the file" if os.path.lexists(self.rules) else new
+            raise OperationFailed(error.message, next_step=next_step, cause=Cause.USAGE) from None

@@ -20,17 +20,11 @@ from rendezvous_raft.admin.scaling.policy import Policy
 from rendezvous_raft.admin.scaling.prometheus import Prometheus
 from rendezvous_raft.admin.scaling.providers import CommandProvider, LocalProvider, Provider
 from rendezvous_raft.admin.scaling.scaler import Scaler
+from rendezvous_raft.cli.invocation import fail, run, session_of, shared_options
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.session import (
-    ExitCode,
-    Session,
-    examples,
-    fail,
-    run,
-    session_of,
-    shared_options,
-)
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import ExitCode, Session
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.observability.logs import configure_logs
 from rendezvous_raft.observability.metrics import MetricsRegistry

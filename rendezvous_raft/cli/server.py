@@ -14,17 +14,10 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
+from rendezvous_raft.cli.invocation import confirm, fail, output_options, reported, session_of
 from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.session import (
-    ExitCode,
-    Session,
-    confirm,
-    examples,
-    fail,
-    output_options,
-    reported,
-    session_of,
-)
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import ExitCode, Session
 from rendezvous_raft.cli.settings import (
     SettingsCommand,
     config_option,

@@ -5,9 +5,11 @@ from __future__ import annotations
 import click
 
 from rendezvous_raft.admin.shards import forget_service
+from rendezvous_raft.cli.invocation import fail, run, session_of, shared_options
 from rendezvous_raft.cli.options import timeout_option
 from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.session import ExitCode, examples, fail, run, session_of, shared_options
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import ExitCode
 
 
 @click.group()

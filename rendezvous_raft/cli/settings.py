@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from rendezvous_raft.cli.invocation import fail
 from rendezvous_raft.cli.output import GAP, Table
-from rendezvous_raft.cli.session import ExitCode, Session, fail
+from rendezvous_raft.cli.session import ExitCode, Session
 
 if TYPE_CHECKING:
     from rendezvous_raft.settings.loader import Settings

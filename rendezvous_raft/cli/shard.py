@@ -7,9 +7,11 @@ from functools import partial
 import click
 
 from rendezvous_raft.admin import shards
+from rendezvous_raft.cli.invocation import confirm, run, session_of, shared_options
 from rendezvous_raft.cli.options import CALL_TIMEOUT_S, DURATION
 from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.session import Session, confirm, examples, run, session_of, shared_options
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import Session
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.protocol.shard_map import Shard, ShardState
 from rendezvous_raft.types import identity_text

@@ -11,8 +11,10 @@ import click
 
 from rendezvous_raft.admin.request_report import RequestReport
 from rendezvous_raft.admin.requests import resumed
+from rendezvous_raft.cli.invocation import run, session_of, shared_options
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import OutputFormat, print_columns, print_json_line, print_text
+from rendezvous_raft.cli.parameters import examples
 from rendezvous_raft.cli.request_views import (
     RequestChange,
     change_lines,
@@ -21,7 +23,7 @@ from rendezvous_raft.cli.request_views import (
     styled,
     tree_lines,
 )
-from rendezvous_raft.cli.session import ExitCode, Session, examples, run, session_of, shared_options
+from rendezvous_raft.cli.session import ExitCode, Session
 from rendezvous_raft.client.results import (
     RequestDescription,
     SubscriptionEvent,

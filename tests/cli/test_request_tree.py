@@ -209,10 +209,8 @@ def test_the_tree_is_for_terminals_and_columns_for_pipes(invoke: Invoke) -> None
     [("", {}, True), ("--no-color", {}, False), ("", {"NO_COLOR": "1"}, False)],
 )
 def test_colors_only_where_they_are_wanted(
-    options: str, env: dict[str, str], colored: bool, monkeypatch: pytest.MonkeyPatch
+    options: str, env: dict[str, str], colored: bool, monkeypatch: pytest.MonkeyPatch, capsys
 ) -> None:
-    from click.testing import CliRunner
-
     from rendezvous_raft.cli.app import app
     from rendezvous_raft.cli.session import Session
 
@@ -220,10 +218,11 @@ def test_colors_only_where_they_are_wanted(
     arguments = ["request", "show", "r1", "-o", "table", *options.split()]
     for terminal in (True, False):
         monkeypatch.delenv("NO_COLOR", raising=False)
-        outcome = CliRunner().invoke(
-            app, arguments, obj=Session(new_client=cluster.connect), env=env, color=terminal
-        )
-        assert ("\x1b[" in outcome.stdout) is (colored and terminal)
+        for name, value in env.items():
+            monkeypatch.setenv(name, value)
+        monkeypatch.setattr("sys.stdout.isatty", lambda terminal=terminal: terminal)
+        app(arguments, obj=Session(new_client=cluster.connect), standalone_mode=False)
+        assert ("\x1b[" in capsys.readouterr().out) is (colored and terminal)
 
 
 def test_plain_columns_name_the_writer_and_who_has_ended_a_branch() -> None:

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from rendezvous_raft.cli.app import app
-from rendezvous_raft.cli.launch import environment_for, try_launch
+from rendezvous_raft.cli.launch import environment_for
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import propagate, receive
 from rendezvous_raft.instrument.automatic import INSTRUMENTORS, load_rules
@@ -62,7 +62,7 @@ def modules_of_launcher(*command):
 def test_the_launcher_checks_the_rules_without_the_sdk_or_a_library():
     loaded = modules_of_launcher("true")
     assert "instrument.rule_types.redis" in loaded
-    assert not loaded & {"argparse", "asyncio", "click", "importlib.metadata", "logging", "redis"}
+    assert not loaded & {"asyncio", "click", "importlib.metadata", "logging", "redis", "ssl"}
     assert not loaded & {"client", "context", "instrument.automatic", "tracking"}
 
 
@@ -121,7 +121,6 @@ def test_rules_that_the_application_cannot_read_again_are_refused(kind, monkeypa
         Path("link").symlink_to(descriptor)
         paths = {"pipe": f"/dev/fd/{pipe.fileno()}", "named pipe": "fifo", "descriptor": descriptor}
         arguments = ["--rules", paths.get(kind, "link"), sys.executable, "app.py"]
-        try_launch(arguments)
         result = CliRunner().invoke(app, ["run", *arguments])
     assert result.exit_code == 2
     assert "save the rules in a regular file" in result.output
@@ -131,7 +130,7 @@ def test_a_link_to_a_rules_file_is_accepted(monkeypatch):
     started = []
     monkeypatch.setattr(os, "execvpe", lambda *arguments: started.append(arguments))
     Path("link").symlink_to(FILE)  # as in a ConfigMap of Kubernetes
-    try_launch(["--rules", "link", sys.executable, "app.py"])
+    CliRunner().invoke(app, ["run", "--rules", "link", sys.executable, "app.py"])
     assert started
 
 
@@ -207,32 +206,39 @@ def test_the_quick_check_notices_a_missing_library(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("line", "variables", "is_quick"),
+    ("line", "variables", "words", "settings"),
     [
-        ("true", {}, True),
-        ("--region eu --region=us --endpoints a:1,b:2 -- true --region x --", {}, True),
-        ("--tls-ca a --tls-cert=b --tls-key c true -h", {"TLS_CA": "d", "REGION": "eu"}, True),
-        ("--rules ~/other.toml true", {"AUTO_RULES": "missing", "ENDPOINTS": " a:1, b:2"}, True),
-        ("true", {"AUTO_RULES": "other.toml"}, True),
-        ("true", {"RUN_REGION": "eu"}, False),
-        ("true", {"OBSERVE": "1"}, False),
-        ("--observe true", {}, False),
-        ("--endpoints redis://:secret@a:1 true", {}, False),
-        ("--rules missing true", {}, False),
-        ("--region", {}, False),
-        ("--help", {}, False),
-        ("--", {}, False),
+        ("true", {}, "true", {"ENDPOINTS": "127.0.0.1:7600", "AUTO": "1"}),
+        (
+            "--region eu --region=us --endpoints a:1,b:2 -- true --region x --",
+            {},
+            "true --region x --",
+            {"REGION": "us", "ENDPOINTS": "a:1,b:2"},
+        ),
+        (
+            "--tls-ca a --tls-cert=b true -h",
+            {"TLS_CA": "d", "RUN_REGION": "eu"},
+            "true -h",
+            {"TLS_CA": "a", "TLS_CERT": "b", "REGION": "eu"},
+        ),
+        (
+            "--rules ~/other.toml true",
+            {"AUTO_RULES": "missing", "ENDPOINTS": " a:1, b:2"},
+            "true",
+            {"AUTO_RULES": "{home}/other.toml", "ENDPOINTS": "a:1,b:2"},
+        ),
+        ("true", {"AUTO_RULES": "other.toml"}, "true", {"AUTO_RULES": "{home}/other.toml"}),
     ],
 )
-def test_the_quick_start_does_what_the_full_command_does(line, variables, is_quick, monkeypatch):
+def test_the_application_gets_the_settings(line, variables, words, settings, monkeypatch):
     Path("other.toml").write_text(RULES)
     monkeypatch.setenv("HOME", str(Path.cwd()))
     for name, value in variables.items():
         monkeypatch.setenv(f"RENDEZVOUS_{name}", value)
     started = []
-    monkeypatch.setattr(os, "execvpe", lambda *call: started.append((call[0], *call[1], call[2])))
-    try_launch(line.split())
-    assert len(started) == is_quick
-    if is_quick:
-        CliRunner().invoke(app, f"run {line}")
-        assert started[0] == started[1]
+    monkeypatch.setattr(os, "execvpe", lambda *call: started.append(call))
+    CliRunner().invoke(app, f"run {line}")
+    ((_, arguments, environment),) = started
+    assert list(arguments) == words.split()
+    for name, value in settings.items():
+        assert environment[f"RENDEZVOUS_{name}"] == value.format(home=Path.cwd())

@@ -18,16 +18,10 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from rendezvous_raft.cli.invocation import confirm, fail, output_options, session_of
 from rendezvous_raft.cli.output import OutputFormat, Table
-from rendezvous_raft.cli.session import (
-    ExitCode,
-    Session,
-    confirm,
-    examples,
-    fail,
-    output_options,
-    session_of,
-)
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import ExitCode, Session
 from rendezvous_raft.lab.channels import CHANNELS
 from rendezvous_raft.lab.commands import cluster as bench_cluster
 from rendezvous_raft.lab.commands.trials import (

@@ -16,9 +16,11 @@ from click.core import ParameterSource
 
 from rendezvous_raft.admin.figures import cell
 from rendezvous_raft.cli.dev import parse_latencies
+from rendezvous_raft.cli.invocation import output_options, same_command, session_of
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.session import ExitCode, examples, output_options, same_command, session_of
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.devcluster.topology import RegionLatencies
 from rendezvous_raft.lab import capacity
 from rendezvous_raft.lab.ceilings import measure_ceilings, measure_gateway

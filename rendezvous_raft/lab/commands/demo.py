@@ -12,8 +12,10 @@ import uvloop
 
 from rendezvous_raft.admin.figures import Distribution
 from rendezvous_raft.cli.dev import EVENT_TEXTS
+from rendezvous_raft.cli.invocation import output_options, session_of
 from rendezvous_raft.cli.output import OutputFormat, Table
-from rendezvous_raft.cli.session import ExitCode, Session, examples, output_options, session_of
+from rendezvous_raft.cli.parameters import examples
+from rendezvous_raft.cli.session import ExitCode, Session
 from rendezvous_raft.lab.commands.trials import (
     latencies_of,
     load_options,

@@ -12,7 +12,8 @@ from typing import Any, Self, TypeVar
 import click
 
 from rendezvous_raft.cli.dev import parse_latencies, parse_names
-from rendezvous_raft.cli.session import ExitCode, Session, fail
+from rendezvous_raft.cli.invocation import fail
+from rendezvous_raft.cli.session import ExitCode, Session
 from rendezvous_raft.devcluster.directories import temporary_directory
 from rendezvous_raft.devcluster.node_process import NodeFailed
 from rendezvous_raft.devcluster.topology import RegionLatencies
