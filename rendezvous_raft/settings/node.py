@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from types import MappingProxyType
@@ -45,6 +46,12 @@ COMPAT_SETTINGS = ("compat_main_address", "compat_words23_address")
 COMPAT_NAME_LENGTH_MAX = 48
 """The compat ports generate ids such as `rv_<name>_<k>:rv_<name>_<n>`. An id contains the name of
 the node twice and has at most 128 bytes."""
+
+
+def revocation_list_beside(*authorities: Path | None) -> Path | None:
+    """Returns the `ca.crl` in the directory of an authority's certificate, if there is one."""
+    files = (one.parent / "ca.crl" for one in authorities if one is not None)
+    return next(filter(os.path.isfile, files), None)
 
 
 class MemberSettings(SettingsTable):
@@ -158,7 +165,7 @@ class NodeConfig(Settings):
     """PEM certificates of the authorities that sign for clients."""
     grpc_tls_crl: Path | None = None
     """Revocation lists of the authorities of clients and members, for all ports. The node reloads
-    the file when it changes."""
+    the file when it changes. By default, a `ca.crl` that lies beside their certificates."""
     authorization: Literal["off", "audit", "enforce"] | None = None
     """What the node does with a call that the role of the client does not allow: serve it, serve
     and log it, or refuse it. None is like `off`, with a warning."""
@@ -336,6 +343,14 @@ class NodeConfig(Settings):
         """Addresses to listen on for clients of the original, by the setting that gives them."""
         given = {name: getattr(self, name) for name in COMPAT_SETTINGS}
         return {name: Address.parse(text) for name, text in given.items() if text is not None}
+
+    @model_validator(mode="after")
+    def _find_revocation_list(self) -> Self:
+        found = self.grpc_tls_crl or revocation_list_beside(
+            self.grpc_tls_client_ca, self.raft_tls_ca
+        )
+        object.__setattr__(self, "grpc_tls_crl", found)
+        return self
 
     @property
     def http_bind(self) -> Address:

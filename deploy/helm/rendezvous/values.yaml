@@ -24,7 +24,8 @@ memberServices:
 # settings.authorization is neither audit nor enforce, they all use client.pem and client-key.pem.
 tls:
   secretName: ""
-  # Nodes and gateways refuse the certificates in ca.crl, which the Secret must then have.
+  # Nodes and gateways refuse the certificates in ca.crl if the Secret has it when they start.
+  # With true, they do not start without it.
   revocationList: false
 # Runs without certificates. Everybody who reaches a node can then change its data.
 insecure: false

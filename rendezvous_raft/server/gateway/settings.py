@@ -9,6 +9,7 @@ from pydantic import Field, model_validator
 
 from rendezvous_raft.settings.addresses import Address, BindAddress, DialAddress
 from rendezvous_raft.settings.loader import Settings
+from rendezvous_raft.settings.node import revocation_list_beside
 from rendezvous_raft.settings.urls import MASK
 
 
@@ -35,7 +36,8 @@ class GatewayConfig(Settings):
     grpc_tls_client_ca: Path | None = None
     """PEM certificates of the authorities that sign for clients and for nodes."""
     grpc_tls_crl: Path | None = None
-    """Revocation lists of those authorities. The gateway reloads the file when it changes."""
+    """Revocation lists of those authorities. The gateway reloads the file when it changes.
+    By default, a `ca.crl` that lies beside their certificates."""
     grpc_streams_per_connection_max: Annotated[int, Field(ge=16, le=1_000_000)] = 4_096
     grpc_server: Literal["auto", "aio"] = "auto"
     batch_delay_s: Annotated[float, Field(ge=0, le=0.1)] = 0.02
@@ -66,6 +68,12 @@ class GatewayConfig(Settings):
             )
         if self.grpc_address in self.endpoints:
             raise ValueError(f"endpoints: {self.grpc_address} is the gateway itself; name nodes")
+        return self
+
+    @model_validator(mode="after")
+    def _find_revocation_list(self) -> Self:
+        found = self.grpc_tls_crl or revocation_list_beside(self.grpc_tls_client_ca)
+        object.__setattr__(self, "grpc_tls_crl", found)
         return self
 
     def masked(self) -> dict[str, object]:

@@ -33,6 +33,14 @@ from rendezvous_raft.types import Standing
 STRONG = Protection("shop", True, True, True, "enforce", True, 2, "ab")
 
 
+def without_list(secured):
+    """Returns the settings of a node that neither names a revocation list nor finds one."""
+    authority = secured.authority.file.parent / "alone" / "ca.pem"
+    authority.parent.mkdir()
+    authority.write_bytes(secured.authority.file.read_bytes())
+    return {"grpc_tls_crl": None, "grpc_tls_client_ca": authority, "raft_tls_ca": authority}
+
+
 class Nodes:
     """Durable nodes in this process, with TLS on gRPC and Raft."""
 
@@ -163,7 +171,7 @@ async def test_a_weaker_member_is_refused_whenever_it_starts(secured, monkeypatc
 
     # A member may change its settings, and the check says so.
     await strong.close(drain_timeout_s=0)
-    await nodes.start("n2", ["n1", "n2"], join=True, grpc_tls_crl=None)
+    await nodes.start("n2", ["n1", "n2"], join=True, **without_list(secured))
     health = await nodes.command("check", "health", "--wait", "60s", "-o", "json", "--quiet")
     assert health.exit_code == 0
     assert json.loads(health.output)["warnings"] == [
@@ -208,7 +216,7 @@ async def test_a_weaker_shard_is_refused_and_a_hand_over_keeps_the_writers(secur
         home.grpc_address,
         timeout_s=60,
     )
-    weak = await nodes.start("s1", ["s1"], authorization="off", grpc_tls_crl=None)
+    weak = await nodes.start("s1", ["s1"], authorization="off", **without_list(secured))
     await nodes.ready("n1", "s1")
     with pytest.raises(InvalidArgument, match=r"authorization is off.*grpc_tls_crl is not set"):
         await admin.add("s2", weak.grpc_address)

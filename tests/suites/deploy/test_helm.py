@@ -302,6 +302,8 @@ def container(host: str, pod: dict[str, Any], objects: dict[str, Any], tls: Path
             files[path] = objects[f"Secret/{name}"]["stringData"][mount["subPath"]]
         else:
             keys = [item["key"] for item in volume["secret"].get("items", ())]
+            if volume["secret"].get("optional"):
+                keys = [key for key in keys if (tls / key).exists()]
             for key in keys or [file.name for file in tls.iterdir()]:
                 files[f"{path}/{key}"] = (tls / key).read_text(encoding="utf-8")
     command = spec.get("command") or [*IMAGE_ENTRYPOINT, *spec.get("args", IMAGE_COMMAND)]
@@ -341,7 +343,10 @@ def probe(machine: Machine, host: str, check: dict[str, Any]) -> requests.Respon
 @pytest.mark.timeout(240)
 def test_one_release_in_each_region_makes_a_cluster(tmp_path: Path) -> None:
     (values,) = re.findall(r"^```yaml\n(members:.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
-    values = values.replace("ap-0.example.com}", "ap-0.example.com, nonVoter: true}")
+    # A revocation list that exists is used even without that value.
+    values = values.replace("ap-0.example.com}", "ap-0.example.com, nonVoter: true}").replace(
+        ", revocationList: true", ""
+    )
     nodes = [f"rendezvous-{region}-0.example.com" for region in REGIONS]
     tests = [f"test-{region}" for region in REGIONS]
     monitors = [f"monitor-{region}" for region in REGIONS]
@@ -391,10 +396,7 @@ def test_one_release_in_each_region_makes_a_cluster(tmp_path: Path) -> None:
         assert (
             "is revoked" in machine.execute(nodes[0], f"rendezvous request list {revoked}").stderr
         )
-        assert (
-            "BEGIN X509 CRL"
-            in pods["gateway"].files[pods["gateway"].environment["RENDEZVOUS_GRPC_TLS_CRL"]]
-        )
+        assert "BEGIN X509 CRL" in pods["gateway"].files["/etc/rendezvous/tls/ca.crl"]
     finally:
         statuses = machine.stop()
     assert set(statuses.values()) == {0}

@@ -75,13 +75,13 @@ spec:
           secret:
             secretName: {{ .Values.tls.secretName }}
             defaultMode: 0440
+            # The gateway uses ca.crl if the Secret has it, and names any other file that it lacks.
+            optional: {{ not .Values.tls.revocationList }}
             items:
               - {key: ca.pem, path: ca.pem}
               - {key: gateway.pem, path: gateway.pem}
               - {key: gateway-key.pem, path: gateway-key.pem}
-              {{- if .Values.tls.revocationList }}
               - {key: ca.crl, path: ca.crl}
-              {{- end }}
           {{- end }}
 ---
 apiVersion: autoscaling/v2
