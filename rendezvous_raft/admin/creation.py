@@ -294,7 +294,11 @@ def _monitor(
         http_address=str(Address(monitor.host, monitor.port)),
         identity=monitor.name,
     )
-    moved = WatchFiles([table for _, table in own], _watches_file(directory, layout).parent)
+    moved = WatchFiles(
+        [table for _, table in own],
+        _watches_file(directory, layout).parent,
+        [table for _, table in watches],
+    )
     text = to_toml({**settings, "watch": moved.tables})
     warnings = tuple(
         f"a watch of {monitor.name} names {path}, which was not copied. The user rendezvous must"

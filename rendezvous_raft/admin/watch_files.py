@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from rendezvous_raft.admin.servers import with_login_of
 from rendezvous_raft.monitor.settings import WatchConfig
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.settings.urls import replace_files
@@ -20,12 +21,18 @@ class WatchFiles:
     Args:
         tables: Valid entries, with the paths of this machine.
         beside: Where to look for a relative path that is not in the current directory.
+        others: Further entries of the same file, which may have the `primary_url`.
 
     Raises:
         ValueError: A file exists, but cannot be read.
     """
 
-    def __init__(self, tables: Sequence[Mapping[str, Any]], beside: Path) -> None:
+    def __init__(
+        self,
+        tables: Sequence[Mapping[str, Any]],
+        beside: Path,
+        others: Sequence[Mapping[str, Any]] = (),
+    ) -> None:
         self.contents: dict[str, bytes] = {}
         """The files, by their paths below `/etc/rendezvous`."""
         self.secret: set[str] = set()
@@ -34,14 +41,22 @@ class WatchFiles:
         """The paths that stay as they are, so the monitor's machine must have them."""
         self._beside = beside
         self._names: dict[Path, str] = {}
+        self._primary_urls = {
+            WatchConfig.model_validate(one).primary_url for one in (*tables, *others)
+        } - {""}
         self.tables = [self._moved_watch(table) for table in tables]
 
     def _moved_watch(self, table: Mapping[str, Any]) -> dict[str, Any]:
         own = inputs.with_known_keys(table, WatchConfig.model_fields)
         own.pop("primary_url", None)  # it has the application's password, which no monitor needs
         # Such a path may be the datastore itself, and a copy would never show a new write.
-        probe = WatchConfig.model_validate(own).probe
+        watch = WatchConfig.model_validate(own)
+        probe = watch.probe
         self.left += [str(value) for _, value in probe if isinstance(value, Path)]
+        # `init` of 0.10.0 has copied that URL to `checkpoint_url`.
+        if watch.checkpoint_url in self._primary_urls:
+            endpoint = dict(probe)["endpoints"][0]
+            own["checkpoint_url"] = with_login_of(watch.checkpoint_url, endpoint)
         return own | {
             key: self._moved(own[key]) for key in ("probe", "checkpoint_url") if key in own
         }

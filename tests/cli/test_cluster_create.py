@@ -208,6 +208,19 @@ def test_bad_input_is_named_and_nothing_is_written(flags, message):
     assert not Path("shop").exists()
 
 
+def test_a_monitor_does_not_get_the_password_that_an_older_init_has_copied():
+    Path("rendezvous-monitor.toml").write_text(
+        '[[watch]]\nservice = "s"\nregion = "eu"\nprimary_url = "redis://own:Zq@a"\n'
+        'probe = { kind = "redis", endpoints = ["redis://own:Zq@a"] }\n'
+        '[[watch]]\nservice = "s"\nregion = "us"\ncheckpoint_url = "redis://own:Zq@a"\n'
+        'probe = { kind = "redis", endpoints = ["redis://ro:pw@b"] }\n',
+        encoding="utf-8",
+    )
+    create("--member a=h@eu --monitor m=h@us")
+    assert settings_of("m")["watch"][0]["checkpoint_url"] == "redis://ro:pw@a"
+    assert "Zq" not in str(settings_of("m"))
+
+
 def watch_with(url: str) -> None:
     kind = {"rediss": "redis"}.get(scheme := url.partition(":")[0], scheme)
     more = "" if kind == "mongodb" else f'checkpoint_url = "{url}"\n'

@@ -2,7 +2,7 @@
 {{- $watches := list }}
 {{- range .Values.monitors.watch }}
 {{- $place := dict "region" $.Values.region "group" (printf "%s-%s" .service $.Values.region) }}
-{{- $watches = append $watches (merge $place .) }}
+{{- $watches = append $watches (merge $place (omit . "primary_url")) }}
 {{- end }}
 {{- $toml := dict
   "endpoints" (include "rendezvous.endpoints" . | splitList ",")
