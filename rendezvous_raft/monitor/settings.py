@@ -26,6 +26,7 @@ from pydantic import (
     AfterValidator,
     BeforeValidator,
     Field,
+    IPvAnyNetwork,
     SerializeAsAny,
     field_validator,
     model_validator,
@@ -356,6 +357,8 @@ class MonitorConfig(Settings):
     tls_key: str = ""
     http_address: HostPort | None = DEFAULT_HTTP_ADDRESS
     """Address to listen on for health, status, metrics and /v1/fresh. None turns them off."""
+    fresh_from: tuple[IPvAnyNetwork, ...] = ()
+    """The addresses or networks of the proxies that may call /v1/fresh, besides loopback."""
     log_level: Literal["debug", "info", "warning", "error"] = "info"
     log_format: Literal["json", "console"] = "json"
 

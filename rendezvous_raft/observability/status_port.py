@@ -13,8 +13,10 @@ from typing import cast
 
 import structlog
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
 from rendezvous_raft.observability.http_connection import HttpConnection
+from rendezvous_raft.observability.own_hosts import FOREIGN_HOST, is_foreign
 from rendezvous_raft.protocol.hooks import BACKLOG
 from rendezvous_raft.settings.addresses import Address
 from rendezvous_raft.system.host_names import loopback_problem
@@ -29,6 +31,14 @@ async def serving(application: web.Application, address: Address) -> AsyncIterat
     Raises:
         OSError: The address is in use or does not belong to this machine.
     """
+
+    @web.middleware
+    async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
+        if request.path == "/statusz" and is_foreign(request, [address.host]):
+            return web.Response(text=f"{FOREIGN_HOST}\n", status=403)
+        return await handler(request)
+
+    application.middlewares.append(guard)
     runner = web.AppRunner(application, shutdown_timeout=1.0, handler_cancellation=True)
     await runner.setup()
     try:

@@ -44,6 +44,25 @@ async def test_health(front: FrontEnd, http: aiohttp.ClientSession) -> None:
     assert "term 3 leader None revision 41" in (await get(http, "/readyz?verbose"))[1]
 
 
+@pytest.mark.parametrize(
+    ("host", "status"),
+    [
+        *((one, 200) for one in ("localhost:1", "10.0.1.10", "[::1]:1", "eu", "a.b.svc:7601")),
+        *((one, 403) for one in ("news.example:1", "10.0.1.10.example", "a.svc.example.")),
+    ],
+)
+async def test_only_probes_and_metrics_answer_under_a_foreign_name(http, host, status):
+    async def status_of(path):
+        async with http.get(path, headers={"Host": host}) as response:
+            return response.status
+
+    surveys = ("/console/requests", "/console/overview") if status == 403 else ()
+    for path in ("/", "/statusz", "/console/", *surveys):
+        assert await status_of(path) == status
+    assert (await status_of("/requests/r1") == 403) == (status == 403)
+    assert [await status_of(path) for path in ("/livez", "/readyz", "/metrics")] == [200] * 3
+
+
 async def test_statusz(front: FrontEnd, http: aiohttp.ClientSession) -> None:
     status, text = await get(http, "/statusz")
     page = json.loads(text)

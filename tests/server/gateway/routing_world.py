@@ -30,9 +30,9 @@ async def failure_of(call):
     return error.code(), error.details(), dict(tuple(error.trailing_metadata()))
 
 
-async def page(process, path):
+async def page(process, path, **headers):
     url = f"http://{process.http_address}{path}"
-    async with aiohttp.ClientSession() as http, http.get(url) as response:
+    async with aiohttp.ClientSession() as http, http.get(url, headers=headers) as response:
         return response.status, await response.text()
 
 

@@ -133,6 +133,8 @@ async def test_a_gateway_fails_over_and_is_not_ready_without_nodes(world):
     status, _, metadata = await failure_of(stub.RegisterBranch(registration()))
     assert (status, metadata["rendezvous-definite"]) == (grpc.StatusCode.UNAVAILABLE, "true")
     assert [(await page(gateway, path))[0] for path in ("/readyz", "/livez")] == [503, 200]
+    hosts = "localhost", "news.example"
+    assert [(await page(gateway, "/statusz", Host=one))[0] for one in hosts] == [200, 403]
 
 
 @pytest.mark.slow
