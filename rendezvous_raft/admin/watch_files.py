@@ -53,7 +53,7 @@ class WatchFiles:
         watch = WatchConfig.model_validate(own)
         probe = watch.probe
         self.left += [str(value) for _, value in probe if isinstance(value, Path)]
-        # `init` of 0.10.0 has copied that URL to `checkpoint_url`.
+        # An older file may have that URL in `checkpoint_url` too.
         if watch.checkpoint_url in self._primary_urls:
             endpoint = dict(probe)["endpoints"][0]
             own["checkpoint_url"] = with_login_of(watch.checkpoint_url, endpoint)
