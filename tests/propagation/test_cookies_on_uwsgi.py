@@ -52,7 +52,7 @@ def page():
         session.name_marker(IdFactory().branch_id("shop"), "", is_registered=False)
     earlier = session.earlier
     protection = "checkpoint" if earlier and earlier.is_cut else "markers" if earlier else "none"
-    return {"protection": protection, "counted": reads_without_evidence().get("cookie", 0)}
+    return {"protection": protection, "counted": reads_without_evidence().get("context_lost", 0)}
 """
 NGINX = """
 daemon off; master_process off; pid {home}/pid; events {{}}
