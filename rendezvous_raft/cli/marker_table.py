@@ -207,7 +207,6 @@ def release(
         failing_cleanly(),
         connected(primary, SimpleNamespace(**rule)) as server,
     ):
-        server.refuse_replica(also_logical=True)
         added = {one: server.release(one) for one in dict.fromkeys(branch_ids)}
     rows = tuple((one, "added" if added[one] else "already there") for one in added)
     answer = {"released": [one for one in added if added[one]]}

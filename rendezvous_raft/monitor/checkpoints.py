@@ -25,16 +25,18 @@ from rendezvous_raft.errors import DeadlineExceeded, Overloaded, Unavailable
 from rendezvous_raft.monitor.pacing import Wakeup, raise_if_cancelled
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError
 from rendezvous_raft.monitor.primaries import connected
+from rendezvous_raft.proofs.sql_primary import Change
 from rendezvous_raft.protocol.markers import CHECKPOINT_PREFIX
 from rendezvous_raft.settings.servers import Server
 from rendezvous_raft.settings.urls import hide_passwords
 from rendezvous_raft.types import BranchId
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Sequence
 
     from rendezvous_raft.monitor.ports import Probe
     from rendezvous_raft.monitor.settings import ProbeSettings
+    from rendezvous_raft.proofs.lost_writes import Report
 
 CALLERS_MAX = 500
 """Callers that wait for one datastore. Each has a connection, and the probes need some too."""
@@ -71,29 +73,34 @@ class CheckpointWriter:
         self._has_written = False
 
     async def check_role(self) -> None:
-        """Raises if checkpoints on this server would prove nothing, or stop a subscriber."""
-        await self._call(lambda: self._database.refuse_replica(also_logical=True))
-        if not self._has_written:
-            await self._call(self._database.protect_subscribers)
+        """Raises if checkpoints on this server would prove nothing, or harm it or a subscriber."""
+        await self._call(self._database.require_primary, Change.CHECKPOINT)
+        await self._protect_subscribers()
 
     async def write(self, marker: str) -> None:
         """Commits a marker."""
         await self._call(self._database.write_marker, marker)
         self._has_written = True
 
-    async def release(self, found: Iterable[bytes], pending: Sequence[PendingBranch]) -> list[str]:
-        """See `Database.release_ended`."""
-        await self.check_role()
-        return await self._call(self._database.release_ended, pending, list(found))
+    async def release(self, pending: Sequence[PendingBranch], report: Report) -> list[str]:
+        """See `Database.release_lost`."""
+        if pending:
+            await self._protect_subscribers()
+        return await self._call(self._database.release_lost, pending, report)
 
     async def delete(self, unneeded: Sequence[str]) -> None:
-        """Deletes markers."""
+        """Deletes checkpoints, unless the server has stopped being the primary."""
+        await self.check_role()
         await self._call(self._database.delete_markers, unneeded)
 
     async def close(self) -> None:
         """Closes the connection."""
         await self._call(self._stack.close)
         self._thread.shutdown()
+
+    async def _protect_subscribers(self) -> None:
+        if not self._has_written:
+            await self._call(self._database.protect_subscribers)
 
     async def _call(self, function: Callable[..., _T], *arguments: object) -> _T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)

@@ -15,6 +15,8 @@ ID_BYTES_MAX = 128
 """Bytes of a request or branch id. Fits a UUID, a ULID with a prefix, or a path."""
 ULID_DIGITS = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 """They sort as their values do, so times can be compared as text."""
+NAMING_DIGITS = "YZ"
+"""After the time, either digit says that an id names its server. `proofs/names.py` has the form."""
 ULID_LENGTH = 26
 TIME_LENGTH = 10
 """The first digits of a ULID, which are the milliseconds since the epoch."""

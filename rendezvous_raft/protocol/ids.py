@@ -10,8 +10,8 @@ from io import BytesIO
 from rendezvous_raft.protocol import call_limits as limits
 
 branch_prefix = limits.branch_prefix
-_TO_DIGITS = limits.ULID_DIGITS.encode() * 8
-"""Turns a byte into the digit of its five lowest bits."""
+_TO_DIGITS = (limits.ULID_DIGITS.rstrip(limits.NAMING_DIGITS).encode() * 9)[:256]
+"""Turns a byte into a digit. Two digits are left out, so that no random id names a server."""
 _RANDOM_LEN = limits.ULID_LENGTH - limits.TIME_LENGTH
 _IDS_PER_DRAW = 48
 """Each draw of random bytes is a system call, during which other threads take the GIL."""
@@ -24,7 +24,7 @@ def _now_ms() -> int:
 
 
 class IdFactory:
-    """Generates ULIDs: 48 bits of time, which never go backwards, then 80 random bits.
+    """Generates ULIDs: 48 bits of time, which never go backwards, then 78 random bits.
 
     Thread-safe. Ids from the same millisecond differ in their random bits.
     """

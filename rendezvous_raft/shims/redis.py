@@ -7,6 +7,9 @@ monitors that read the stream learn of it at once (B1, B2).
 redis-py needs much more time for the five commands of that transaction than for one. So `write`
 sends them as one script, which replicas also apply at once. If the server refuses the script, the
 transaction follows. So the right to run scripts is optional, and callers get the usual errors.
+
+The id of a write names the primary, so that a monitor can release the write if a failover loses it
+(`proofs/redis_release.py`). For that, a shim that writes asks for `INFO replication` once a second.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress as ignore
 from functools import cache
 from traceback import walk_tb
 from typing import Any
@@ -27,6 +31,9 @@ import redis.cluster
 from redis.exceptions import ExecAbortError, NoPermissionError
 
 from rendezvous_raft.client import AsyncClient, Client
+from rendezvous_raft.proofs.names import writer_of
+from rendezvous_raft.proofs.redis_release import name_in_redis
+from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import (
     MARKER_PREFIX,
     MARKER_TTL_S,
@@ -57,8 +64,11 @@ always fails there on servers older than Redis 7. After that write, the script r
 the three results if one of them is an error."""
 _SCRIPT_VALUE_MAX = 16_384
 """The server copies the arguments of a script, so a longer value goes into a transaction."""
-_SCRIPT_PAUSE_S = 60.0
-"""How long a shim sends no script after a refusal, so that errors do not double the load."""
+_PAUSE_S = 60.0
+"""How long a shim sends no script or INFO after a refusal, which would double the load."""
+_NAME_S = 1.0
+"""How long a shim trusts its primary's name, and how long a write may take before a monitor could
+take it for lost. A monitor waits several times as long."""
 
 Pipeline = redis.client.Pipeline | redis.asyncio.client.Pipeline
 CLUSTER = (redis.cluster.ClusterPipeline, redis.asyncio.cluster.ClusterPipeline)
@@ -96,6 +106,12 @@ def _is_first_attempt(error: Exception) -> bool:
     return False
 
 
+def _may_be_released(branch_id: str) -> bool:
+    """Tells whether a write has taken so long that a monitor may have taken it for lost."""
+    is_named = bool(writer_of(branch_id).server)
+    return is_named and clock.time_ms() - horizon.time_ms(branch_id) > _NAME_S * 1_000
+
+
 class _Writer:
     """Executes the writes of either shim. See `tracking/sync_async.py` for its coroutines."""
 
@@ -112,6 +128,8 @@ class _Writer:
         )
         self._script_from_s = -math.inf if is_plain else math.inf
         """The monotonic time from which `write` may send the script. Infinity means never."""
+        self._name = "", -math.inf if is_plain and not tracker.layout.is_compat else math.inf
+        """The primary's name, and until when it holds."""
 
     async def write(
         self, key: str, value: object, branch_id: str | None, options: dict[str, Any]
@@ -141,7 +159,12 @@ class _Writer:
         return tracked_id, results[:count]
 
     async def _track(
-        self, get_transaction: Callable[[], Any], branch_id: str | None, script: Sequence[Any] = ()
+        self,
+        get_transaction: Callable[[], Any],
+        branch_id: str | None,
+        script: Sequence[Any] = (),
+        *,
+        has_data: bool = True,
     ) -> tuple[str, Any]:
         """Executes a write with its marker. Returns the branch id, and the transaction's results.
 
@@ -154,7 +177,8 @@ class _Writer:
         def has_no_effect(error: Exception) -> bool:
             return not is_in_doubt and is_rejected(error)
 
-        write = self._tracker._own_write(has_no_effect, branch_id)  # noqa: SLF001 - only for shims
+        server = await self._primary_name() if branch_id is None else ""
+        write = self._tracker._own_write(has_no_effect, branch_id, server=server)  # noqa: SLF001
         with write as tracked_id:
             try:
                 if script:
@@ -163,7 +187,7 @@ class _Writer:
                     except redis.ResponseError as error:
                         is_in_doubt = not (_is_first_attempt(error) or is_rejected(error))
                         is_forbidden = isinstance(error, NoPermissionError)
-                        pause_s = math.inf if is_forbidden else _SCRIPT_PAUSE_S
+                        pause_s = math.inf if is_forbidden else _PAUSE_S
                         self._script_from_s = clock.monotonic() + pause_s
                 if script_answer == _DONE:
                     transaction, commands, results = None, [], []
@@ -182,9 +206,26 @@ class _Writer:
                 raise
         if write.is_confirmed:  # The caller has asked to wait for the registration.
             await resolved(self._confirm(write.registration))
+        if has_data and _may_be_released(tracked_id):
+            # A retry may have stored the data after that marker. A second marker follows the data.
+            with ignore(redis.RedisError):
+                await self._track(self._store.pipeline, None, has_data=False)
         if transaction is not None:
             transaction.raise_first_error(commands, results)
         return tracked_id, results
+
+    async def _primary_name(self) -> str:
+        """Returns the name of the primary for a new id. Empty: the server does not show it."""
+        name, until_s = self._name
+        if (now_s := clock.monotonic()) < until_s:
+            return name
+        self._name = "", now_s + _PAUSE_S  # Concurrent writes do not ask too.
+        with ignore(redis.RedisError):  # The write reports a server that is away.
+            facts = await resolved(self._store.info("replication"))
+            database = self._store.connection_pool.connection_kwargs.get("db", 0)
+            own = facts.get("master_replid", "") if facts.get("role") == "master" else ""
+            self._name = name_in_redis(own, database), now_s + _NAME_S
+        return self._name[0]
 
     def _with_marker(self, transaction: Any, branch_id: str) -> Any:
         add_marker(transaction, branch_id, self._tracker.service, self._prefix, self._ttl_s)

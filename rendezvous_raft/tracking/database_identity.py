@@ -22,8 +22,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+from rendezvous_raft.proofs.names import checksum
 from rendezvous_raft.protocol import horizon
-from rendezvous_raft.protocol.lost_writes import checksum
 from rendezvous_raft.tracking.read_source import AbsenceReason
 
 ID_LENGTH = 10

@@ -17,12 +17,13 @@ async def running(count, ended=(), locator=b"beside:x"):
     seen = SimpleNamespace(questions=0, counted=[], error=None)
     lost = {f"shop-{n:04}" for n in ended}
 
-    async def release(batch):
-        seen.questions += 1
+    async def release(batch, report):
+        seen.questions += bool(batch)
         if seen.error:
             raise seen.error
         released = lost.intersection(one.branch_id for one in batch)
         lost.difference_update(released)
+        report(list(released))
         return list(released)
 
     def absent_for(_age_s, first, count):
@@ -37,14 +38,14 @@ async def running(count, ended=(), locator=b"beside:x"):
 @in_virtual_time
 async def test_all_writes_that_a_failover_has_lost_are_released_in_one_round():
     async with running(1_000, ended=range(1_000)) as seen:
-        await advance(6)
+        await advance(1)
     assert len(seen.counted) == 1_000
 
 
 @in_virtual_time
 async def test_a_stuck_replica_costs_one_question_in_each_round_and_hides_no_lost_write():
     async with running(1_000, ended=[950]) as seen:
-        await advance(61)
+        await advance(56)
     assert (seen.questions, len(seen.counted)) == (13, 1), "one more follows the release"
 
 

@@ -271,14 +271,18 @@ class InstrumentationContract:
             members.run(members.primary.insert_one(document(7)))
             message = current_context()
         ((marker, _),) = message.lineage.markers
-        members.reset()  # as a restore does
+        members.reset()  # as a rollback does
         members.run(members.primary.database[MARKER_TABLE].delete_one({"_id": marker}))
         recent_writes.__init__()  # The reader is in another process.
         (costs := Costs(monkeypatch, caplog)).age_writes(5)
+        monkeypatch.setattr(lost_writes, "AGAIN_S", 0.0)
+        with pytest.raises(DeadlineExceeded):  # The write may still be on its way to this primary.
+            read(RendezvousContext("early", lineage=message.lineage))
+        with suppress():
+            members.elect_again()
         lineage = Lineage(message.lineage.markers, uncommitted=(marker,))
         with pytest.raises(DeadlineExceeded):
             read(RendezvousContext("open", lineage=lineage))
-        monkeypatch.setattr(lost_writes, "AGAIN_S", 0.0)
         assert [read(RendezvousContext("r", lineage=message.lineage)) for _ in "12"] == ["None"] * 2
         assert sum("Its data may be gone" in one for one in costs.warnings) == 1
 

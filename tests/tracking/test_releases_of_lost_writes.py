@@ -25,6 +25,7 @@ from tracking_bench import (
 
 from rendezvous_raft.context import Session
 from rendezvous_raft.instrument import Rule
+from rendezvous_raft.proofs.lost_writes import Relation
 from rendezvous_raft.tracking import read_wait
 from rendezvous_raft.tracking.read_source import NoCheckpoint
 from rendezvous_raft.tracking.wait_budget import read_state_of
@@ -112,12 +113,11 @@ def test_nothing_is_released_without_the_primary(server, caplog, step):
     assert not losses(caplog)
 
 
-@pytest.mark.parametrize("is_detached", [False, True], ids=["unclear", "copy"])
-def test_nothing_is_released_in_what_may_be_another_database(server, is_detached):
-    marker = new_id(5)
-    server.seen.detached = frozenset([marker] * is_detached)
-    server.read(request(marker), **{} if is_detached else {"origin": str})
-    assert not server.on_primary
+@pytest.mark.parametrize("relation", [Relation.UNKNOWN, Relation.OTHER])
+def test_nothing_is_released_on_a_server_that_has_not_succeeded_the_writers(server, relation):
+    server.relation = relation
+    server.abandoned.add(marker := new_id(5))
+    assert (server.read(request(marker))[0], server.on_primary) == ("DeadlineExceeded", set())
 
 
 def test_the_primary_may_prove_the_end_of_a_write_whose_database_is_unclear(server):

@@ -66,7 +66,9 @@ from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Snapshot, So
 from rendezvous_raft.instrument.patching import private_names
 from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.proofs.names import Namer
 from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
+from rendezvous_raft.protocol.shard_map import with_hint
 from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.backoff import Backoff
@@ -477,7 +479,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
                     origin=origin,
                     is_async=isinstance(writes.client, AsyncMongoClient),
                     seen_markers=seen,
-                    ulid=partial(notes.clock.ulid, session.request_id),
+                    ulid=partial(_ulid, markers.name(), notes, session.request_id),
                     locator=BESIDE + markers.origin_text().encode(),  # for released readers
                 )
             writes.by_database[key].move_to(server, seen)  # a retry may find another primary
@@ -704,3 +706,10 @@ async def _insert_again(client: Any, election: str, database: str, branch_ids: l
     if election and election != str(member.description.election_id):
         raise NotPrimaryError("the primary has changed, and may have lost the write")
     await MarkerCollection(client, member, database).insert(branch_ids)
+
+
+def _ulid(server: str, notes: DatabaseNotes, request_id: str) -> str:
+    """Returns the ULID of a write. It names the primary, so that a reader can prove a rollback."""
+    if not server:
+        return notes.clock.ulid(request_id)
+    return with_hint(Namer(server).ulid(notes.clock.now_ms()), request_id)

@@ -23,6 +23,7 @@ from typing import Any
 from pymongo import AsyncMongoClient, ReadPreference
 from pymongo.errors import ConnectionFailure, OperationFailure, PyMongoError
 
+from rendezvous_raft.proofs.names import name_of
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.call_limits import GENERATED_ID
 from rendezvous_raft.protocol.markers import (
@@ -110,6 +111,16 @@ class MarkerCollection:
         ids = horizon.origin_ids(notes)
         # The letter "d" tells MongoDB from the other kinds of datastore.
         return DatabaseIdentity(kind="d", servers=servers, database=self.database, ids=ids)
+
+    def name(self, terms_ago: int = 0) -> str:
+        """Returns the name of a primary for the ids of its writes, or that of a predecessor.
+
+        Each election raises the *term*, with which the election id ends. A former primary that has
+        not noticed an election yet still has its old term. Empty: the member has no term.
+        """
+        election = self.member.description.election_id
+        term = int.from_bytes(election.binary[4:]) - terms_ago if election else None
+        return name_of(self.member.description.replica_set_name, self.database, term)
 
     async def find_markers(self, _: object, branch_ids: Sequence[str]) -> set[str]:
         """Returns the branches whose markers the member has. This is the marker check."""

@@ -84,7 +84,7 @@ def kind_of(rig):
 def as_monitor(rig, marker, url=""):
     server = Server(kind=kind_of(rig), url=url or rig.servers.urls["eu"])
     with suppress(), connected(server, for_cluster=True) as primary:
-        return primary.release_ended([PendingBranch(marker)])
+        return primary.release_lost([PendingBranch(marker)], list)
 
 
 @using([*BOTH, "psycopg2", "asyncpg", "postgresql+psycopg"])
@@ -174,12 +174,15 @@ def test_a_prepared_transaction_outlives_its_session(rig, costs):
 
 
 @using(BOTH)
-def test_a_restore_releases_readers_although_the_session_lives_on(rig, costs):
-    with use_session(new_request()):
-        rig.connect().execute(INSERT)
+def test_after_a_restore_readers_wait_until_the_writers_session_is_gone(rig, costs):
+    writer = Writer(rig)
+    with use_session(writer.session):
+        writer.connection.end("commit")
         message = current_context()
     rig.sql("DELETE FROM items", "DELETE FROM rendezvous_branches WHERE branch_id LIKE 'shop%'")
     recent_writes.__init__()
+    assert writer.is_awaited(message)
+    writer.kill()
     for _ in range(2):
         with use_context(message):
             assert rig.connect().execute(READ) == []
@@ -187,8 +190,46 @@ def test_a_restore_releases_readers_although_the_session_lives_on(rig, costs):
 
 
 @using(["psycopg"])
+def test_the_command_refuses_an_open_transaction(rig, costs):
+    writer = Writer(rig)
+    with suppress():
+        command = f"monitor release {writer.marker} --datastore postgres --endpoint"
+        refused = invoke(command, rig.servers.urls["eu"])
+    assert (refused.exit_code, "is within a transaction" in refused.output) == (1, True)
+    assert writer.marker not in rig.servers.markers()
+
+
+@using(["psycopg"])
+def test_a_subscription_to_other_tables_stops_no_release(rig, costs):
+    source = "CONNECTION 'host=127.0.0.1' PUBLICATION old WITH (connect = false, slot_name = NONE)"
+    rig.sql(f"CREATE SUBSCRIPTION old {source}")
+    rig.callback(rig.sql, "DROP SUBSCRIPTION old")
+    rig.sql(  # A stand-in for the first copy of a table.
+        "INSERT INTO pg_subscription_rel SELECT oid, 'posts'::regclass, 'r' FROM pg_subscription"
+    )
+    (first := Writer(rig)).kill()
+    assert as_monitor(rig, first.marker) == [first.marker]
+    (second := Writer(rig)).kill()
+    assert not second.is_awaited()
+
+
+@using(["mysqlclient"], always="mysqlclient")
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_transaction_on_a_session_that_the_driver_has_replaced_is_not_released(rig, costs):
+    writer = Writer(rig)
+    writer.kill()
+    with use_session(writer.session):
+        with ignore(Exception):  # tidy: allow swallowing: it reports the lost transaction once
+            writer.connection.raw.ping(True)
+        writer.connection.raw.ping(True)
+        writer.connection.execute(INSERT)
+        markers = [one for one, _ in current_context().lineage.markers if one != writer.marker]
+    assert [as_monitor(rig, one) for one in markers] == [[]]
+
+
+@using(["psycopg"])
 def test_a_context_that_hides_an_open_transaction_releases_nobody(rig, costs):
-    """Release 0.4.0 sends such contexts."""
+    """A middleware may drop the field that it does not know."""
     writer = Writer(rig)
     lineage = Lineage(writer.message.lineage.markers)
     assert writer.is_awaited(RendezvousContext("old", lineage=lineage))

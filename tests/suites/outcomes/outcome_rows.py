@@ -10,6 +10,7 @@ from outcome_servers import ANSWER_S, Incident
 from outcome_work import RARE_WORK, WORK
 
 from rendezvous_raft.errors import UnknownName
+from rendezvous_raft.proofs.lost_writes import Relation
 from rendezvous_raft.tracking.read_source import AbsenceReason, MissingTable
 
 END_S = 100
@@ -148,6 +149,25 @@ RARE_INCIDENTS = [
     ),
     (
         Incident("every tenth writer dies behind a pooler", accident="killed", is_provable=False),
+        [GENERATED, RAISE],
+        ["task from a queue"],
+    ),
+    (
+        Incident(
+            "after an unfenced failover, every tenth write goes to the other primary",
+            accident="elsewhere",
+            relation=Relation.OTHER,
+        ),
+        [GENERATED, FALLBACK, RAISE],
+        [PAGE, "task from a queue"],
+    ),
+    (
+        Incident(
+            "the supposed primary is a writable replica, which lacks every tenth write",
+            accident="elsewhere",
+            relation=Relation.UNKNOWN,
+            refuses_checkpoints=True,
+        ),
         [GENERATED, RAISE],
         ["task from a queue"],
     ),

@@ -17,6 +17,7 @@ from chaos.benches.virtual_time import BEGIN_S, advance, now_s
 from rendezvous_raft.client.checks import wait_margin_s
 from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import DeadlineExceeded, Unavailable
+from rendezvous_raft.proofs.lost_writes import Relation
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.system import clock
@@ -52,7 +53,10 @@ class Incident:
     is_provable: bool = True
     """Whether the primary can tell that a writer's session is gone. Behind a pooler, it cannot."""
     accident: str = ""
-    """What happens to every tenth write: "lost" after its commit, or "killed" before it."""
+    """What happens to every tenth write: it is "lost" after its commit, "killed" before it, or
+    committed "elsewhere", on a primary that the reader does not reach."""
+    relation: Relation = Relation.SUCCESSOR
+    """What the reader's primary is to the server that took such a write."""
     check_error: Callable[[float], Exception | None] = lambda _: None
     """What a marker check on the replica raises."""
     is_detached: bool = False
@@ -81,6 +85,8 @@ class Database:
         """The keys on the primary, each with the time at which the replica gets it."""
         self.abandoned = set()
         """The markers of writers whose sessions are gone."""
+        self.elsewhere, self.released = set(), set()
+        """The rows on another primary, and the markers that readers have written on this one."""
         self.primary_statements = self.replica_statements = 0
 
     def commit(self, *keys):

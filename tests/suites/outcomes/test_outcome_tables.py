@@ -26,6 +26,9 @@ def test_each_reader_gets_what_the_table_says(name, golden):
         outcomes = application.outcomes
         assert outcomes.total() >= 20, row
         assert row.incident.accident or "lost_write" not in application.causes, row
+        if row.incident.accident == "elsewhere":
+            assert application.database.elsewhere, row
+            assert not application.database.released, row
         if row.work != UNNAMED or row.set_up.has_cluster:
             assert not outcomes["silent"], row
         if not row.set_up.raises:

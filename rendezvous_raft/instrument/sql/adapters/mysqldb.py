@@ -58,6 +58,8 @@ _POSITIONAL = ("host", "user", "password", "database", "port", "unix_socket")
 """The arguments that `connect` also accepts without their names."""
 _settings: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
 """The arguments that have opened each connection, by name."""
+_reconnecting: WeakSet[Any] = WeakSet()
+"""The connections whose driver may open a new session within any call."""
 _unread: WeakSet[Any] = WeakSet()
 """The connections that may have outstanding results."""
 _SAVED_METHODS = ("insert_id", "affected_rows", "warning_count", "info")
@@ -128,6 +130,10 @@ class MysqldbLink(MysqlLink):
 
         return clone
 
+    def may_reconnect(self) -> bool:
+        """Returns whether the application has called `ping(True)`."""
+        return self.connection in _reconnecting
+
     def startup(self) -> Hashable:
         """Returns the login options that readers must have in common to share a connection."""
         given = _settings.get(self.connection, {})
@@ -150,6 +156,7 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
         *connection_hooks(Connection, MysqldbLink),
         (Connection, "__init__", _connect),
         (Connection, "close", _close),
+        (Connection, "ping", _ping),
         (Connection, "query", _query),
         (Connection, "next_result", _next_result),
         *((Connection, name, partial(_saved_result, name)) for name in _SAVED_METHODS),
@@ -177,6 +184,18 @@ def _connect(
 def _close(owner: SqlInstrumentor, original: Hook, connection: Any) -> None:
     original(connection)
     owner.closed(connection)
+
+
+def _ping(owner: SqlInstrumentor, original: Hook, connection: Any, /, *reconnect: Any) -> Any:
+    """Notes that `ping(True)` lets the driver replace the session, now and in any later call."""
+    if not (reconnect and reconnect[0] and connection.open):
+        return original(connection, *reconnect)
+    _reconnecting.add(connection)
+    session = connection.thread_id()
+    result = original(connection, *reconnect)
+    if connection.thread_id() != session:
+        owner.closed(connection)
+    return result
 
 
 def _execute(owner: SqlInstrumentor, original: Hook, cursor: Any, query: Any) -> Any:

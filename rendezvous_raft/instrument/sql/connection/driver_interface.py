@@ -22,6 +22,7 @@ from urllib.parse import parse_qsl
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.dialects import SAVEPOINT, Dialect
 from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
+from rendezvous_raft.proofs.names import Namer
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.tracking.read_source import SeenMarkers
 from rendezvous_raft.tracking.sync_async import resolved
@@ -103,6 +104,8 @@ class PeerState:
     """The names of the custom variables that the application has set, such as `app.tenant`."""
     reopen: Reopen | None = None
     """Opens a connection for a marker that readers still need after this connection has closed."""
+    namer: Namer | None = None
+    """Makes the ids of the connection's writes."""
     settings_version: int = 0
     """Grows with each call that may have changed a setting or the role. A fallback read then has to
     copy the settings again."""
@@ -223,6 +226,10 @@ class Link(ABC):
     def backend(self) -> int | None:
         """Returns the connection id from the handshake. A pooler sends an id that it made up."""
         return None
+
+    def may_reconnect(self) -> bool:
+        """Returns whether the driver may open a new session within a call, unseen by the hooks."""
+        return False
 
     def shows_all_calls(self) -> bool:
         """Returns whether every statement of the application passes through the hooks."""

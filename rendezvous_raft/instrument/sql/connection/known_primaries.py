@@ -71,6 +71,8 @@ class KnownPrimaries:
     independent_until_s: dict[str, float] = field(default_factory=dict)
     """For the identity of each MySQL server: until when the server is known to follow no other.
     That knowledge halves the round trips of a fresh read on a primary."""
+    uncontested_until_s: dict[str, float] = field(default_factory=dict)
+    """For the identity of each chosen server: until when no rival needs to be asked again."""
     named: dict[tuple[Address, str], NamedPrimary] = field(default_factory=dict)
     """By replica and service: the state of the primary that the rule's `pairs` names."""
     with_replicas: set[str] = field(default_factory=set)
@@ -88,7 +90,8 @@ class KnownPrimaries:
 
     def note(self, link: Link, address: Address | None = None) -> None:
         """Remembers a server to which the application has connected."""
-        for known in (self._calls, self._with_factory, self.chosen, self.independent_until_s):
+        by_identity = self.independent_until_s, self.uncontested_until_s
+        for known in (self._calls, self._with_factory, self.chosen, *by_identity):
             if len(known) >= SERVERS_MAX:
                 known.clear()
         with suppress(Exception):  # tidy: allow swallowing: it must not fail the application's call

@@ -33,6 +33,8 @@ from rendezvous_raft.instrument.sql.connection.internal_statements import Intern
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
 from rendezvous_raft.instrument.sql.language.catalog import Catalog
 from rendezvous_raft.instrument.sql.language.dialects import batches, is_plain
+from rendezvous_raft.proofs.sql_primary import Change, NotPrimary, require_primary
+from rendezvous_raft.proofs.sql_server import SqlServer
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import Logger
 from rendezvous_raft.tracking.blocks import suppress
@@ -44,6 +46,7 @@ NOT_TIDY = (
     "Old markers in %s are not deleted, so their table grows. The application needs the privileges"
     " SELECT, INSERT and DELETE on it: %s"
 )
+NOT_ON_PRIMARY = "Old markers in %s are not deleted through this server, because %s"
 
 _log = Logger(__name__)
 
@@ -111,6 +114,18 @@ async def subscribes_to_nothing(internal: InternalStatements) -> bool:
     return rows is not None and not rows
 
 
+async def as_server(internal: InternalStatements, rule: Rule) -> SqlServer:
+    """Returns the connection in the form that the proofs take."""
+    dialect, schema = internal.dialect, (await internal.facts()).schema(rule)
+    return SqlServer(
+        run=internal.query,
+        ask=internal.ask_if_allowed,
+        table=dialect.table(schema),
+        schema=schema,
+        is_mysql=dialect.is_mysql,
+    )
+
+
 async def tidy(internal: InternalStatements, rule: Rule) -> None:
     """Stores the origin note if it is missing, and deletes one batch of old markers.
 
@@ -129,8 +144,10 @@ async def tidy(internal: InternalStatements, rule: Rule) -> None:
             notes = await _read_notes(internal, schema)
             await _remember(internal, schema, notes)
         _remember_id(internal.catalog, schema, notes)
-        if facts.allows_horizon(schema) and await _delete_some(internal, schema, notes):
+        if facts.allows_horizon(schema) and await _delete_some(internal, rule, schema, notes):
             catalog.tidy.discard(schema)  # Old markers may be left, so the next write continues.
+    except NotPrimary as error:
+        _log.warn_once(NOT_ON_PRIMARY, internal.dialect.table(schema), str(error))
     except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
         if internal.fatal is None:
             _log.warn_once(NOT_TIDY, internal.dialect.table(schema), str(error))
@@ -138,11 +155,17 @@ async def tidy(internal: InternalStatements, rule: Rule) -> None:
             catalog.tidy.discard(schema)
 
 
-async def _delete_some(internal: InternalStatements, schema: str, notes: Sequence[str]) -> bool:
-    """Raises the horizon if that is due, and deletes markers. Returns whether more may be left."""
+async def _delete_some(
+    internal: InternalStatements, rule: Rule, schema: str, notes: Sequence[str]
+) -> bool:
+    """Raises the horizon if that is due, and deletes markers. Returns whether more may be left.
+
+    Raises `NotPrimary`, because an application can also write to a replica.
+    """
     dialect, now_ms = internal.dialect, (await internal.facts()).clock.now_ms()
     latest = horizon.latest(notes)
-    if horizon.is_due(latest, now_ms):
+    if is_due := horizon.is_due(latest, now_ms):
+        await _require_primary(internal, rule)
         # The DELETE comes first, so that a user without that privilege adds no horizon notes.
         # `NOTE` is the bare prefix of notes, which matches no row. It keeps the list from being
         # empty if there are no older horizon notes to delete.
@@ -161,9 +184,17 @@ async def _delete_some(internal: InternalStatements, schema: str, notes: Sequenc
     before_s = (now_ms - horizon.AGE_MS) // 1_000
     rows = await internal.query(dialect.old_markers(schema, latest, before_s))
     old = [branch_id for (branch_id,) in rows if is_plain(branch_id)]
+    if old and not is_due:
+        await _require_primary(internal, rule)
     for batch in batches(old):
         await internal.change(dialect.delete(schema, batch))
     return bool(old) and len(rows) == horizon.DELETED_AT_ONCE_MAX
+
+
+async def _require_primary(internal: InternalStatements, rule: Rule) -> None:
+    # A write has just succeeded, so PostgreSQL can only be a logical replica.
+    if internal.dialect.is_mysql or (await internal.facts()).is_subscriber:
+        await require_primary(await as_server(internal, rule), Change.CLEANUP)
 
 
 async def _read_notes(internal: InternalStatements, schema: str) -> list[str]:

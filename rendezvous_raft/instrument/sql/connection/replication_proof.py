@@ -308,6 +308,17 @@ def is_named_as_replica(rule: Rule, server: Address) -> bool:
     return {pair.index(place) for pair in _pairs_of(rule) if place in pair} == {1}
 
 
+def relatives(rule: Rule, server: Address) -> list[tuple[str, int]]:
+    """Returns the host and port of each server that `pairs` put into one group with this one."""
+    pairs, (own,) = _pairs_of(rule), _plain(f"{server.host}:{server.port}")
+    found = {own}
+    while more := {one for pair in pairs if found.intersection(pair) for one in pair} - found:
+        found |= more
+    return [
+        (host, int(port)) for host, _, port in (x.rpartition(":") for x in sorted(found - {own}))
+    ]
+
+
 def allowed_by_pairs(
     rule: Rule, replica: Address, servers: Sequence[Address], *, is_mysql: bool
 ) -> list[Address]:
@@ -418,6 +429,13 @@ class _MysqlReplica(Replica):
         sources = await internal.ask_if_allowed("SHOW REPLICA STATUS")
         if sources is None:
             sources = await internal.ask_if_allowed("SHOW SLAVE STATUS")
+        # MariaDB leaves its named connections out of that status, so they count as hidden.
+        if (
+            sources == []
+            and "server_uuid" not in variables
+            and await internal.ask_if_allowed(_NAMED)
+        ):
+            sources = None
         # `sources` is None if the server does not show the status, and empty without a source.
         if sources is not None:
             is_running = any(set(row[_THREADS]) != {"No"} for row in sources)
@@ -599,6 +617,7 @@ _VARIABLES = (
 _OF_MYSQL = "CONCAT(@@server_id), @@server_uuid, @@global.gtid_executed"
 _OF_MARIADB = "CONCAT(@@server_id), '', @@global.gtid_binlog_state"
 _STATUS = "SHOW GLOBAL STATUS LIKE 'Slaves_running'"  # only in MariaDB
+_NAMED = "SHOW ALL SLAVES STATUS"
 # The columns of SHOW REPLICA STATUS. Only Oracle's MySQL has the last one.
 _THREADS, _FILTERS, _SOURCE_ID, _SOURCE_UUID = slice(10, 12), slice(12, 18), 39, 40
 _SOURCE = slice(1, 4)  # its host, user and port

@@ -1,0 +1,133 @@
+"""Proves that a writable SQL server is a primary, so that a row of Rendezvous harms nothing.
+
+A writable server may be a replica, or a former primary that has restarted. In MySQL, one statement
+can damage either for good:
+
+- A row that the source later sends too, or a row that is gone when the source deletes it, stops the
+  replication.
+- Any commit that the new primary lacks keeps a former primary from rejoining as its replica.
+
+A standby of PostgreSQL refuses writes, and a former primary needs `pg_rewind` in any case. So only
+a logical replica needs care there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import IntEnum, auto
+
+from rendezvous_raft.proofs.sql_server import Rows, SqlServer
+
+_MAY_BE_REPLICA = (
+    "it may be a writable replica. If it is the primary, remove its replication settings, and grant"
+    " the user REPLICATION CLIENT, or SLAVE MONITOR in MariaDB"
+)
+_MAY_BE_FORMER = (
+    "it has committed nothing since it started, so it may be a former primary, which a write would"
+    " keep from rejoining. Rendezvous writes there after any other client has"
+)
+_COMMITS = ("Binlog_cache_use", "Binlog_stmt_cache_use")
+_STOPS = ("Com_stop_slave", "Com_stop_all_slaves", "Com_slave_stop", "Com_replica_stop")
+"""Count the statements that stop the replication, under the names of MariaDB and of MySQL."""
+_STATUS = (*_COMMITS, *_STOPS, "Slaves_running", "Slaves_connected")
+_VARIABLES = (
+    *("read_only", "innodb_read_only", "log_bin", "server_id", "server_uuid"),
+    *("gtid_slave_pos", "gtid_current_pos", "wsrep_on", "group_replication_group_name"),
+)
+_THREADS = slice(10, 12)
+"""The columns of Oracle's SHOW REPLICA STATUS that say whether the replica runs."""
+_IN_POSTGRES = """SELECT (pg_is_in_recovery() OR EXISTS (SELECT FROM pg_catalog.pg_subscription_rel
+  WHERE srrelid = to_regclass(convert_from(decode('{table}', 'hex'), 'UTF8'))))::int::text"""
+
+
+class NotPrimary(Exception):
+    """The server is no primary, or cannot show that it is one. The text continues "SERVER: "."""
+
+
+class Change(IntEnum):
+    """What Rendezvous wants to write. Each kind needs more certainty than the one before."""
+
+    CHECKPOINT = auto()
+    """A row with a new key. It only harms a server that nobody else has written to."""
+    RELEASE = auto()
+    """A row with a write's key. It stops a replica that later gets the write."""
+    CLEANUP = auto()
+    """A deletion of old markers. It stops a replica even if the replication resumes much later."""
+
+
+@dataclass(frozen=True, slots=True)
+class Primary:
+    """What else the proof has found out about a primary."""
+
+    was_promoted: bool = False
+    """MySQL: whether it has been a replica since it started, and has no source any more."""
+    has_peers: bool = False
+    """Whether it is a member of Galera or Group Replication, whose other members take writes too,
+    or may still hold commits for it."""
+    feeds_nobody: bool = False
+    """Whether no replica is connected. Only MariaDB shows that to every user."""
+
+
+async def require_primary(server: SqlServer, change: Change) -> Primary:
+    """Raises `NotPrimary` unless the server shows that this change is safe there."""
+    if not server.is_mysql:
+        if (await server.run(_IN_POSTGRES.format(table=server.table.encode().hex())))[0][0] != "0":
+            raise NotPrimary("it is a replica")
+        return Primary()
+    facts = await _show(server, "STATUS", _STATUS) | await _show(server, "VARIABLES", _VARIABLES)
+    is_oracle, sources = "server_uuid" in facts, await _sources(server, facts)
+    is_running = is_oracle and any(set(row[_THREADS]) != {"No"} for row in sources or ())
+    if is_running or _is_set(facts, "read_only", "innodb_read_only", "Slaves_running"):
+        raise NotPrimary("it is a replica")
+    if _is_set(facts, "wsrep_on", "group_replication_group_name"):
+        return Primary(has_peers=True)
+    if _is_set(facts, "log_bin") and not _is_set(facts, *_COMMITS, *_STOPS):
+        raise NotPrimary(_MAY_BE_FORMER)
+    has_no_source = sources is not None and not sources
+    if not has_no_source and change > await _safe_change(server, facts, sources):
+        raise NotPrimary(_MAY_BE_REPLICA)
+    return Primary(
+        was_promoted=has_no_source and _is_set(facts, *_STOPS),
+        feeds_nobody=facts.get("Slaves_connected") == "0",
+    )
+
+
+async def _safe_change(server: SqlServer, facts: Mapping[str, str], sources: Rows | None) -> int:
+    """Returns the greatest safe `Change`, or 0, for a server with a stopped or hidden source."""
+    if is_oracle := "server_uuid" in facts:
+        executed = (await server.run("SELECT @@global.gtid_executed"))[0][0]
+        writers = {one.partition(":")[0].strip() for one in executed.split(",")} - {""}
+        has_never_replicated, has_last_commit = writers == {facts["server_uuid"]}, False
+    else:
+        writers = {facts.get("gtid_current_pos", "")}
+        has_never_replicated = not facts.get("gtid_slave_pos")
+        has_last_commit = f"-{facts['server_id']}-" in facts.get("gtid_current_pos", "")
+    if has_never_replicated and not sources:
+        return Change.CLEANUP
+    own, recent = await server.name(), await server.recent_primaries()
+    if set(recent) == {own}:
+        return Change.CLEANUP
+    has_last_commit |= recent[:1] == [own]
+    if is_oracle and sources is None:  # Its replication may be running.
+        has_no_history = not (writers or recent)  # Without GTIDs, no log can differ.
+        return Change.CHECKPOINT if has_last_commit or has_no_history else 0
+    # A promoted replica may keep its settings.
+    return Change.RELEASE if has_last_commit else 0
+
+
+async def _sources(server: SqlServer, facts: Mapping[str, str]) -> Rows | None:
+    """Returns a row for each source, also a named or stopped one. None: the user may not see it."""
+    if "server_uuid" not in facts:
+        return await server.ask("SHOW ALL SLAVES STATUS")
+    sources = await server.ask("SHOW REPLICA STATUS")
+    return await server.ask("SHOW SLAVE STATUS") if sources is None else sources
+
+
+async def _show(server: SqlServer, what: str, wanted: tuple[str, ...]) -> dict[str, str]:
+    rows = await server.run(f"SHOW GLOBAL {what} WHERE Variable_name IN {wanted!r}")
+    return {name: str(value) for name, value in rows}
+
+
+def _is_set(facts: Mapping[str, str], *wanted: str) -> bool:
+    return any(facts.get(name, "") not in {"", "0", "OFF"} for name in wanted)

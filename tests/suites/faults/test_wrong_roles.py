@@ -1,0 +1,202 @@
+"""Rendezvous writes nothing to a server in the wrong role, and real losses heal. See README.md."""
+# ruff: noqa: S608
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+from fault_roles import NEW, OLD, ROLES
+from support import ordinary_stores
+from support.generated_rules import Costs
+
+from rendezvous_raft.lab.stores.geo import GeoStoreError
+from rendezvous_raft.tracking import checkpoints
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+STORES = {
+    "postgres": ordinary_stores.PostgresStore,
+    "mariadb": ordinary_stores.MysqlStore,
+    "oracle": ordinary_stores.OracleMysqlStore,
+    "redis": ordinary_stores.RedisStore,
+}
+OLD_MARKER = "app-01KDE5R2AB007XK3M9QZ2WDH4T"
+
+
+def on(*names, long=()):
+    cases = [*names, *(pytest.param(one, marks=pytest.mark.long) for one in long)]
+    return pytest.mark.parametrize("roles", cases, indirect=True)
+
+
+@pytest.fixture
+def roles(request, tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpoints, "ANSWER_S", 20.0)  # A slow machine must cause no fault.
+    with ExitStack() as stack:
+        loop = asyncio.new_event_loop()
+        (thread := threading.Thread(target=loop.run_forever, daemon=True)).start()
+        stack.callback(loop.close)
+        stack.callback(thread.join)
+        stack.callback(loop.call_soon_threadsafe, loop.stop)
+        store = STORES[request.param](tmp_path, one_way_s=0)
+        try:
+            asyncio.run_coroutine_threadsafe(store.start(), loop).result()
+        except GeoStoreError as error:
+            if "is not installed" in str(error):
+                pytest.skip(str(error))
+            raise
+        stack.callback(lambda: asyncio.run_coroutine_threadsafe(store.stop(), loop).result())
+        yield stack.enter_context(ROLES[store.name](store, loop))
+
+
+@pytest.fixture
+def costs(monkeypatch, caplog):
+    (costs := Costs(monkeypatch, caplog)).age_writes(5)
+    return costs
+
+
+def losses(roles, costs):
+    return len(roles.reported) + sum("Its data may be gone" in one for one in costs.warnings)
+
+
+def lose(roles, count):
+    """Returns writes that a fenced failover has lost. Nobody writes afterwards."""
+    if roles.store.name == "mysql":
+        roles.show_replication()
+    roles.replicated_write()
+    roles.cut_link()
+    lost = [roles.write(OLD) for _ in range(count)]
+    roles.call(roles.store.kill(OLD))
+    roles.promote()
+    roles.start_application()
+    return lost
+
+
+@on("postgres", "redis", long=["mariadb", "oracle"])
+def test_the_readers_of_a_fenced_failover_go_on_together(roles, costs):
+    # semantics: E1, E3
+    lost = lose(roles, 40)
+    with ThreadPoolExecutor(len(lost)) as threads:
+        seen = set(threads.map(lambda one: roles.read(NEW, *one), lost))
+    assert (seen, losses(roles, costs)) == ({"missed"}, len(lost))
+
+
+@on("mariadb", long=["postgres", "redis", "oracle"])
+def test_a_monitor_releases_the_writes_of_a_fenced_failover_once(roles, costs):
+    contexts = [context for _, context in lose(roles, 3)]
+    assert [len(roles.monitor(NEW, *contexts)) for _ in range(2)] == [3, 0]
+    assert losses(roles, costs) == 3
+
+
+@on("postgres", "mariadb", "redis", long=["oracle"])
+def test_a_former_primary_gets_no_row_and_can_rejoin(roles, costs):
+    # semantics: E2
+    is_mysql = roles.store.name == "mysql"
+    roles.monitor(OLD)
+    lose(roles, 0)
+    key, context = roles.write(NEW)
+    roles.call(roles.store.restart(OLD))
+    roles.start_application()
+    before = roles.markers(OLD)
+    # An empty Redis counts as another database, so its reader does not wait.
+    assert roles.read(OLD, key, context) == ("missed" if not before else "raised")
+    assert roles.monitor(OLD, context) == []
+    assert roles.read(NEW, key) != "missed"
+    if is_mysql:
+        roles.monitor_checkpoint(OLD)
+        ((marker, _),) = context.lineage.markers
+        for words in ["release", marker], ["clean"]:
+            assert "may be a former primary" in roles.command(OLD, *words).output
+    assert (roles.markers(OLD), losses(roles, costs)) == (before, 0)
+    if is_mysql:
+        roles.follow(OLD, NEW)
+        roles.await_key(OLD, key)
+
+
+@on("postgres", "redis", long=["mariadb", "oracle"])
+def test_two_servers_that_both_take_writes_release_none_of_the_other(roles, costs):
+    """A partition has kept the former primary alive, and some writers still use it."""
+    roles.replicated_write()
+    roles.promote()
+    written = {region: roles.write(region) for region in (NEW, OLD)}
+    roles.start_application()
+    before = {region: roles.markers(region) for region in written}
+    for here, there in (OLD, NEW), (NEW, OLD):
+        assert roles.read(here, *written[there]) == "raised"
+    assert roles.monitor(OLD, written[NEW][1]) == []
+    if roles.store.name != "redis":
+        assert roles.monitor(NEW, written[OLD][1]) == []
+        ((marker, _),) = written[NEW][1].lineage.markers
+        assert "another server took that write" in roles.command(OLD, "release", marker).output
+    assert ({region: roles.markers(region) for region in written}, losses(roles, costs)) == (
+        before,
+        0,
+    )
+
+
+@on("mariadb", long=["postgres", "redis", "oracle"])
+def test_a_replica_that_was_promoted_by_mistake_succeeds_nobody(roles, costs):
+    if roles.store.name == "mysql":
+        roles.show_replication()
+    roles.replicated_write()
+    roles.promote()
+    written, before = roles.write(OLD), roles.markers(NEW)
+    roles.start_application()
+    assert roles.read(NEW, *written) == "raised"
+    assert (roles.markers(NEW), losses(roles, costs)) == (before, 0)
+
+
+@pytest.mark.parametrize(
+    ("roles", "state", "shows_replication"),
+    [
+        ("mariadb", "named", True),
+        *(
+            pytest.param(name, state, shows, marks=pytest.mark.long)
+            for name in ("mariadb", "oracle")
+            for state in ("lagging", "stopped")
+            for shows in (True, False)
+        ),
+    ],
+    indirect=["roles"],
+)
+def test_a_writable_replica_keeps_its_rows_and_its_replication(
+    roles, costs, state, shows_replication
+):
+    if shows_replication:
+        roles.show_replication()
+    if state == "named":
+        roles.admin(NEW, "STOP REPLICA", "RESET REPLICA ALL")
+        roles.follow(NEW, OLD, name="eu")
+    roles.replicated_write()
+    roles.admin(OLD, f"INSERT INTO rendezvous_branches VALUES ('{OLD_MARKER}', '2026-01-01')")
+    roles.await_key(NEW, roles.write(OLD)[0])
+    connection = "'eu'" * (state == "named")
+    stop = f"STOP REPLICA {connection}" + " IO_THREAD" * (state != "stopped")
+    roles.admin(NEW, stop, "SET GLOBAL read_only = 0")
+    (key, context), before = roles.write(OLD), roles.markers(NEW)
+    ((marker, _),) = context.lineage.markers
+    roles.start_application()
+    assert roles.read(NEW, key, context) == "raised"
+    assert roles.read(NEW, key) == "raised"
+    assert roles.monitor(NEW, context) == []
+    roles.monitor_checkpoint(NEW)
+    for words in ["release", marker], ["clean"]:
+        assert "replica" in roles.command(NEW, *words).output
+    assert (roles.markers(NEW), losses(roles, costs)) == (before, 0)
+    # The application's own write gets its marker, but no cleanup follows it.
+    ((own, _),) = roles.write(NEW)[1].lineage.markers
+    assert roles.markers(NEW) == before | {(own,)}
+    roles.admin(NEW, f"START REPLICA {connection}")
+    roles.await_key(NEW, roles.write(OLD)[0])
+    assert (OLD_MARKER,) not in roles.markers(NEW), "the primary's cleanup has arrived"
+
+
+@on("redis")
+def test_a_monitor_releases_what_redis_has_lost_in_a_restart(roles, costs):
+    _, context = roles.write(OLD)
+    assert roles.monitor(OLD, context) == []
+    roles.call(roles.store.kill(OLD))
+    roles.call(roles.store.restart(OLD))
+    assert [len(roles.monitor(OLD, context)) for _ in range(2)] == [1, 0]
