@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from chaos.semantics.memory import ALL_TAGS
 from chaos.semantics.model import NOWHERE, Branch, Scope
 from chaos.semantics.parts import parts
 from chaos.semantics.reference import core_branch, core_scope, model_branch, model_scope
@@ -49,6 +50,7 @@ COMMANDS = {
     "begin-past": "cluster started lifetime",
     "look-up": "",
     "announce": "",
+    "cover": "",
     "forget": "",
 }
 """The verbs of commands, each with its options."""
@@ -170,6 +172,11 @@ def _of_version_3(
             return c.LookUpBranches(command_id, tuple(wanted), at_ms)
         case "announce", [_, _, *_]:
             return c.AnnounceNames(command_id, tuple((Service(s), Region(at)) for s, at in pairs))
+        case "cover", [_, _, _, *_]:  # services, regions and tags; `*` is every tag, `-` none
+            tags = [{"*": ALL_TAGS, "-": ""}.get(word, word) for word in given.plain[2::3]]
+            names = zip(given.plain[::3], given.plain[1::3], tags, strict=False)
+            covered = tuple((Service(s), Region(at), Tag(tag)) for s, at, tag in names)
+            return c.CoverRegions(command_id, covered, at_ms)
         case "forget", [service, *region] if len(region) <= 1:
             return c.ForgetNames(command_id, Service(service), Region("".join(region)))
     raise LineError(f"wrong number of words after {verb!r}")
@@ -330,12 +337,23 @@ def line_of(command: c.Command) -> str:
             wanted = (f"{one.branch_id} {one.service}" for one in command.branches)
             request = f"request={command.branches[0].request_id}"
             return join_words("look-up", *wanted, request, _at(command.at_ms))
-        case c.AnnounceNames():
-            return join_words("announce", *map(" ".join, command.names))
-        case c.ForgetNames():
-            return join_words("forget", command.service, command.region)
+        case c.AnnounceNames() | c.CoverRegions() | c.ForgetNames():
+            return _line_of_names(command)
         case c.PutShard() | c.SetShardNote() | c.CopyShardMap() | c.SealShard() | c.AdoptPart():
             raise TypeError("the model has no shards")
+
+
+def _line_of_names(command: c.AnnounceNames | c.CoverRegions | c.ForgetNames) -> str:
+    match command:
+        case c.AnnounceNames():
+            return join_words("announce", *map(" ".join, command.names))
+        case c.CoverRegions():
+            words = (
+                f"{s} {at} {tag.replace(ALL_TAGS, '*') or '-'}" for s, at, tag in command.names
+            )
+            return join_words("cover", *words, _at(command.at_ms))
+        case c.ForgetNames():
+            return join_words("forget", command.service, command.region)
 
 
 def write_branch(branch: Branch) -> str:

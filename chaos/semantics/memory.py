@@ -1,4 +1,4 @@
-"""The part of the model that outlasts requests: rules T1 to T9, and N1.
+"""The part of the model that outlasts requests: rules T1 to T9, N1 and A1.
 
 Like `model.py`, it shares no code with the product and knows no limits. It keeps every id, so it
 never replaces lost requests by a range.
@@ -15,11 +15,22 @@ from typing import NamedTuple
 DIGITS = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 LOOK_UP_TTL_MS = 120_000
 HOUR_MS = 3_600_000
+COVERAGE_TTL_MS = 60_000
+ALL_TAGS = "\n"
 
 
 def ulid(time_ms: int) -> str:
     """Returns an id like those of the SDK, without its random part."""
     return "".join(DIGITS[time_ms >> 5 * place & 31] for place in range(9, -1, -1)) + "0" * 16
+
+
+def resembles(name: str, other: str) -> bool:
+    """Returns whether two names share half of their letters and pairs of letters (N4)."""
+    own, theirs = (
+        {text[i : i + n] for n in (1, 2) for i in range(len(text) - n + 1)}
+        for text in (f" {name.casefold()} ", f" {other.casefold()} ")
+    )
+    return 2 * len(own & theirs) >= len(own | theirs)
 
 
 def time_of(name: str) -> int:
@@ -47,6 +58,8 @@ class Dropped(NamedTuple):
     place: str
     is_watched: bool
     committed_ms: int
+    was_open: bool = True
+    """False if the branch only lacked the place (A5)."""
 
 
 @dataclass
@@ -85,6 +98,10 @@ class Memory:
     """Each service and region for which a monitor has announced itself."""
     searches: dict[str, Search] = field(default_factory=dict)
     """The look-ups in progress, by the id of their branch."""
+    coverages: dict[tuple[str, str, str], int] = field(default_factory=dict)
+    """When each service, region and tag was last covered (A1)."""
+    narrowing: dict[str, None] = field(default_factory=dict)
+    """The services whose live coverages have changed since the last pulse (A3)."""
 
     @property
     def has_begun(self) -> bool:
@@ -95,12 +112,23 @@ class Memory:
         """Returns the regions in which a service is announced (N1)."""
         return [region for name, region in self.announced if name == service]
 
+    def covering(self, service: str, tag: str | None, live_at_ms: int | None = None) -> set[str]:
+        """Returns the regions that are covered for a tag, or any for None, or the live ones."""
+        return {
+            region
+            for (name, region, own), renewed_ms in self.coverages.items()
+            if name == service and (tag is None or own in (ALL_TAGS, tag))
+            if live_at_ms is None or live_at_ms - renewed_ms < COVERAGE_TTL_MS
+        }
+
     def is_overtaken(self, branch: str, region: str = "") -> bool:
         """Returns whether a branch is no newer than a closed branch of its service (T4, T6)."""
         service, _, rest = branch.rpartition("-")
-        closed_ms = (
-            at_ms for one, at, at_ms in self.proofs if one == service and at in ("", region)
+        lacks = any(
+            (d.service, d.place, d.was_open) == (service, region, False) for d in self.dropped
         )
+        places = (region,) if lacks else ("", region)
+        closed_ms = (at_ms for one, at, at_ms in self.proofs if one == service and at in places)
         return any(self.begun_ms < time_of(rest) <= at_ms for at_ms in closed_ms)
 
     def search(self, branch: str, service: str, time_ms: int) -> None:

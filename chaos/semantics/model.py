@@ -19,7 +19,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
 
-from chaos.semantics.memory import HOUR_MS, Dropped, Memory, time_of
+from chaos.semantics.memory import (
+    COVERAGE_TTL_MS,
+    HOUR_MS,
+    Dropped,
+    Memory,
+    Search,
+    resembles,
+    time_of,
+)
 
 T = TypeVar("T")
 
@@ -123,6 +131,10 @@ class Model:
     """The request and the description of each branch, in the order of their registration."""
     open: dict[tuple[str, str], None] = field(default_factory=dict)
     """Pairs of a branch and a place where it is open."""
+    listed: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    """The regions that the writer of each branch has listed. `branches` may have more (A2)."""
+    withdrawn: set[str] = field(default_factory=set)
+    """The branches that were closed everywhere at once, since version 8."""
     tombstones: list[Expired] = field(default_factory=list)
     """The tombstones, the oldest first. A revived request can have several."""
     has_dropped: bool = False
@@ -178,13 +190,16 @@ class Model:
         self._touch(request)
         return Answer("created")
 
-    def register(self, request: str, batch: Sequence[Branch]) -> Answer:
+    def register(self, request: str, batch: Sequence[Branch], *, adds: bool = True) -> Answer:
         """Registers all branches of a batch or none (W2, W3). Known ones stay as they are (G2)."""
         is_numbered = any(re.fullmatch(rf"{re.escape(one)}_\d+", request) for one in self.numbers)
         may_revive = bool(batch) and self.memory.has_begun and not is_numbered
         if request in self.expired and not may_revive:
             return Answer("request_expired", request)  # T5
-        known = dict(self.branches)
+        known = {
+            name: (owner, branch._replace(regions=self.listed[name]))
+            for name, (owner, branch) in self.branches.items()
+        }
         fresh = []
         for branch in batch:
             if branch.name in known:
@@ -206,8 +221,12 @@ class Model:
             fresh.append(branch)
         if fresh or request not in self.requests:
             self._touch(request)
-        self.branches = known
-        self.open |= {(branch.name, place): None for branch in fresh for place in branch.places}
+        for branch in fresh:
+            live = self.memory.covering(branch.service, branch.tag, self.time_ms)
+            more = live if adds and _is_watched(branch) else set()  # A2
+            stored = branch._replace(regions=tuple(sorted({*branch.regions, *more})))
+            self.branches[branch.name], self.listed[branch.name] = (request, stored), branch.regions
+            self.open |= {(branch.name, place): None for place in stored.places}
         for branch in fresh:
             self.memory.registered_ms[branch.name] = self.wall_ms
             if branch.parent and branch.parent not in known:
@@ -235,7 +254,7 @@ class Model:
                 name, number = _unused(prefix, number, own)
             named.append(branch._replace(name=f"{name}:{request}"))
         answer = (
-            self.register(request, named)
+            self.register(request, named, adds=False)
             if named and request not in self.expired
             else self.register_request(request)
         )
@@ -255,8 +274,12 @@ class Model:
             )
             return Answer(word, "" if word.endswith("closed") else name)
         request, branch = self.branches[name]
+        search = self.memory.searches.get(name)
+        if search and search.service == branch.service and region in self.unconfirmed(branch):  # A4
+            return Answer(self.memory.find(name, region, self.time_ms))
         if not branch.regions and name in self.memory.searches:
             region = EVERYWHERE
+        everywhere |= bool(branch.regions) and not (region or self.listed[name])  # W4.5
         if not everywhere and region not in branch.places:
             return Answer("region_not_of_branch", name)
         places = branch.places if everywhere else (region,)
@@ -265,6 +288,8 @@ class Model:
             return Answer("already_closed")
         for pair in closing:
             del self.open[pair]
+        if everywhere and self.version >= 8:
+            self.withdrawn.add(name)
         if everywhere and self.memory.has_begun and self.memory.regions_of(branch.service):
             self.memory.withdrawn.add(name)  # T4.2
         if in_order and not everywhere and branch.monitored and self._keeps_places:
@@ -324,10 +349,64 @@ class Model:
 
     def pulse(self, elapsed_ms: int) -> None:
         """Advances cluster time (L1), which ends leases and memberships (R7.2, U5.2)."""
+        before_ms, memory = self.time_ms, self.memory
         self.time_ms += max(0, elapsed_ms)
-        self.memory.end_searches(self.time_ms)
+        memory.end_searches(self.time_ms)
+        for service in dict.fromkeys(key[0] for key in memory.coverages):
+            renewals = (at_ms for key, at_ms in memory.coverages.items() if key[0] == service)
+            if any(before_ms < at_ms + COVERAGE_TTL_MS <= self.time_ms for at_ms in renewals):
+                memory.narrowing[service] = None
+        self._narrow()
         self.leases = {k: v for k, v in self.leases.items() if v.ends_ms > self.time_ms}
         self.members = {k: v for k, v in self.members.items() if v.ends_ms > self.time_ms}
+
+    def cover(self, service: str, region: str, tag: str) -> None:
+        """Announces a region, and begins or renews its coverage (A1)."""
+        memory = self.memory
+        memory.announced = list(dict.fromkeys((*memory.announced, (service, region))))
+        renewed_ms = memory.coverages.get((service, region, tag), -COVERAGE_TTL_MS)
+        if self.time_ms - renewed_ms >= COVERAGE_TTL_MS:
+            memory.narrowing[service] = None
+        memory.coverages[service, region, tag] = self.time_ms
+
+    def forget(self, service: str, region: str) -> list[str]:
+        """Removes a service from a region, or from all, and returns these regions (N1.1, A6)."""
+        memory = self.memory
+        gone = [one for one in memory.regions_of(service) if region in ("", one)]
+        if memory.covering(service, None):
+            memory.narrowing[service] = None
+        names = [(service, one) for one in gone]
+        memory.announced = [one for one in memory.announced if one not in names]
+        memory.coverages = {k: v for k, v in memory.coverages.items() if k[:2] not in names}
+        memory.dropped = [
+            one for one in memory.dropped if one.was_open or (one.service, one.place) not in names
+        ]
+        self._narrow()
+        return gone
+
+    def _narrow(self) -> None:
+        """Takes the added regions without a live coverage from the branches that are open (A3)."""
+        services, self.memory.narrowing = self.memory.narrowing, {}
+        for service in services:
+            for name, (request, branch) in list(self.branches.items()):
+                live = self.memory.covering(service, branch.tag, self.time_ms)
+                added = {*branch.regions} - {*self.listed[name]} - live
+                gone = {region for region in added if (name, region) in self.open}
+                if branch.service == service and gone and gone != {*branch.regions}:
+                    left = tuple(region for region in branch.regions if region not in gone)
+                    self.branches[name] = request, branch._replace(regions=left)
+                    self.open = {k: None for k in self.open if k[0] != name or k[1] not in gone}
+                    self._touch(request)
+
+    def look_up(self, name: str, service: str) -> None:
+        """Asks the monitors for a branch that is not registered (T7), or lacks a region (A4)."""
+        memory = self.memory
+        if name not in self.branches:
+            memory.search(name, service, self.time_ms)
+        elif (branch := self.branches[name][1]).service == service and self.unconfirmed(branch):
+            known = memory.searches.pop(name, Search(service, 0))
+            found = known.found if known.service == service else ()
+            memory.searches[name] = Search(service, self.time_ms, found)
 
     def expire(
         self,
@@ -390,6 +469,11 @@ class Model:
         proofs = None
         if self._keeps_places:
             memory.dropped += self._open_places(request)
+            memory.dropped += [  # The model knows no proof that would spare them (A5).
+                Dropped(request, b.service, b.tag, place, True, self.wall_ms, was_open=False)
+                for b in (self.of(request) if request not in memory.lost else ())
+                for place in sorted(self.unconfirmed(b))
+            ]
         elif memory.has_begun and self.is_open(request):
             memory.lost.add(request)
         for name in names:
@@ -407,6 +491,8 @@ class Model:
         self.has_dropped = True
         del self.requests[request]
         self.branches = {k: v for k, v in self.branches.items() if k not in names}
+        self.listed = {k: v for k, v in self.listed.items() if k not in names}
+        self.withdrawn -= {*names}
         self.open = {pair: None for pair in self.open if pair[0] not in names}
         self.leases = {k: v for k, v in self.leases.items() if v.request != request}
         self.tombstones.append(Expired(self.time_ms, names, request, memory.has_begun, proofs))
@@ -472,6 +558,11 @@ class Model:
             and (scope.dependants or not scope.services or one.service in scope.services)
             and scope.tag in ("", one.tag)
             and (not scope.region or one.place in (scope.region, EVERYWHERE))
+            and (
+                scope.region
+                or one.was_open
+                or one.place in self.memory.covering(one.service, None, self.time_ms)
+            )
         ]
 
     def is_proven(self, dropped: Dropped) -> bool:
@@ -543,6 +634,62 @@ class Model:
             and branch.service not in services  # S5.1
         ]
 
+    def unconfirmed(self, branch: Branch, region: str | None = None) -> set[str]:
+        """Returns the covered regions that a branch lacks, and where nobody has found it (A4).
+
+        With a region, only that one counts, and with `EVERYWHERE` only the live ones.
+        """
+        name, memory = branch.name, self.memory
+        is_final = name in self.withdrawn or name in memory.withdrawn
+        if is_final or not _is_watched(branch) or (name, EVERYWHERE) in self.open:
+            return set()
+        live_at_ms = self.time_ms if region == EVERYWHERE else None
+        search = memory.searches.get(name)
+        found = search.found if search and search.service == branch.service else ()
+        regions = memory.covering(branch.service, branch.tag, live_at_ms)
+        return {one for one in regions - {*branch.regions, *found} if not region or one == region}
+
+    def overlooked(self, request: str, scope: Scope) -> list[str]:
+        """Returns the branches that keep a wait blocked from outside its scope (A4, N4, N5)."""
+        named, found = self.named(request, scope), []
+        for branch in filter(_is_watched, self.of(request)):
+            is_named = not named or branch.service in named
+            if scope.tag not in ("", branch.tag) or scope.zone == branch.zone:
+                continue
+            if not is_named and not self.may_mean(scope, branch.service, self.of(request)):
+                continue
+            region = self._region_meant(request, scope, branch)
+            is_selected = is_named and self.is_open_in(branch, scope.region)
+            if self.unconfirmed(branch, region) or (
+                self.is_open_in(branch, region) and not is_selected
+            ):
+                found.append(branch.name)
+        return found
+
+    def may_mean(self, scope: Scope, service: str, used: Sequence[Branch] = ()) -> bool:
+        """Returns whether a name of a scope may stand for another service (N4)."""
+        is_announced = self.memory.regions_of
+        by_hand = {b.service for _, b in self.branches.values() if not b.monitored}
+        return any(
+            resembles(name, service) and not is_announced(service)
+            if is_announced(name)
+            else name not in by_hand and bool(is_announced(service) or resembles(name, service))
+            for name in {*scope.services} - {branch.service for branch in used}
+        )
+
+    def _region_meant(self, request: str, scope: Scope, branch: Branch) -> str:
+        """Returns the region of a scope, or `EVERYWHERE` if it may be mistyped (N5)."""
+        region, memory = scope.region, self.memory
+        announced = memory.regions_of(branch.service)
+        if region in {*branch.regions, *memory.covering(branch.service, branch.tag)}:
+            return region
+        strange = {*branch.regions} - {*announced}
+        if not self.listed[branch.name] or any(resembles(region, one) for one in strange):
+            return EVERYWHERE
+        real = {one for _, one in memory.announced}.union(*(b.regions for b in self.of(request)))
+        is_elsewhere = region in real and not scope.services
+        return region if not announced or region in announced or is_elsewhere else EVERYWHERE
+
     def giving_way(self, request: str, scope: Scope) -> tuple[list[str], list[str]]:
         """Returns the zones and services that wait themselves and must not block this wait (S5).
 
@@ -610,6 +757,11 @@ class Model:
             and (not tags or branch.tag in tags)
             and self.is_open_in(branch, region)
         ]
+
+
+def _is_watched(branch: Branch) -> bool:
+    """Returns whether monitors get a branch."""
+    return branch.monitored and NOWHERE not in branch.regions
 
 
 def _unused(prefix: str, number: int, taken: set[str]) -> tuple[str, int]:

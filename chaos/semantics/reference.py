@@ -77,14 +77,21 @@ class Reference:
             case c.EvictRequests():
                 evicted = model.evict(command.idle_ms, command.keep, command.requests_max)
                 return r.RequestsExpired(0, evicted, more=bool(evicted))
-            case c.BeginPast() | c.LookUpBranches() | c.AnnounceNames() | c.ForgetNames():
+            case (
+                c.BeginPast()
+                | c.LookUpBranches()
+                | c.AnnounceNames()
+                | c.CoverRegions()
+                | c.ForgetNames()
+            ):
                 return self._remember(command)
             case c.PutShard() | c.SetShardNote() | c.CopyShardMap() | c.SealShard() | c.AdoptPart():
                 raise TypeError("the model has no shards")
         return self._change_lease(command)
 
     def _remember(
-        self, command: c.BeginPast | c.LookUpBranches | c.AnnounceNames | c.ForgetNames
+        self,
+        command: c.BeginPast | c.LookUpBranches | c.AnnounceNames | c.CoverRegions | c.ForgetNames,
     ) -> r.Result:
         model, memory = self.model, self.model.memory
         match command:
@@ -97,16 +104,15 @@ class Reference:
                 )
             case c.LookUpBranches():
                 for wanted in command.branches:
-                    if wanted.branch_id not in model.branches:
-                        memory.search(wanted.branch_id, wanted.service, model.time_ms)
+                    model.look_up(wanted.branch_id, wanted.service)
+            case c.CoverRegions():
+                for name in command.names:
+                    model.cover(*name)
             case c.AnnounceNames():
                 memory.announced = list(dict.fromkeys((*memory.announced, *command.names)))
             case c.ForgetNames():
-                regions = memory.regions_of(command.service)
-                gone = tuple(Region(one) for one in regions if command.region in ("", one))
-                for region in gone:
-                    memory.announced.remove((command.service, region))
-                return r.NamesForgotten(gone)
+                gone = model.forget(command.service, command.region)
+                return r.NamesForgotten(tuple(map(Region, gone)))
         return r.Nothing()
 
     def _register(
@@ -256,6 +262,14 @@ def differences(state: State, model: Model) -> list[str]:
             [(name, activity.time_ms) for name, activity in model.requests.items()],
         ),
         ("branches are", {*state.branches}, {*model.branches}),
+        (
+            "the regions of branches are",
+            {name: (b.regions, b.as_registered().regions) for name, b in state.branches.items()},
+            {
+                name: ((), ()) if NOWHERE in b.regions else (b.regions, model.listed[name])
+                for name, (_, b) in model.branches.items()
+            },
+        ),
         ("open branches are", open_places, {*model.open}),
         ("remembered expired requests are", len(state.expired_requests), len(model.tombstones)),
         ("overdue requests are", [*state.overdue_order], model.memory.overdue),

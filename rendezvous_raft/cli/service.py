@@ -55,8 +55,8 @@ def list_services(ctx: click.Context, /, *, timeout: float) -> None:
 def forget(ctx: click.Context, /, *, name: str, region: str, timeout: float) -> None:
     """Forget a service that is retired, or that a monitor has announced by mistake.
 
-    Stop its monitors first, or they announce it again. Its branches stay as they are. All shards
-    forget it.
+    Stop its monitors first, or they announce it again. Branches stay open only in the regions that
+    their writers listed. All shards forget it.
     """
     session = session_of(ctx)
     regions = run(session, lambda: forget_service(session, name, region, timeout), writes=True)

@@ -1,7 +1,7 @@
 """Warns of misconfiguration that answers reveal: a mistyped name, or a clock that is far off.
 
-Both switch protection off without an error. A wait for a mistyped name selects no branch, and the
-writes of a slow clock look as if they had arrived long ago.
+Neither causes an error. A wait for a mistyped name covers more or fewer branches than it should,
+and the writes of a slow clock look as if they had arrived long ago.
 """
 
 from __future__ import annotations

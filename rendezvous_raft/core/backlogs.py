@@ -14,14 +14,18 @@ Only a close with `in_order` counts for 1 and 3. Without step 1, W may have stay
 an hour. Step 2 needs one database behind the service and tag. A second one that is stuck would
 leave its writes open, so the proof also waits for those that the state still holds.
 
+A dropped branch that lacked a covered region (`coverage.py`) joins a backlog there in the same way.
+
 `machine.py` calls the functions that change the state.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import reduce
 from itertools import islice
 
+from rendezvous_raft.core import coverage
 from rendezvous_raft.core.commands import Scope
 from rendezvous_raft.core.model import Branch, Request, State
 from rendezvous_raft.core.past import (
@@ -38,7 +42,7 @@ from rendezvous_raft.core.past import (
     time_in,
 )
 from rendezvous_raft.protocol.horizon import AGE_MS
-from rendezvous_raft.types import ALL_REGIONS, BranchKind, Region, RequestId
+from rendezvous_raft.types import ALL_REGIONS, BranchKind, Region, RequestId, Service
 
 BACKLOGS_MAX = 1_000
 """A request that would need a further backlog is in doubt everywhere."""
@@ -69,7 +73,7 @@ def blocking(
         may_be_old = time_ms or has_written or place.commit is Commit.SEEN
         if (
             backlog.requests.covers(time_ms)
-            and (not scope.region or place.region in (scope.region, ALL_REGIONS))
+            and _is_in_region(state, place, scope.region)
             and (not services or place.service in services)
             and (not scope.tag or place.tag in (scope.tag, ANY_TAG))
             and not (time_ms and time_ms + backlog.lead_ms < backlog.proven_ms)
@@ -78,24 +82,34 @@ def blocking(
             yield place
 
 
+def _is_in_region(state: State, place: Place, region: Region) -> bool:
+    if region:
+        return place.region in (region, ALL_REGIONS)
+    return place.commit is not Commit.UNLISTED or any(
+        one.is_live
+        for (covered, _), one in state.coverages.get(place.service, {}).items()
+        if covered == place.region
+    )
+
+
 def can_end(past: Past, place: Place) -> bool:
     """Returns whether a monitor can be expected to end the backlog of a place."""
-    if place.commit is Commit.UNSEEN:
+    if place.commit in (Commit.UNSEEN, Commit.UNLISTED):
         return place.service in past.ordered
     return place.commit is Commit.SEEN
 
 
 def add_request(state: State, past: Past, request: Request) -> bool:
     """Adds a dropped request to the backlogs of its open branches. False: there is no room."""
-    request_ms = time_in(request.request_id)
-    places: dict[Place, int] = {}
+    places = _lacking_places(state, past, request) if state.coverages else {}
     for branch in request.open_branches.values():
         commit, committed_ms = _commit_of(past, branch)
         for region in _open_regions(branch):
             place = Place(branch.service, branch.tag, region, commit)
             places[place] = max(committed_ms, places.get(place, 0))
+    request_ms = time_in(request.request_id) if places else 0
     for place, committed_ms in places.items():
-        backlog = past.backlogs.get(place) or _backlog_for(past, place)
+        backlog = _backlog_for(past, place)
         if backlog is None:
             return False
         backlog.ids.add((request.request_id,), 0)  # one time for all, so that pages fill
@@ -104,8 +118,55 @@ def add_request(state: State, past: Past, request: Request) -> bool:
         backlog.proven_ms = min(backlog.proven_ms, committed_ms)
         if request_ms:
             backlog.lead_ms = max(backlog.lead_ms, committed_ms - request_ms)
-        backlog.examined, backlog.sequence = 0, state.branch_sequence
+        if place.commit is not Commit.UNLISTED:  # a monitor that covers it has one database
+            backlog.examined, backlog.sequence = 0, state.branch_sequence
     return True
+
+
+def _lacking_places(state: State, past: Past, request: Request) -> dict[Place, int]:
+    """Returns where nothing proves the writes of a request, and when they had committed (A5)."""
+    places: dict[Place, int] = {}
+    for branch in request.branches:
+        for region in coverage.unconfirmed(state, branch):
+            closed_ms = max(one or 0 for one in branch.closed_at_ms or (0,))
+            committed_ms = _commit_of(past, branch)[1] if branch.open_mask else closed_ms + SKEW_MS
+            covering = coverage.of_region(state, branch.service, branch.tag, region)
+            if all(one.arrived_ms <= committed_ms for one in covering):
+                place = Place(branch.service, branch.tag, region, Commit.UNLISTED)
+                places[place] = max(committed_ms, places.get(place, 0))
+    return places
+
+
+def add_new_region(past: Past, service: Service, region: Region, at_ms: int) -> None:
+    """Doubts in a new region the requests that were dropped before it had a monitor (A5.1).
+
+    The state does not know which of them wrote to the service. So only a doubt that can end begins.
+    """
+    dropped = reduce(IdRange.joined, (one.requests for one in past.settlements), past.forgotten)
+    if service not in past.ordered or not dropped.last_ms:
+        return
+    if backlog := _backlog_for(past, Place(service, ANY_TAG, region, Commit.UNLISTED)):
+        ids = IdRange(min(dropped.first_ms, at_ms), min(dropped.last_ms, at_ms))
+        backlog.absorb(Backlog(ids, ids, at_ms + SKEW_MS, AGE_MS))
+    past.weigh_backlogs()
+
+
+def forget_region(past: Past, service: Service, region: Region) -> None:
+    """Ends the backlogs that a region has only because a monitor covered it."""
+    for place in list(past.backlogs):
+        if (place.service, place.region, place.commit) == (service, region, Commit.UNLISTED):
+            del past.backlogs[place]
+    past.weigh_backlogs()
+
+
+def is_catching_up(past: Past, prefix: str, region: Region) -> bool:
+    """Returns whether a region may lack writes that were closed in all their own regions."""
+    return any(
+        place.commit is Commit.UNLISTED
+        and place.region == region
+        and prefix_of(place.service) == prefix
+        for place in past.backlogs
+    )
 
 
 def _commit_of(past: Past, branch: Branch) -> tuple[Commit, int]:
@@ -121,10 +182,10 @@ def _open_regions(branch: Branch) -> tuple[Region, ...]:
 
 
 def _backlog_for(past: Past, place: Place) -> Backlog | None:
-    """Returns the backlog for a place that has none: a new one, or the one that tags share."""
+    """Returns the backlog for a place: its own, the one that tags share, or a new one."""
     backlogs, shared = past.backlogs, place._replace(tag=ANY_TAG)
-    if shared in backlogs:
-        return backlogs[shared]
+    if backlog := backlogs.get(place) or backlogs.get(shared):
+        return backlog
     if len(backlogs) >= BACKLOGS_MAX:
         return None
     tagged = [one for one in backlogs if (one[0], one[2:]) == (place[0], place[2:])]
@@ -136,16 +197,18 @@ def _backlog_for(past: Past, place: Place) -> Backlog | None:
     return merged
 
 
-def note_close(past: Past, branch: Branch, region: Region, at_ms: int) -> None:
+def note_close(state: State, past: Past, branch: Branch, region: Region, at_ms: int) -> None:
     """Notes that a monitor has seen a write on replicas that apply commits in order (T9)."""
     service = branch.service
     if branch.open_mask:
         past.seen.setdefault(branch.branch_id, at_ms)
     if service not in past.ordered and len(past.ordered) < ORDERED_MAX:
         past.ordered[service] = None
+    for covering in coverage.of_region(state, service, branch.tag, region):
+        covering.arrived_ms = max(covering.arrived_ms, _begun_ms(branch))
     if past.backlogs:
         for tag in branch.tag, ANY_TAG:
-            for commit in Commit.SEEN, Commit.UNSEEN:
+            for commit in Commit.SEEN, Commit.UNSEEN, Commit.UNLISTED:
                 if backlog := past.backlogs.get(Place(service, tag, region, commit)):
                     backlog.arrived_ms = max(backlog.arrived_ms, _begun_ms(branch))
 

@@ -121,7 +121,9 @@ def is_behind_horizon(
     """Returns whether a branch of the service that is not older was closed long ago (T4, T8.2)."""
     prefix, time_ms = split_branch_id(branch_id)
     horizons = state.past.horizons if state.past else {}
-    horizon_ms = max(horizons.get(prefix, 0), horizons.get(horizon_key(prefix, region), 0))
+    horizon_ms = horizons.get(horizon_key(prefix, region), 0)
+    if not (state.past and backlogs.is_catching_up(state.past, prefix, region)):
+        horizon_ms = max(horizon_ms, horizons.get(prefix, 0))
     return time_ms <= horizon_ms and begun_ms(state, request_id) < time_ms
 
 

@@ -17,14 +17,14 @@ from collections.abc import Iterable, Iterator
 from functools import reduce
 from typing import Any, NamedTuple, TypeAlias
 
-from rendezvous_raft.core.commands import NewBranch
+from rendezvous_raft.core.commands import BACKLOGS_VERSION, COVERAGE_VERSION, NewBranch
 from rendezvous_raft.core.evidence import Doubt
 from rendezvous_raft.core.memory import HASH_BYTES, ExpiredIds
 from rendezvous_raft.core.model import Branch, State
 from rendezvous_raft.core.past import Backlog, Commit, Expiry, IdRange, Past, Place
 from rendezvous_raft.core.shards import Sharding
 from rendezvous_raft.protocol.shard_map import shard_of
-from rendezvous_raft.types import BranchKind, RequestId
+from rendezvous_raft.types import BranchKind, Region, RequestId
 
 PART_BYTES = 64 * 1024
 """A part ends with the row that reaches this size. Applying it takes some milliseconds."""
@@ -34,6 +34,9 @@ HORIZONS_PER_ROW = 200
 _NUMBER_MAX = 2**62
 _SEEN = "!"
 """Ends the locator of a branch in `Past.seen`. It is no character of Base64."""
+_LISTED, _ADDED = ".", "*"
+"""If a branch has added regions, one of these for each region precedes its locator. They are no
+characters of Base64 either, so a home shard before `COVERAGE_VERSION` takes all for listed."""
 _ID_SETS = ("withdrawn", "expired requests", "expired branches", "lost")
 _STORED_DOUBTS = ("", *(one for one in Doubt if one is not Doubt.CATCHING_UP))
 
@@ -74,6 +77,8 @@ class HandedBranch(NamedTuple):
     ended_by: tuple[str, ...] = ()
     is_seen: bool = False
     """Whether it is in `Past.seen`."""
+    added: tuple[Region, ...] = ()
+    """The regions of `new` that its writer did not list."""
 
 
 class HandedRequest(NamedTuple):
@@ -108,9 +113,12 @@ class Part(NamedTuple):
     rows: list[Handed]
 
     @property
-    def has_backlogs(self) -> bool:
-        """Whether only a home shard of `BACKLOGS_VERSION` can adopt it."""
-        return any(isinstance(row, HandedBacklog) for row in self.rows)
+    def version(self) -> int:
+        """The command version that a home shard needs to adopt it."""
+        commits = [row.place.commit for row in self.rows if isinstance(row, HandedBacklog)]
+        if Commit.UNLISTED in commits:
+            return COVERAGE_VERSION
+        return BACKLOGS_VERSION if commits else 1
 
 
 def id_sets(state: State, past: Past) -> dict[str, ExpiredIds]:
@@ -170,12 +178,14 @@ def _past_rows(
 def _branch_fields(branch: Branch, past: Past) -> Row:
     # The names take the place of `true`, which the parts in stored logs may have.
     has_names = branch.monitored and (branch.writer or branch.ended_by)
+    added = branch.template.added
+    marks = "".join(_ADDED if one in added else _LISTED for one in added and branch.regions)
     return [
         [branch.branch_id, branch.service, branch.tag, branch.zone, branch.parent_branch_id],
         branch.kind.value,
         branch.regions,
         [branch.writer, *branch.ended_by] if has_names else branch.monitored,
-        b64encode(branch.locator).decode() + _SEEN * (branch.branch_id in past.seen),
+        marks + b64encode(branch.locator).decode() + _SEEN * (branch.branch_id in past.seen),
         branch.at_ms,
         branch.closed_at_ms or [None] * branch.slots,
     ]
@@ -233,7 +243,9 @@ def _read_branch(fields: Any) -> HandedBranch:
     closed_at_ms = [None if time_ms is None else _whole(time_ms) for time_ms in closed]
     writer, *ended_by = map(_text, monitored) if isinstance(monitored, list) else ("",)
     new = NewBranch(branch_id, service, tag, *content)
-    return HandedBranch(new, _whole(at_ms), closed_at_ms, writer, tuple(ended_by), _SEEN in locator)
+    added = tuple(one for one, mark in zip(regions, locator, strict=False) if mark == _ADDED)
+    names = writer, tuple(ended_by)
+    return HandedBranch(new, _whole(at_ms), closed_at_ms, *names, _SEEN in locator, added)
 
 
 def _text(value: object) -> Any:

@@ -108,6 +108,8 @@ class Commit(enum.StrEnum):
     UNSEEN = "unseen"
     UNWATCHED = "unwatched"
     """No monitor gets the branch, so no order of commits says anything about it."""
+    UNLISTED = "unlisted"
+    """The branch was not open in the region, but lacked it (`coverage.py`)."""
 
 
 class Place(NamedTuple):

@@ -15,7 +15,7 @@ from rendezvous_raft.core.commands import Scope
 from rendezvous_raft.core.events import ExpiredBranch
 from rendezvous_raft.core.evidence import was_closed
 from rendezvous_raft.core.model import BLOCK_LEN, HiddenBranches, State, WaitLease
-from rendezvous_raft.core.request import Branch, Request, UsedNames
+from rendezvous_raft.core.request import Branch, Request, Template, UsedNames
 from rendezvous_raft.types import (
     ALL_REGIONS,
     BranchId,
@@ -258,6 +258,15 @@ def may_block(request: Request, scope: Scope) -> bool:
     return _is_used(request, includes)
 
 
+def templates_of(request: Request) -> dict[Template, None]:
+    """Returns the templates of a request. Reads each branch of a long request only once."""
+    if len(request.branches) > BRANCHES_READ:
+        _is_used(request, lambda _: False)
+    if request.used is not None:
+        return request.used.templates
+    return {branch.template: None for branch in request.branches}
+
+
 def _uses_tag(used: UsedNames, scope: Scope) -> bool:
     services = scope.services or (ANY_SERVICE,)
     return not scope.tag or any((service, scope.tag) in used.tags for service in services)
@@ -273,7 +282,7 @@ def _is_used(request: Request, includes: Callable[[UsedNames], bool]) -> bool:
         if not branches:
             return False
         for branch in branches:
-            used.services[branch.service] = None
+            used.services[branch.service] = used.templates[branch.template] = None
             used.regions.update(dict.fromkeys(branch.template.regions))
             if branch.template.kind is BranchKind.GLOBAL:
                 used.regions[ALL_REGIONS] = None

@@ -22,6 +22,7 @@ from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.memory import Answer, Page
 from rendezvous_raft.core.model import (
     Branch,
+    Coverage,
     GroupMember,
     LookUp,
     Request,
@@ -36,6 +37,7 @@ from rendezvous_raft.core.packing import (
     unpack,
 )
 from rendezvous_raft.core.past import Backlog, Commit, Expiry, IdRange, Past, Place
+from rendezvous_raft.core.request import without_regions
 from rendezvous_raft.core.results import CloseOutcome, Result
 from rendezvous_raft.core.shards import Retired, Sharding, shard_fields, shard_from
 from rendezvous_raft.protocol.limits import StateLimits
@@ -135,6 +137,7 @@ class PartCapture(_Watch):
             *map(_lease_row, share(state.leases.values())),
             *map(_member_row, share(state.group_members.values())),
             *(_sharding_rows(state.sharding) if state.sharding else ()),
+            *_coverage_rows(state),
         ]
         copied.extend(["announced", key, *names] for key, names in state.announced.items() if names)
         self._others: Iterator[Row] = itertools.chain(
@@ -197,6 +200,7 @@ class _Parts:
         self.expired_branches = list(state.expired_branches.pages)
         self.look_ups = list(state.look_ups.items())
         self.announced = [(service, list(regions)) for service, regions in state.announced.items()]
+        self.coverages = list(_coverage_rows(state))
         self.past = state.past and _PastParts(state.past)
         self.sharding = list(_sharding_rows(state.sharding)) if state.sharding else []
         self.answers = [*state.answers.entries, *state.keyed_answers.entries]
@@ -374,6 +378,7 @@ def _content(parts: _Parts, changed: dict[int, _Before]) -> Iterator[Row]:
     for service, regions in parts.announced:
         for start in range(0, len(regions), ROW_LENGTH):
             yield ["announced", service, regions[start : start + ROW_LENGTH]]
+    yield from parts.coverages
     for branch_id, (request_id, service, time_ms, found) in parts.look_ups:
         yield ["look-up", branch_id, request_id, service, time_ms, list(found)]
     if parts.past:
@@ -383,6 +388,14 @@ def _content(parts: _Parts, changed: dict[int, _Before]) -> Iterator[Row]:
         # Without a time, as in the first snapshots, it is 0.
         time = [answer.time_ms] if answer.time_ms else []
         yield ["result", answer.command_id, _result_fields(answer.result), *time]
+
+
+def _coverage_rows(state: State) -> Iterator[Row]:
+    for service, covered in state.coverages.items():
+        for key, one in covered.items():
+            yield ["coverage", service, *key, one.renewed_ms, one.is_live, one.arrived_ms]
+    for service, sequence in state.narrowing.items():
+        yield ["narrowing", service, sequence]
 
 
 def _sharding_rows(sharding: Sharding) -> Iterator[Row]:
@@ -422,7 +435,7 @@ def _packed_row(request_id: RequestId, packed: Packed) -> Row | None:
             branch_id,
             template.service,
             template.tag,
-            template.kind._value_,
+            [*template.added] or template.kind._value_,
             [*regions],
             template.zone,
             "",
@@ -480,7 +493,8 @@ def _branch_fields(branch: Branch) -> Row:
         branch.branch_id,
         template.service,
         template.tag,
-        template.kind._value_,  # the property `value` is slow
+        # Added regions take the place of the kind, which is regional then. `value` is slow.
+        [*template.added] or template.kind._value_,
         list(template.regions),
         template.zone,
         branch.parent_branch_id,
@@ -602,6 +616,11 @@ def _load_evidence(state: State, kind: object, fields: list[Any]) -> None:
         case "announced":
             for region in fields[1]:
                 state.add_name(fields[0], region)
+        case "coverage":
+            service, region, tag, *facts = fields
+            state.add_coverage(service, region, tag, Coverage(*facts))
+        case "narrowing":
+            state.narrowing[fields[0]] = fields[1]
         case "look-up":
             branch_id, request_id, service, time_ms, found = fields
             state.look_ups[branch_id] = LookUp(request_id, service, time_ms, tuple(found))
@@ -672,9 +691,11 @@ def _load_branch(state: State, request: Request, fields: list[Any]) -> None:
     branch_id, service, tag, kind, regions, *middle, open_mask, closed_at_ms = fields[:14]
     writer, *ended_by = fields[14:] or [""]
     zone, parent, monitored, locator, at_ms, revision, sequence = middle
-    content = _KINDS[kind], tuple(regions), zone, parent, monitored, locator
-    new = NewBranch(branch_id, service, tag, *content)
-    (branch,) = state.add_branches(request, {branch_id: new}, writer, at_ms, revision, sequence)
+    added = tuple(kind) if isinstance(kind, list) else ()
+    kind = BranchKind.REGIONAL if added else _KINDS[kind]
+    new = NewBranch(branch_id, service, tag, kind, tuple(regions), zone, parent, monitored, locator)
+    shapes, additions = {branch_id: without_regions(new, added)}, {branch_id: added}
+    (branch,) = state.add_branches(request, shapes, writer, at_ms, revision, sequence, additions)
     branch.open_mask = int.from_bytes(open_mask, "big")
     branch.closed_at_ms = closed_at_ms and list(closed_at_ms)
     if ended_by:

@@ -21,7 +21,13 @@ Find = Callable[[list[str]], Iterable[str]] | Callable[[list[str]], Awaitable[It
 
 
 async def close_visible_branches(
-    client: AsyncClient, service: str, find: Find, *, tags: Sequence[str] = (), group: str = ""
+    client: AsyncClient,
+    service: str,
+    find: Find,
+    *,
+    tags: Sequence[str] = (),
+    group: str = "",
+    partial: bool = False,
 ) -> None:
     """Closes the branches of a service once their data is visible in the region of the client.
 
@@ -37,6 +43,7 @@ async def close_visible_branches(
             exception, the monitor logs it, pauses, and tries again.
         tags: Only close branches with one of these tags. Empty: all branches.
         group: Monitors with the same group share the branches, and take over from one that fails.
+        partial: Set it if only the writes that list the region reach it.
 
     Raises:
         InvalidArgument: The client has no region.
@@ -49,10 +56,9 @@ async def close_visible_branches(
     """
     if not client.region:
         raise InvalidArgument.for_field("region", "create the client with the monitor's region")
+    names = Service(service), Region(client.region), tuple(Tag(tag) for tag in tags)
     monitor = Monitor(
-        selection=Selection(
-            Service(service), Region(client.region), tuple(Tag(tag) for tag in tags), group
-        ),
+        selection=Selection(*names, group, partial=partial),
         metadata=SdkMetadataService(client),
         probe=FunctionProbe(service, find),
     )

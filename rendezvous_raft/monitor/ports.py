@@ -169,6 +169,8 @@ class Selection:
     """Monitors with the same group share the branches. Empty gives this monitor all of them."""
     shard: str = ""
     """Only the branches of this shard. The monitor sets it for each of its subscriptions."""
+    partial: bool = False
+    """Whether only the writes that list the region reach it."""
 
 
 class MetadataService(Protocol):

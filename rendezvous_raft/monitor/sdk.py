@@ -31,6 +31,7 @@ class SdkClient(Protocol):
         group: str = "",
         observe_only: bool = False,
         shard: str = "",
+        partial: bool = False,
     ) -> AsyncGenerator[SubscriptionEvent, None]:
         """Streams open branches, and branches that were closed."""
         ...
@@ -85,6 +86,7 @@ class SdkMetadataService:
             tags=selection.tags,
             group=selection.group,
             shard=selection.shard,
+            partial=selection.partial,
         )
 
     async def close_branches(

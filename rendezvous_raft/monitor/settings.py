@@ -15,6 +15,7 @@ Errors name the setting that they are about.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import reduce
 from operator import or_
 from pathlib import Path
@@ -311,6 +312,8 @@ class WatchConfig(SettingsTable):
     group: str = ""
     """Monitors with the same group share the branches, even if they connect to different nodes.
     Empty gives this monitor all of them."""
+    partial: bool = False
+    """Whether only the writes that list the region reach it. False: all writes do."""
     max_probes_per_second: Annotated[float, Field(gt=0, le=10_000_000)] = PROBES_PER_SECOND
     """Largest number of branches to probe for per second."""
     probe: ProbeConfig
@@ -339,6 +342,7 @@ class WatchConfig(SettingsTable):
             region=Region(self.region),
             tags=tuple(Tag(tag) for tag in self.tags),
             group=self.group,
+            partial=self.partial,
         )
 
 
@@ -365,7 +369,7 @@ class MonitorConfig(Settings):
     @model_validator(mode="after")
     def _refuse_duplicates(self) -> Self:
         # Equal entries would do the same work twice. In one group, they would share it for no gain.
-        selections = [watch.to_selection() for watch in self.watch]
+        selections = [replace(watch.to_selection(), partial=False) for watch in self.watch]
         if len(set(selections)) != len(selections):
             raise ValueError(
                 "watch: two entries have the same service, region, tags and group; list all"

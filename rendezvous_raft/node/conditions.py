@@ -10,14 +10,14 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import cast
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import evidence, queries
 from rendezvous_raft.core.commands import Close
 from rendezvous_raft.core.model import Branch, HiddenBranches, Request, State
-from rendezvous_raft.node import absence
+from rendezvous_raft.node import absence, oversights
 from rendezvous_raft.node.calls import CloseGuard, OpenBranch, WaitAnswer, WaitQuery
 from rendezvous_raft.node.leases import Lease
 from rendezvous_raft.node.ports import Replicator
@@ -153,6 +153,8 @@ OPEN_BRANCHES_EXAMINED_MAX = 1_000
 WATCHED_MAX = 32
 """The open branches by which a wait notices that it is blocked before its turn to be evaluated, and
 by which a wait that gives way (S5) notices that a write has arrived."""
+OVERLOOKED_MAX = 250
+"""The branches outside its scope that a wait notes at a time, and asks the monitors for."""
 _BLOCKED, _IMMEDIATE = WaitOutcome.BLOCKED, WaitOutcome.IMMEDIATE  # slow to read in Python 3.11
 
 
@@ -222,6 +224,8 @@ class Condition:
         leases that are renewed from then on prove that their waits still live (S5.3)."""
         self.missing: list[BranchId] = []
         """The required branches for which there is no evidence."""
+        self.overlooked: list[BranchId] = []
+        """The first branches that block it although they are not open in its scope."""
         self.arrivals = 0
         """How many evaluations found that a write had become visible. Only counted for rule S5."""
         self._watched: list[BranchId] = []
@@ -234,10 +238,12 @@ class Condition:
             query.required_branches,
             awaits_registration,
             query.await_place,
+            query.is_literal,
             cohort,
         )
         """Waits with equal content share the condition."""
         self._await_place = query.await_place
+        self._is_literal = query.is_literal
         self._replicator = replicator
         self._early = early
         self._still_open: tuple[list[BranchId], list[Branch]] | None = None
@@ -251,7 +257,7 @@ class Condition:
         if self.revision != state.revision:
             self._still_open = None
         self.revision = state.revision
-        self._has_expired = False
+        self._has_expired, self.overlooked = False, []
         request = state.requests.get(self.request_id)
         doubt = absence.doubt_of_caller(
             state, self.request_id, self._caller, self.required_branches, self.scope
@@ -359,6 +365,10 @@ class Condition:
         if self.held_by is not None and self._is_held_by(state, request, self.held_by):
             return True
         self.held_by = self.missing[0] if self.missing else self._find_open(state, request, since=0)
+        if self.held_by is None:
+            found = islice(self._find_overlooked(state, request), OVERLOOKED_MAX)
+            self.overlooked = [branch.branch_id for branch in found]
+            self.held_by = next(iter(self.overlooked), None)
         if self.held_by is not None:
             self.unconfirmed_since = None
             return True
@@ -401,6 +411,10 @@ class Condition:
             if not self._is_released(branch):
                 return branch.branch_id
         return None
+
+    def _find_overlooked(self, state: State, request: Request) -> Iterator[Branch]:
+        found = () if self._is_literal else oversights.overlooked(state, request, self.scope)
+        return filterfalse(self._is_released, found)
 
     def _is_released(self, branch: Branch) -> bool:
         return self._early is not None and self._early.covers(branch, self.scope.region)
@@ -453,6 +467,8 @@ class Condition:
             found = list(islice(blocking, room))
             if found:
                 break
+        if not found:
+            found = [state.branches[one] for one in self.overlooked[:room]]
         if not found and room and self.held_by in request.open_branches:
             found = [request.open_branches[self.held_by]]
         return missing, found

@@ -1,5 +1,7 @@
 """Asks monitors for the branches that waits require and that nobody registers (semantics T7).
 
+It also asks for registered branches that lack the region of a wait (A4).
+
 A writer can die between its write and the registration. Its message still names the branch, and the
 marker is in the datastore. The question goes through the log, because the monitors may use other
 nodes than the reader. Most missing branches are registered a moment later, so a node asks only for
@@ -13,6 +15,7 @@ from contextlib import suppress
 from itertools import islice
 
 from rendezvous_raft import errors
+from rendezvous_raft.core import coverage
 from rendezvous_raft.core.commands import LookUpBranches, Scope, WantedBranch
 from rendezvous_raft.core.evidence import service_to_ask
 from rendezvous_raft.node.ports import Clock, IdSource, Replicator
@@ -42,7 +45,9 @@ class LookUps:
         """Notes that a wait misses a branch. The look-up continues when the wait has ended."""
         if branch_id in self._wanted or len(self._wanted) >= WANTED_MAX:
             return
-        service = service_to_ask(self._replicator.machine.state, branch_id, scope)
+        state = self._replicator.machine.state
+        branch = state.branches.get(branch_id)
+        service = service_to_ask(state, branch_id, scope) if branch is None else branch.service
         if service is None or not self._is_due(branch_id):
             return
         self._wanted[branch_id] = WantedBranch(branch_id, request_id, service)
@@ -59,7 +64,8 @@ class LookUps:
         state = self._replicator.machine.state
         look_up = state.look_ups.get(branch_id)
         is_recent = look_up is not None and look_up.time_ms > state.time_ms - REPEAT_MS
-        return not is_recent and branch_id not in state.branches
+        branch = state.branches.get(branch_id)
+        return not is_recent and (branch is None or bool(coverage.unconfirmed(state, branch)))
 
     async def _ask(self) -> None:
         while self._wanted:

@@ -1,7 +1,7 @@
 """Announces the services and regions that monitors watch, and finds mistyped ones (N1 to N3).
 
-A wait for a mistyped name selects no branch, and a branch with one reaches no monitor. Neither is
-an error to the cluster, because a monitor may start later. So answers only report such names.
+A mistyped name is no error to the cluster, because a monitor may start later. So answers only
+report such names, and `oversights.py` keeps their waits from ending early.
 """
 
 from __future__ import annotations
@@ -13,11 +13,18 @@ from itertools import chain, islice
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import queries
-from rendezvous_raft.core.commands import AnnounceNames, NewBranch, Scope
+from rendezvous_raft.core.commands import (
+    COVERAGE_VERSION,
+    AnnounceNames,
+    Command,
+    CoverRegions,
+    NewBranch,
+    Scope,
+)
 from rendezvous_raft.core.model import Branch, Request, State
 from rendezvous_raft.node.calls import UnannouncedName
 from rendezvous_raft.node.ports import Clock, IdSource, Replicator
-from rendezvous_raft.types import ALL_REGIONS, Region, RequestId, Service
+from rendezvous_raft.types import ALL_REGIONS, Region, RequestId, Service, Tag
 
 REPORTED_MAX = 4
 """Names in one answer."""
@@ -26,10 +33,12 @@ COMPARED_MAX = 500
 BRANCHES_EXAMINED_MAX = 16
 """Open branches of a request in which a wait looks for names."""
 LIKENESS_MIN = 0.5
-"""If a request has written to the service of a wait, another must be so like it to be reported."""
+"""Names that are so alike may be two spellings of one name."""
 HINT_LIKENESS_MIN = 0.3
 """A list offers a known service instead of an unknown one if they are so alike."""
 NAMES_PER_COMMAND = 500
+RENEWALS_PER_TTL = 4
+"""How often a node renews a coverage within `coverage_ttl_ms`."""
 ANNOUNCE_S = 2.0
 """How long one attempt to announce may take."""
 
@@ -37,7 +46,8 @@ ANNOUNCE_S = 2.0
 class Names:
     """The announced names, as this node keeps and uses them.
 
-    `watched` returns the services and regions of the monitors that are subscribed on this node.
+    `watched` returns the services and regions of the monitors that are subscribed on this node,
+    and `covered` what these monitors cover (A1).
     """
 
     def __init__(
@@ -46,18 +56,21 @@ class Names:
         clock: Clock,
         ids: IdSource,
         watched: Callable[[], Iterable[tuple[Service, Region]]],
+        covered: Callable[[], Iterable[tuple[Service, Region, Tag]]],
     ) -> None:
         self._replicator = replicator
         self._clock = clock
         self._ids = ids
         self._watched = watched
+        self._covered = covered
         self.expects_monitors = True
         """False: while no name is announced, writers close their branches in another way."""
         self._announcing: asyncio.Task[None] | None = None
 
     def keep(self) -> None:
-        """Announces, in the background, the watched names that the state lacks."""
-        if (self._announcing is None or self._announcing.done()) and self._lacking():
+        """Announces the watched names that the state lacks, and renews their coverage. No wait."""
+        is_idle = self._announcing is None or self._announcing.done()
+        if is_idle and (self._lacking() or self._to_cover()):
             self._announcing = asyncio.get_running_loop().create_task(self._announce())
 
     async def close(self) -> None:
@@ -74,9 +87,30 @@ class Names:
         lacking = (name for name in self._watched() if not state.is_announced(*name))
         return tuple(islice(lacking, NAMES_PER_COMMAND))
 
+    def _to_cover(self) -> tuple[tuple[Service, Region, Tag], ...]:
+        state, limits = self._replicator.machine.state, self._replicator.machine.limits
+        if state.version < COVERAGE_VERSION:  # Upgrade from 0.10.0: a member lacks the command.
+            return ()
+        due_ms = state.time_ms - limits.coverage_ttl_ms // RENEWALS_PER_TTL
+
+        def is_due(service: Service, region: Region, tag: Tag) -> bool:
+            if known := state.coverages.get(service, {}).get((region, tag)):
+                return known.renewed_ms <= due_ms
+            may_announce = state.announced_count < limits.announced_max
+            has_room = state.coverage_count < limits.announced_max
+            return has_room and (may_announce or state.is_announced(service, region))
+
+        return tuple(islice((one for one in self._covered() if is_due(*one)), NAMES_PER_COMMAND))
+
+    def _next_command(self) -> Command | None:
+        # Coverage comes first, because the state treats a region that it announces as new.
+        if covered := self._to_cover():
+            return CoverRegions(self._ids.command_id(), covered, self._clock.wall_ms())
+        names = self._lacking()
+        return AnnounceNames(self._ids.command_id(), names) if names else None
+
     async def _announce(self) -> None:
-        while names := self._lacking():
-            command = AnnounceNames(self._ids.command_id(), names)
+        while command := self._next_command():
             deadline_s = self._clock.monotonic_s() + ANNOUNCE_S
             try:
                 await self._replicator.propose(command, deadline_s=deadline_s)
@@ -111,6 +145,7 @@ class Names:
 
     def _knows_all_monitors(self) -> bool:
         is_announcing = self._announcing is not None and not self._announcing.done()
+        is_announcing = is_announcing and bool(self._lacking())  # it may only renew
         # Upgrade from 0.10.0: its members announce no monitors while the state has no past.
         return self._replicator.machine.state.past is not None and not is_announcing
 
@@ -194,6 +229,11 @@ def _may_be_meant(state: State, branch: Branch, scope: Scope, likeness_min: floa
             _likeness(branch.service, service) >= likeness_min for service in scope.services
         )
     return bool(scope.region and branch.regions) and scope.region not in branch.regions
+
+
+def resembles(name: str, other: str) -> bool:
+    """Returns whether one name may be a misspelling of the other."""
+    return _likeness(name, other) >= LIKENESS_MIN
 
 
 def nearest(name: str, known: Iterable[str], *, likeness_min: float = 0) -> str:

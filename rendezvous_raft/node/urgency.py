@@ -64,7 +64,7 @@ class Urgency:
         if self._feeds.get((prefix, scope.region), 0.0) <= self._clock.monotonic_s():
             return False
         if not condition.missing:
-            return True
+            return branch_id not in condition.overlooked
         # The registration could show that the branch is outside of the scope.
         if scope.tag or scope.zone is not None or scope.waiter_service or scope.wait_dependencies:
             return False

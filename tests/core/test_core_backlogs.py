@@ -9,8 +9,10 @@ from core_builders import NOW_MS, Log, ulid
 
 from rendezvous_raft.core import backlogs, evidence, hand_over
 from rendezvous_raft.core import commands as c
-from rendezvous_raft.core.commands import BACKLOGS_VERSION, BATCHES_VERSION
+from rendezvous_raft.core.commands import BACKLOGS_VERSION, BATCHES_VERSION, COVERAGE_VERSION
+from rendezvous_raft.core.past import ANY_TAG
 from rendezvous_raft.core.results import Nothing, Rejected
+from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.protocol.shard_map import HOME, Shard, ShardState, request_id_in
 from rendezvous_raft.types import BranchKind
 
@@ -266,3 +268,58 @@ def test_a_damaged_backlog_is_no_part(damage):
     assert hand_over.read_part(json.dumps(["s2", 2, 0, [row]]).encode())
     row[damage[0]] = damage[1]
     assert hand_over.read_part(json.dumps(["s2", 2, 0, [row]]).encode()) is None
+
+
+def cover(log, *regions):
+    names = tuple(("post", region, ANY_TAG) for region in regions)
+    log.apply(c.CoverRegions(log.command_id(), names, log.at_ms))
+
+
+@pytest.mark.parametrize("version", [BACKLOGS_VERSION, COVERAGE_VERSION])
+def test_added_regions_survive_the_retirement_of_a_shard(version):
+    # semantics: A2.1, A3
+    home, shard = retire(version)
+    shard.activate(COVERAGE_VERSION)
+    cover(shard, "eu", "sa")
+    name = shard.write("eu", "us", "ap", locator=b"key")
+    listed = shard.machine.state.branches[name].as_registered()
+    assert set(adopt(home, shard)) == {Nothing()}
+    branch = home.machine.state.branches[name]
+    assert (branch.open_regions(), branch.locator) == (("sa",), b"key")
+    home.apply(c.Pulse(home.command_id(), 1))  # the home shard has no monitor in sa
+    is_current = version == COVERAGE_VERSION
+    assert (branch.as_registered() == listed, not branch.open_mask) == (is_current, is_current)
+
+
+def test_a_backlog_of_a_lacking_region_needs_a_current_home_shard():
+    home, shard = retire(BACKLOGS_VERSION)
+    shard.activate(COVERAGE_VERSION)
+    shard.write("eu")
+    cover(shard, "sa")
+    shard.drop()
+    assert any(isinstance(result, Rejected) for result in adopt(home, shard))
+    home.activate(COVERAGE_VERSION)
+    assert set(adopt(home, shard)) == {Nothing()}
+    assert home.doubt(next(iter(shard.requests)), "sa") is not None
+
+
+def test_a_pulse_narrows_a_bounded_number_of_branches():
+    # semantics: A3
+    log = Outage(COVERAGE_VERSION)
+    log.machine.limits = StateLimits(narrowed_branches_max=2)
+    cover(log, "sa")
+    for _ in range(5):
+        log.write("eu", "us", "ap")
+    still_open = []
+    for _ in range(3):
+        log.apply(c.Pulse(log.command_id(), 60_000))
+        still_open.append(log.machine.state.branches_open)
+    assert still_open == [3, 1, 0]
+
+
+def test_the_clients_of_the_original_get_no_added_region():
+    # semantics: A2
+    log = Outage(COVERAGE_VERSION)
+    cover(log, "sa")
+    log.apply(c.RegisterNumbered(b"numbered", "", "n1", (c.NewBranch("", "post"),), 0))
+    assert [branch.kind for branch in log.machine.state.branches.values()] == [BranchKind.GLOBAL]

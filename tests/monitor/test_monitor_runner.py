@@ -94,6 +94,7 @@ class FakeSdk:
         tags: Sequence[str] = (),
         group: str = "",
         shard: str = "",
+        partial: bool = False,
     ) -> AsyncGenerator[SubscriptionEvent, None]:
         self.subscribed.append((service, region, tuple(tags), group))
         self.streams_open += 1

@@ -312,13 +312,16 @@ def key(
     tags: tuple[str, ...] = (),
     group: str = "",
     resume: int = 0,
+    covers: bool = False,
 ) -> SubscriptionKey:
+    """Returns the key of a monitor. By default, it gets only the branches that list its region."""
     return SubscriptionKey(
         Service(service),
         Region(region),
         tuple(Tag(tag) for tag in tags),
         group,
         Revision(resume),
+        covers=covers,
     )
 
 

@@ -8,7 +8,8 @@ import pytest
 from node_bench import LOCAL, R1, Reader, branch, key, scope, timed
 
 from chaos.benches.virtual_time import advance, settle
-from rendezvous_raft.core.commands import AnnounceNames
+from rendezvous_raft.core.commands import AnnounceNames, CoverRegions, Pulse
+from rendezvous_raft.core.past import ANY_TAG
 from rendezvous_raft.node import names
 from rendezvous_raft.node.calls import SubscriptionKey
 from rendezvous_raft.protocol.limits import StateLimits
@@ -83,6 +84,22 @@ async def test_an_unanswered_announcement_is_repeated_after_two_seconds(bench):
     await settle()
     assert bench.engine.times_of(AnnounceNames) == [0, 2.5]
     assert await timed(bench.node.close()) == (None, 0)
+
+
+async def test_a_node_renews_its_coverage_four_times_a_minute(bench):
+    # semantics: A1
+    await subscribe(bench, key(covers=True), key(region="us", tags=("a", "b"), covers=True))
+    before = len(bench.engine.times_of(CoverRegions))
+    for _ in range(12):
+        bench.elsewhere(Pulse(bench.ids.command_id(), 5_000))
+        bench.node.names.keep()
+        await settle()
+    assert len(bench.engine.times_of(CoverRegions)) - before == 4
+    assert [one[1:] for one in bench.engine.proposed[-1].names] == [
+        ("eu", ANY_TAG),
+        ("us", "a"),
+        ("us", "b"),
+    ]
 
 
 async def test_a_node_that_drains_announces_nothing_more(bench):

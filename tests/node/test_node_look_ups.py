@@ -111,7 +111,7 @@ async def test_the_answer_of_a_monitor_does_not_wait_for_the_registration(bench)
 
 async def test_each_monitor_hears_when_to_look_and_when_to_stop(bench):
     # semantics: T7
-    eu, us = (Reader(bench, SubscriptionKey("post", region)) for region in ("eu", "us"))
+    eu, us = (Reader(bench, SubscriptionKey("post", one, covers=False)) for one in ("eu", "us"))
     for reader in eu, us:
         await reader.read()
     look_up(bench)

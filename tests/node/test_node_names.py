@@ -15,7 +15,7 @@ async def names(bench):
     state.past = Past("1")
     for name in ("post", "eu"), ("post", "us"), ("mail", "ap"):
         state.add_name(*name)
-    return Names(bench.engine, bench.clock, bench.ids, list)
+    return Names(bench.engine, bench.clock, bench.ids, list, list)
 
 
 def told(found):

@@ -10,7 +10,6 @@ from execute_stream import Stream
 
 from chaos.benches.virtual_time import advance, settle
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.core.commands import BATCHES_VERSION
 from rendezvous_raft.server.api.metadata_service import MetadataService
 from rendezvous_raft.server.api.rpcs import Call
 
@@ -19,7 +18,7 @@ class Callers(Stream):
     """Makes unary calls to a node that admits four proposals at a time."""
 
     def __init__(self):
-        super().__init__(BATCHES_VERSION, proposals_in_flight_max=4)
+        super().__init__(proposals_in_flight_max=4)
         self.service, self.calls = MetadataService(self.node), []
 
     def register(self, number, *, request_id="", timeout_s=10, caller=""):

@@ -147,6 +147,10 @@ COMMANDS_OF_7 = {
     "ordered-by": c.CloseBranches(ID, ORDERED, 1_700_000_000_000, "api"),
     "activate": c.ActivateVersion(ID, 7),
 }
+COMMANDS_OF_8 = {
+    "cover": c.CoverRegions(ID, (("shop", "eu", "\n"), ("shop", "us", "t")), 1_700_000_000_000),
+    "activate": c.ActivateVersion(ID, 8),
+}
 ALL = {
     1: COMMANDS,
     2: COMMANDS_OF_2,
@@ -155,6 +159,7 @@ ALL = {
     5: COMMANDS_OF_5,
     6: COMMANDS_OF_6,
     7: COMMANDS_OF_7,
+    8: COMMANDS_OF_8,
 }
 CASES = [(version, name) for version, commands in ALL.items() for name in commands]
 
@@ -203,6 +208,8 @@ def test_an_entry_may_have_commands_of_several_versions() -> None:
     assert decode_entry(golden(6)["entry"]) == entry
     entry = Entry(b"o", 1, (COMMANDS["request"], COMMANDS_OF_7["ordered"]))
     assert decode_entry(golden(7)["entry"]) == entry
+    entry = Entry(b"o", 1, (COMMANDS["request"], COMMANDS_OF_8["cover"]))
+    assert decode_entry(golden(8)["entry"]) == entry
 
 
 def test_what_version_1_knows_is_written_as_version_1() -> None:

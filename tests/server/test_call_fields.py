@@ -193,7 +193,7 @@ def test_each_field_of_a_wait_is_converted():
         "required_branches": [TEXT],
         "consistency": types_pb2.CONSISTENCY_LOCAL,
     }
-    reached = {"await_place"}  # only the original's API sets it
+    reached = {"await_place", "is_literal"}  # only the original's API sets them
     for name in names_of(pb.WaitRequestRequest):
         value = values.get(name) or other_than(getattr(pb.WaitRequestRequest(), name))
         changed = {key for key, found in query(**{name: value}).items() if found != query()[key]}

@@ -53,7 +53,8 @@ class CloseRights:
             return False
         if branch is None:
             return None
-        is_in_regions = bool(branch.regions) and self._regions.issuperset(branch.regions)
+        listed = branch.as_registered().regions
+        is_in_regions = bool(listed) and self._regions.issuperset(listed)
         return is_in_regions and branch.service in self._services
 
     def monitors(self, service: str, region: str) -> bool:

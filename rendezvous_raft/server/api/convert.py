@@ -474,6 +474,7 @@ def subscription_key(request: pb.SubscribeRequest) -> SubscriptionKey:
         group=check_name(request.group, "group"),
         resume_revision=Revision(request.resume_revision),
         announces=not request.observe_only,
+        covers=not request.partial,
         looks_up=not request.observe_only,
         needs_leader=True,
         newest_first=request.newest_first,

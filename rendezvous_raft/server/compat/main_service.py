@@ -228,7 +228,8 @@ class MainService:
                 if not known.waiter_service:
                     raise refusals.invalid(refusals.UNKNOWN_WAITER)
             freshness = Freshness(Consistency.SESSION, known.revision)
-            query = WaitQuery(rid, scope, max(0.0, ends_s - now_s()), freshness=freshness)
+            left_s = max(0.0, ends_s - now_s())
+            query = WaitQuery(rid, scope, left_s, freshness=freshness, is_literal=True)
             answer = await self._node.wait(query, deadline_s=call.deadline_s)
         return pb.WaitRequestResponse(
             prevented_inconsistency=answer.was_released,
@@ -285,6 +286,7 @@ class MainService:
         key = SubscriptionKey(
             Service(check_name(request.service, "service")),
             Region(check_name(request.region, "region")),
+            covers=False,
             looks_up=False,
         )
         batches = self._node.subscribe(key)

@@ -201,7 +201,7 @@ async def test_waits_and_subscriptions_count_while_they_last(secured):
     app, stub = await secured.sdk("operator"), secured.stub("operator")
     await app.register_branch("posts", request_id="r", branch_id="b")
     wait = await parked(secured, app.wait_request("r", timeout=30))
-    request = pb.SubscribeRequest(service="posts", region="eu")
+    request = pb.SubscribeRequest(service="posts", region="eu", observe_only=True)
     subscription = stub.Subscribe(request)
     await subscription.read()
     second_wait = pb.WaitRequestRequest(request_id="r", look_once=True)

@@ -59,7 +59,7 @@ async def test_the_guide_runs_with_curl(process):
 async def test_a_wait_for_a_mistyped_region_answers_as_the_guide_shows(process):
     shown = json.loads(re.findall(r"```json\n(.*?)```", GUIDE.read_text(), re.DOTALL)[0])
     await post(process, "RegisterBranch", {"requestId": "r", "branch": BRANCH})
-    wait = {"requestId": "r", "scope": {"services": ["posts"], "region": "EU"}, "timeout": "5s"}
+    wait = {"requestId": "r", "scope": {"services": ["posts"], "region": "EU"}, "lookOnce": True}
     status, answer = await post(process, "WaitRequest", wait)
     assert status == 200
     assert {field: answer[field] for field in ("timedOut", "unannounced")} == shown

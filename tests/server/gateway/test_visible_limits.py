@@ -56,6 +56,7 @@ NEVER_FILL_UP = {
     "it refuses nobody when it is full": "announced_max look_ups_max",
     "it divides or paces the node's own work": (
         "expire_branches_max expire_requests_max forget_pages_max forget_answers_max"
+        " narrowed_branches_max"
         " leases_ended_max apply_slice_ms_max pulse_elapsed_ms_max entry_commands_max"
         " entry_bytes_max entries_unpaced_max entries_in_flight_max entry_pace_ms_max"
         " entry_delay_ms_max entry_delay_factor_max"

@@ -149,9 +149,9 @@ async def test_it_never_guesses(world, node, monkeypatch):
         (f"1;r={new};v=1;m=;u=posts-", LONG, "cannot_know"),
         ("1;r=forgotten;v=2", LONG, "cannot_know"),
         ("1;r=open;v=2;c=0123456789abcdef", LONG, "wrong_cluster"),
-        ("1;r=open", "service=post&region=eu", "unknown_name"),
-        ("1;r=open", "service=posts&region=EU", "unknown_name"),
-        (standalone(marker), "service=post&region=eu", "unknown_name"),
+        ("1;r=open", "service=post&region=eu&timeout=0.01", "unknown_name"),
+        ("1;r=open", "service=posts&region=EU&timeout=0.01", "unknown_name"),
+        (standalone(marker), "service=post&region=eu&timeout=0.01", "unknown_name"),
         (f"1;r={new}", LONG, "visible"),
         (standalone(other), LONG, "visible"),
     ]:

@@ -149,7 +149,7 @@ async def test_whoever_takes_no_part_is_neither_waited_for_nor_made_to_wait(worl
     us = await world.client("us")
     branch = await first_branch(us, "takes-part", regions=["us"])
     request_id = branch.request_id
-    result = await us.wait_request(request_id, service="takes-no-part", timeout=60)
+    result = await us.wait_request(request_id, service="bystander", timeout=60)
     assert (result.outcome, result.known) == (WaitOutcome.IMMEDIATE, False)
     # Another request of the same service is another matter altogether.
     other = await us.register_request()

@@ -226,7 +226,20 @@ def must_fail(model: Model, read: Any) -> bool:
 def is_in_doubt(model: Model, read: Any) -> bool:
     """Returns whether a dropped open branch may concern a read (T3, T8). None is ever proven."""
     scope = read.scope if isinstance(read, Wait) else Scope()
-    return model.is_in_doubt(read.request) or bool(model.dropped_in(read.request, scope))
+    scopes = [_widened(model, scope)] if isinstance(read, Wait) else [scope]
+    if isinstance(read, Check):
+        scopes.append(read.scope)
+    dropped = (model.dropped_in(read.request, one) for one in scopes)
+    return model.is_in_doubt(read.request) or any(dropped)
+
+
+def _widened(model: Model, scope: Scope) -> Scope:
+    """Returns a scope with all that its names may mean among the dropped branches (N4, N5)."""
+    written = {one.service for one in model.memory.dropped if one.is_watched}
+    services = {*scope.services, *(one for one in written if model.may_mean(scope, one))}
+    regions = {at for one, at in model.memory.announced if not services or one in services}
+    region = scope.region if scope.region in regions or not regions else ""
+    return scope._replace(services=tuple(services), region=region)
 
 
 def unproven(model: Model, wait: Wait) -> list[str]:
@@ -266,7 +279,7 @@ def _judge_wait(world: World, call: Call, model: Model) -> None:
     assert isinstance(wait, Wait)
     request, scope = wait.request, wait.scope
     blocking, missing = model.blocking(request, scope), unproven(model, wait)
-    received = _closes_received(world, call)
+    overlooked, received = model.overlooked(request, scope), _closes_received(world, call)
     is_known = request in model.requests and model.knows(request, scope)
     is_absent = request not in model.requests and request not in model.expired
     unregistered = [*wait.required] if is_absent else model.missing(request, wait.required)
@@ -292,7 +305,7 @@ def _judge_wait(world: World, call: Call, model: Model) -> None:
         ]
         expected = [*unseen, *blocking][:SHOWN_MAX]
         hidden = [] if expected else model.blocking(request, scope, mutual=False)
-        is_right = shown == expected or {*shown} <= {*hidden}
+        is_right = shown == expected or {*shown} <= {*hidden, *overlooked}
         may_be_empty = bool(wait.patience_s)  # It may have waited only for a registration.
         check(
             "a wait that timed out says what is open",
@@ -302,6 +315,7 @@ def _judge_wait(world: World, call: Call, model: Model) -> None:
         is_late = call.ended_s >= call.begun_s + wait.timeout_s - 1e-6
         check("a wait does not time out too early", is_late, call)
         return
+    blocking += overlooked
     # A node releases a wait as soon as it receives a close, before that close is committed.
     early = [
         name
@@ -324,6 +338,7 @@ def _judge_wait(world: World, call: Call, model: Model) -> None:
     if answer.prevented_inconsistency and not wait.patience_s:
         was_blocked = any(
             model.blocking(request, scope, mutual=False)
+            or model.overlooked(request, scope)
             or any(name not in model.branches for name in wait.required)
             for model in world.chronicle.history[call.begun_revision : model.revision + 1]
         )
@@ -355,10 +370,17 @@ def _judge_check(call: Call, model: Model) -> None:
     assert isinstance(operation, Check)
     request, scope = operation.request, operation.scope
     found: tuple[Any, ...] = (answer.status, dict(answer.tagged), dict(answer.regions))
+    tags, regions = model.tags(request, scope), model.regions(request, scope)
+    held = model.overlooked(request, scope._replace(tag="", zone=None))
+    tags |= {b.tag: "open" for b in model.of(request) if b.tag and b.name in held}
+    named = model.named(request, scope)
+    for branch in model.of(request):
+        if not named or branch.service in named:
+            regions |= dict.fromkeys(model.unconfirmed(branch), "open")
     expected = (
-        STATUS[model.status(request, scope)],
-        {tag: STATUS[status] for tag, status in model.tags(request, scope).items()},
-        {region: STATUS[status] for region, status in model.regions(request, scope).items()},
+        STATUS["open" if model.overlooked(request, scope) else model.status(request, scope)],
+        {tag: STATUS[status] for tag, status in tags.items()},
+        {region: STATUS[status] for region, status in regions.items()},
     )
     check(CHECK_ANSWER, found == expected, f"{call}: {found}, not {expected}")
 

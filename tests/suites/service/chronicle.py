@@ -140,7 +140,16 @@ class Chronicle:
                 for subscriber_id in command.subscriber_ids:
                     model.members.pop(subscriber_id, None)
                 return None
-            case c.ActivateVersion() | c.BeginPast() | c.AnnounceNames() | c.LookUpBranches(), _:
+            case (
+                (
+                    c.ActivateVersion()
+                    | c.BeginPast()
+                    | c.AnnounceNames()
+                    | c.CoverRegions()
+                    | c.LookUpBranches()
+                ),
+                _,
+            ):
                 reference = Reference()  # no call spells these commands out
                 reference.model = model
                 reference._answer(command)

@@ -159,6 +159,7 @@ class Judge:
             is_patient = world.now_s < call.begun_s + wait.patience_s
             is_known = request in model.requests
             blocking = self._blocking(call, model) if is_known else []
+            blocking += self._overlooked(call, model)
             # A close that this node has received releases a wait before its commit (R6).
             still_open = [
                 name
@@ -180,6 +181,26 @@ class Judge:
                 f"{call} sleeps at {life.revision} although nothing of it is open",
                 meaningful=bool(still_open),
             )
+
+    def _overlooked(self, call: Call, model: Model) -> list[str]:
+        """Returns what blocks a wait from outside its scope.
+
+        A change of the names wakes no wait, because the housekeeping evaluates these waits again.
+        So a branch also counts if it has not changed since it blocked the wait.
+        """
+        wait, history = call.operation, self._world.chronicle.history
+        assert isinstance(wait, Wait)
+
+        def facts(at: Model, name: str) -> object:
+            search = at.memory.searches.get(name)
+            return [pair for pair in at.open if pair[0] == name], search.found if search else ()
+
+        return [
+            name
+            for earlier in history[min(call.begun_revision, model.revision) : model.revision + 1]
+            for name in earlier.overlooked(wait.request, wait.scope)
+            if name in model.branches and facts(earlier, name) == facts(model, name)
+        ]
 
     def _blocking(self, call: Call, model: Model) -> list[str]:
         """Returns what blocks a wait. Other waits release it once they prove that they live (S5.3).

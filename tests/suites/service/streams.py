@@ -130,7 +130,7 @@ def _judge_stream(world: World, call: Call) -> None:
     call.judged = len(events)
     for event in news:
         _judge_event(world, call, event)
-        if event.kind == OPEN and event.locator:
+        if event.kind == OPEN and not _is_look_up(world, event):
             call.opened[event.branch_id] = None
     _judge_order(world, call, news)
 
@@ -166,7 +166,7 @@ def _judge_event(world: World, call: Call, event: Any) -> None:
     kind, name, revision = event.kind, event.branch_id, event.revision
     before, after = world.chronicle.history[revision - 1 : revision + 1]
     is_sought = name in before.memory.searches or name in after.memory.searches
-    if is_sought and not event.locator:  # The events of a look-up have no locator.
+    if is_sought and (kind == CLOSED or _is_look_up(world, event)):
         TALLY.seen["a monitor hears of a look-up"] += 1
         fits = Due(kind, name, event.request_id, revision) in _due(world, call.operation, revision)
     elif kind == OPEN:
@@ -185,6 +185,12 @@ def _judge_event(world: World, call: Call, event: Any) -> None:
     check("an event tells the truth", fits, f"{call} got {event}")
 
 
+def _is_look_up(world: World, event: Any) -> bool:
+    """Returns whether an OPEN event is no registration. An unregistered branch has no locator."""
+    before = world.chronicle.history[event.revision - 1]
+    return not event.locator or event.branch_id in before.branches
+
+
 def _judge_order(world: World, call: Call, news: list[Any]) -> None:
     """After its list, a stream carries exactly what happens, in the order of the log (U1.1, U2).
 
@@ -195,7 +201,7 @@ def _judge_order(world: World, call: Call, news: list[Any]) -> None:
     found = [
         Due(event.kind, event.branch_id, event.request_id, event.revision)
         for event in news
-        if event.kind == CLOSED or not operation.group or not event.locator
+        if event.kind == CLOSED or not operation.group or _is_look_up(world, event)
     ]
     due = call.due
     while call.followed < call.life.revision:
@@ -264,9 +270,9 @@ def _due_of_look_ups(
     """Returns the events with which look-ups begin, and those with which they end (T7)."""
     chronicle, service, region = world.chronicle, operation.service, operation.region
     before, after = chronicle.history[revision - 1 : revision + 1]
+    asked, ended = _due_for_lacking_region(world, operation, revision)
     if operation.tags:
-        return [], {}
-    asked = []
+        return asked, ended
     for wanted in getattr(chronicle.asked.get(revision), "branches", ()):
         name, search = wanted.branch_id, after.memory.searches.get(wanted.branch_id)
         if search is None or name in after.branches:
@@ -274,13 +280,34 @@ def _due_of_look_ups(
         is_missing_here = region in after.memory.regions_of(service) and region not in search.found
         if service == wanted.service == search.service and is_missing_here:
             asked.append(Due(OPEN, name, chronicle.sought_for[revision][name], revision))
-    ended = {}
     for name, search in before.memory.searches.items():
         later = after.memory.searches.get(name)
         is_newly_found = later and region in later.found and region not in search.found
         is_over = not later or name in after.branches or is_newly_found
         if is_over and search.service == service and name not in before.branches:
             ended[name] = Due(CLOSED, name, chronicle.sought_for[revision - 1][name], revision)
+    return asked, ended
+
+
+def _due_for_lacking_region(
+    world: World, operation: Subscribe, revision: int
+) -> tuple[list[Due], dict[str, Due]]:
+    """Returns the same for registered branches that lack the region of the subscriber (A4)."""
+    before, after = world.chronicle.history[revision - 1 : revision + 1]
+    wanted = getattr(world.chronicle.asked.get(revision), "branches", ())
+    asked, ended = [], {}
+    for name, (request, branch) in before.branches.items():
+        is_selected = not operation.tags or branch.tag in operation.tags
+        if branch.service != operation.service or not is_selected:
+            continue
+        if operation.region not in before.unconfirmed(branch):
+            continue
+        if any((one.branch_id, one.service) == (name, branch.service) for one in wanted):
+            asked.append(Due(OPEN, name, request, revision))
+        search, later = before.memory.searches.get(name), after.memory.searches.get(name)
+        is_over = not later or operation.region in later.found
+        if search and search.service == branch.service and is_over:
+            ended[name] = Due(CLOSED, name, request, revision)
     return asked, ended
 
 

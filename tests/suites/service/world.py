@@ -168,6 +168,7 @@ class World:
             and not wait.patience_s
             and not model.missing(wait.request, wait.required, wait.scope.region)
             and not model.blocking(wait.request, wait.scope)
+            and not model.overlooked(wait.request, wait.scope)
         )
 
     def _waited_for(self, leader: str) -> list[str]:
