@@ -72,6 +72,19 @@ def test_a_shim_writes_the_data_with_its_marker(
         assert store.get(marker_key(branch_id))
 
 
+def test_a_write_that_a_monitor_may_have_released_gets_a_second_marker(
+    redis_server, rendezvous_server, monkeypatch
+):
+    client, now_ms = rendezvous_server.client("eu"), clock.time_ms
+    with redis.Redis.from_url(redis_server.url) as store, client.request():
+        posts = RedisShim(client, store, "retried", regions=["eu"])
+        first = posts.write("shim:5", "data")
+        monkeypatch.setattr(clock, "time_ms", lambda: now_ms() + 10_000)
+        assert posts.write("shim:5", "data", branch_id=first) == first
+        (second,) = set(rendezvous_server.open_branches("retried", "eu")) - {first}
+        assert store.get(marker_key(second))
+
+
 async def test_an_asyncio_shim_does_the_same(
     redis_server: Any, rendezvous_server: TestServer
 ) -> None:

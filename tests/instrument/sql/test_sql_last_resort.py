@@ -137,9 +137,26 @@ def test_a_missing_table_costs_one_warning(rig, costs):
     assert "--apply-schema" in warning
 
 
-def lose_write(rig):
+def post_and_leave(rig):
+    """Posts on a connection that then ends, as it does in a restore or a switchover."""
+    is_mysql, writer = rig.servers.is_mysql, rig.connect()
+    ((number,),) = writer.execute(
+        "SELECT CONNECTION_ID()" if is_mysql else "SELECT pg_backend_pid()"
+    )
+    sent = post(writer)
+    if "+" in rig.driver:
+        writer.raw.invalidate()
+    writer.close()
+    sessions = (
+        "information_schema.processlist WHERE id" if is_mysql else "pg_stat_activity WHERE pid"
+    )
+    until_sync(lambda: not rig.sql(f"SELECT 1 FROM {sessions} = {number}"))  # noqa: S608
+    return sent
+
+
+def lose_write(rig, *, leaves=False):
     """Stands in for a restore: removes a write and its marker."""
-    sent = post(rig.connect())
+    sent = post_and_leave(rig) if leaves else post(rig.connect())
     rig.sql("DELETE FROM items", "DELETE FROM rendezvous_branches WHERE branch_id LIKE 'shop%'")
     rig.servers.replicate()
     recent_writes.__init__()
@@ -154,7 +171,7 @@ def test_nobody_waits_for_a_write_that_the_primary_has_lost(rig, costs, monkeypa
     )
     with called():  # The first write gives the database the id that later origins name.
         rig.connect().execute(BUMP)
-    cookie, message = lose_write(rig)
+    cookie, message = lose_write(rig, leaves=True)
     costs.age_writes(5)
     reader = rig.connect("us" if "+" in rig.driver else "eu")
     for block in (receiving(message), called(cookies=cookie), receiving(message)):
@@ -175,7 +192,7 @@ def test_a_marker_that_a_switchover_has_refused_costs_one_page_its_evidence(
     )
     with called():  # The first write gives the database the id that later origins name.
         rig.connect().execute(BUMP)
-    cookie, _ = post(rig.connect())
+    cookie, _ = post_and_leave(rig)
     rig.sql("DELETE FROM rendezvous_branches WHERE branch_id LIKE 'shop%'")  # as if it was refused
     recent_writes.__init__()
     costs.age_writes(5)

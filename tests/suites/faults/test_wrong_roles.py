@@ -9,11 +9,16 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
+import redis
 from fault_roles import NEW, OLD, ROLES
 from support import ordinary_stores
 from support.generated_rules import Costs
 
+from rendezvous_raft import RendezvousContext
+from rendezvous_raft.context.lineage import Lineage
+from rendezvous_raft.instrument import suppress
 from rendezvous_raft.lab.stores.geo import GeoStoreError
+from rendezvous_raft.shims.redis import RedisShim
 from rendezvous_raft.tracking import checkpoints
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
@@ -200,3 +205,17 @@ def test_a_monitor_releases_what_redis_has_lost_in_a_restart(roles, costs):
     roles.call(roles.store.kill(OLD))
     roles.call(roles.store.restart(OLD))
     assert [len(roles.monitor(OLD, context)) for _ in range(2)] == [1, 0]
+
+
+@on("redis")
+def test_a_monitor_releases_a_shims_write_after_a_failover(roles, costs, rendezvous_server):
+    client = rendezvous_server.client(OLD)
+    roles.replicated_write()
+    roles.cut_link()
+    with suppress(), redis.Redis.from_url(roles.store.url(OLD)) as store, client.request():
+        marker = RedisShim(client, store, "posts", regions=[NEW]).write("post", 1)
+    context = RendezvousContext("r", lineage=Lineage(((marker, ""),)))
+    assert roles.monitor(OLD, context) == roles.monitor(NEW, context) == []
+    roles.call(roles.store.kill(OLD))
+    roles.promote()
+    assert roles.monitor(NEW, context) == [marker]
