@@ -13,11 +13,9 @@ replicas apply changes in order, start from `ordered.py`, as `redis/instrumentor
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Generator, Iterable, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from contextlib import (
-    AsyncExitStack,
     ExitStack,
-    asynccontextmanager,
     contextmanager,
 )
 from functools import partial
@@ -239,25 +237,6 @@ class Instrumentor(Patcher):
                     WriteTracker(
                         self._client, rule.service, regions=rule.regions, tag=rule.tag
                     ).track(is_rejected, locator=locator)
-                )
-                for rule in rules
-            ]
-            with suppress():
-                yield branch_ids
-
-    @asynccontextmanager
-    async def track_async(
-        self, rules: Sequence[Rule], is_rejected: IsRejected
-    ) -> AsyncGenerator[list[str]]:
-        """Does the same as `track` for asyncio, but takes no `locator`."""
-        from rendezvous_raft.shims.tracking import AsyncWriteTracker  # noqa: PLC0415 - loads gRPC
-
-        async with AsyncExitStack() as branches:
-            branch_ids = [
-                await branches.enter_async_context(
-                    AsyncWriteTracker(
-                        self._async_client, rule.service, regions=rule.regions, tag=rule.tag
-                    ).track(is_rejected)
                 )
                 for rule in rules
             ]

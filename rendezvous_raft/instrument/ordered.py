@@ -193,7 +193,3 @@ class OrderedInstrumentor(Instrumentor):
             RendezvousError: See `WaitBeforeRead.wait`.
         """
         run_now(self.reader.wait(rules, source, is_async=False))
-
-    async def before_read_async(self, rules: Iterable[Rule], source: Source) -> None:
-        """Does the same as `before_read`, without blocking the event loop."""
-        await self.reader.wait(rules, source, is_async=True)
