@@ -62,7 +62,11 @@ def check_that_much_was_checked(summary: Summary) -> None:
     "first", [pytest.param(one, marks=[pytest.mark.long] * (one >= 20)) for one in FIXED]
 )
 def test_nothing_that_must_hold_breaks(first: int) -> None:
-    check_that_much_was_checked(run(first))
+    summary = run(first)
+    check_that_much_was_checked(summary)
+    if first == 0:  # Other chunks may lack an upgrade.
+        assert summary.tallies["the upgrade reaches the newest version"].meaningful
+        assert summary.tallies["an old member gets only what it can apply"].meaningful
 
 
 @pytest.mark.slow

@@ -20,7 +20,7 @@ class Tenure(NamedTuple):
     first_index: int
     """The first entry that is known to have this term."""
     run: int = 0
-    """The id of the leader's process; 0 if it is not known, as with older versions."""
+    """The id of the leader's process; 0 if it is not known, as in the oldest stored logs."""
 
 
 Lineage: TypeAlias = tuple[Tenure, ...]
