@@ -80,7 +80,7 @@ def register(
 def _are_registered(call: ClientCall, session: Session, branch_ids: Sequence[str]) -> bool:
     # A branch leaves the session when it is confirmed, or when its write was rejected. Only the
     # cluster knows about the branches of other processes, and about an earlier summary.
-    pending, prefix = set(session.unacknowledged), branch_prefix(SUMMARY_SERVICE)
+    pending, prefix = set(session.writes.unacknowledged), branch_prefix(SUMMARY_SERVICE)
     left = [one for one in branch_ids if one in pending or one.startswith(prefix)]
     size = REQUIRED_BRANCHES_MAX
     return not any(

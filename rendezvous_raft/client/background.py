@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.context import Session, entered_session
-from rendezvous_raft.context.session import hurry_hooks
+from rendezvous_raft.context.request_writes import hurry_hooks
 from rendezvous_raft.errors import Overloaded
 from rendezvous_raft.system import Logger, clock, process
 

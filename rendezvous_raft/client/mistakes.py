@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache
+from typing import Any
 
 from rendezvous_raft.client.results import (
     RegisterBranchesResult,
@@ -35,6 +36,11 @@ def unknown_names() -> dict[str, int]:
     The keys are `SERVICE`, or `SERVICE/REGION` for a region.
     """
     return _counts.copy()
+
+
+def use_clock(client: Any, now_s: Callable[[], float]) -> None:
+    """Makes a client compare the nodes' time with this clock, such as that of a test server."""
+    client._mistakes._now_s = now_s  # noqa: SLF001 - this module is a part of the clients
 
 
 class Mistakes:

@@ -6,7 +6,6 @@ the local variables of all its callers. So a queued record has only what it must
 its session through a `WeakSession`. The size of a record is then known, and the queue reserves that
 many bytes from `budget`.
 """
-# ruff: noqa: SLF001 - a weak session is another form of a session
 
 from __future__ import annotations
 
@@ -59,22 +58,22 @@ class QueueBudget:
 class WeakSession:
     """Names a request and a zone, and reaches their session while anybody else can still read it.
 
-    The weak reference points to the progress that all zones of the request share, because a zone
+    The weak reference points to a part that all sessions of the request share, because a zone
     may end before its request.
     """
 
-    __slots__ = ("_progress", "request_id", "zone")
+    __slots__ = ("_needs", "request_id", "zone")
 
     def __init__(self, session: Session) -> None:
         self.request_id, self.zone = session.request_id, session.zone
-        self._progress = ref(session._progress)
+        self._needs = ref(session.needs)
 
     @staticmethod
     def of(session: Session) -> WeakSession:
         """Returns the same object for all writes of a request in one zone."""
-        known = session._progress.weak_sessions
+        known = session.writes.weak_sessions
         if known is None or len(known) > ZONES_MAX:
-            known = session._progress.weak_sessions = {}
+            known = session.writes.weak_sessions = {}
         weak: WeakSession | None = known.get(session.zone)
         if weak is None:
             weak = known[session.zone] = WeakSession(session)
@@ -83,16 +82,12 @@ class WeakSession:
     @staticmethod
     def all_of(session: Session) -> Collection[WeakSession]:
         """Returns the weak sessions of all zones of a request."""
-        return tuple((session._progress.weak_sessions or {}).values())
+        return tuple((session.writes.weak_sessions or {}).values())
 
     def alive(self) -> Session | None:
         """Returns a session of the request, or None if nobody has one any more."""
-        if (progress := self._progress()) is None:
-            return None
-        session = object.__new__(Session)
-        session.request_id, session.zone, session.fresh_block = self.request_id, self.zone, None
-        session._progress = progress
-        return session
+        needs = self._needs()
+        return None if needs is None else Session.sharing(needs, self.zone, None)
 
     def restored(self) -> Session:
         """Does what `alive` does, but returns a blank session in place of None."""

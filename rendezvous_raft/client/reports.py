@@ -80,7 +80,7 @@ def report(client: object, branches: int, work: Report) -> Future[None]:
 def offer_summaries(client: object, session: Session | None = None) -> None:
     """Lets a request, by default the current one, shorten a full context with a summary."""
     if (session := session or entered_session()) is not None:
-        session.summarise_with(types.MethodType(_summarise, client))
+        session.writes.summarise = types.MethodType(_summarise, client)
 
 
 def _summarise(client: object, session: Session, branch_ids: Sequence[str]) -> str:
@@ -91,7 +91,7 @@ def _summarise(client: object, session: Session, branch_ids: Sequence[str]) -> s
         return asyncio.run(result) if asyncio.iscoroutine(result) else result
 
     background.hurry()
-    summary = _summary.new_id(session.unacknowledged)
+    summary = _summary.new_id(session.writes.unacknowledged)
     report(client, len(branch_ids), partial(_summary.register, call, session, summary, branch_ids))
     return summary
 

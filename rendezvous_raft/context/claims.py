@@ -15,7 +15,6 @@ checkpoints. It gives the claimed branches `PATIENCE_S` to be registered, and th
 For example, a visitor sends `1;r=x;v=900;m=!shop-01J…`. The request is `x`, without a revision or a
 marker. Its first read misses `shop-01J…` and takes a checkpoint. Its tasks get `d=shop-01J…`.
 """
-# ruff: noqa: SLF001 - the public members of `Session` are frozen
 
 from __future__ import annotations
 
@@ -36,11 +35,13 @@ def unverified_session(context: RendezvousContext, request_id: str) -> Session:
     `request_id` is not the context's, no node knows the caller's writes, so all reads are fresh.
     """
     told = Session(context)
-    in_flight, earlier = told.unacknowledged, told.earlier
-    markers = dict(told.markers)
+    in_flight, earlier = told.writes.unacknowledged, told.needs.earlier
+    markers = dict(told.writes.markers)
     for one in earlier.sessions if earlier else ():
-        markers |= one.markers
-    unnamed = [ANY_SERVICE if one == CUT_OFF else one for one in told.unnamed if one != UNREPORTED]
+        markers |= one.writes.markers
+    unnamed = [
+        ANY_SERVICE if one == CUT_OFF else one for one in told.writes.unnamed if one != UNREPORTED
+    ]
     if (earlier and earlier.is_cut) or request_id != context.request_id:
         unnamed.append(ANY_SERVICE)
     claims = (
@@ -56,20 +57,20 @@ def unverified_session(context: RendezvousContext, request_id: str) -> Session:
 
 def note_claims(session: Session, *claims: str) -> None:
     """Notes that a request's caller is not verified, and what it claims. See `Lineage.claims`."""
-    session._progress.claims = tuple(dict.fromkeys(claims))
+    session.writes.claims = tuple(dict.fromkeys(claims))
 
 
 def is_unverified(session: Session) -> bool:
     """Returns whether a part of the context that the request has received may be invented."""
-    return session._progress.claims is not None
+    return session.writes.claims is not None
 
 
 def claims_of(session: Session) -> tuple[str, ...]:
     """Returns the claims of a request, and of the earlier requests that it follows."""
-    own = session._progress.claims or ()
-    if (earlier := session.earlier) is None:
+    own = session.writes.claims or ()
+    if (earlier := session.needs.earlier) is None:
         return own
-    return (*own, *(claim for one in earlier.sessions for claim in one._progress.claims or ()))
+    return (*own, *(claim for one in earlier.sessions for claim in one.writes.claims or ()))
 
 
 def claimed_markers(session: Session, prefix: str, *, has_node: bool = False) -> list[str] | None:
@@ -87,9 +88,9 @@ def claimed_markers(session: Session, prefix: str, *, has_node: bool = False) ->
 
 def claimed_branches(session: Session | None) -> list[str]:
     """Returns the claimed branches whose registration a wait at a node must still await."""
-    if session is None or not (claims := session._progress.claims):
+    if session is None or not (claims := session.writes.claims):
         return []
-    if clock.monotonic() >= session.began_s + PATIENCE_S:
+    if clock.monotonic() >= session.handling.began_s + PATIENCE_S:
         return []
     in_flight = [one.removeprefix(IN_FLIGHT) for one in claims if one.startswith(IN_FLIGHT)]
     return in_flight[:CONTEXT_BRANCHES_MAX]
@@ -97,4 +98,4 @@ def claimed_branches(session: Session | None) -> list[str]:
 
 def confirm_branches(session: Session) -> None:
     """Notes that the cluster has all claimed branches, so that the revision covers them."""
-    note_claims(session, *(one.removeprefix(IN_FLIGHT) for one in session._progress.claims or ()))
+    note_claims(session, *(one.removeprefix(IN_FLIGHT) for one in session.writes.claims or ()))

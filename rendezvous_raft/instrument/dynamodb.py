@@ -383,7 +383,7 @@ class DynamoDbInstrumentor(Instrumentor):
                     _log.warn_once(NOT_CONSISTENT, f"{table}.{index}")
                     # If the request may have writes (it is not `is_blank`), the read increments
                     # `rendezvous_reads_without_evidence_total`.
-                    if (session := entered_session()) is not None and not session.is_blank:
+                    if (session := entered_session()) is not None and not session.writes.is_blank:
                         count_in_trace(evidence.Reason.UNWATCHED_SERVER, rules[0].service)
                     return own
             # Libraries such as PynamoDB send False if the application says nothing.

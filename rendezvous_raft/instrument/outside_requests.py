@@ -112,7 +112,7 @@ def _requests_behind(session: Session | None) -> tuple[Session, ...]:
     """Returns a session and the earlier requests that it must see, such as those in a cookie."""
     if session is None:
         return ()
-    return (*session.earlier.sessions, session) if session.earlier else (session,)
+    return (*session.needs.earlier.sessions, session) if session.needs.earlier else (session,)
 
 
 # Threads
@@ -133,12 +133,12 @@ class _ThreadSession:
         session = self._session
         if isinstance(session, ScriptSession):
             return session.swept()
-        if session.has_ended or self._is_over() or clock.monotonic() >= self._until_s:
+        if session.handling.has_ended or self._is_over() or clock.monotonic() >= self._until_s:
             requests = list(_requests_behind(session))
             markers = committed_markers(requests)
             self._session = script = ScriptSession(incoming.new_request_id, markers, lambda: True)
-            if any(one.others_open for one in requests):
-                script.note_uncommitted()
+            if any(one.writes.others_open for one in requests):
+                script.writes.received_open = True
             if claims_of(session):
                 script.note_loss(in_response=True)
             # `bool()` returns False. Dropping the old function frees the request that it refers to.
@@ -196,8 +196,12 @@ def _encoded(*others: Session | None) -> str:
     lost = (CUT_OFF,) if has_others else ()
     if not (markers or lost):
         return ""
-    unnamed = (CUT_OFF,) if any(one.lacks_markers for one in scripts) else sessions[0].unnamed
-    uncommitted = () if any(one.others_open for one in requests) else None
+    unnamed = (
+        (CUT_OFF,)
+        if any(one.writes.lacks_markers for one in scripts)
+        else sessions[0].writes.unnamed
+    )
+    uncommitted = () if any(one.writes.others_open for one in requests) else None
     lineage = Lineage(markers, unnamed, uncommitted=uncommitted, earlier_requests=lost)
     return lineage.encode(MARKERS_BYTES_MAX)
 
@@ -215,9 +219,9 @@ def _decoded(text: str, *, is_in_pool: bool = False) -> ScriptSession:
     else:
         session = ScriptSession(new_id, markers, _serves_others, incoming.has_received)
     if lineage.uncommitted is not None:
-        session.note_uncommitted()
+        session.writes.received_open = True
     if CUT_OFF in lineage.unnamed:
-        session.note_overflow()
+        session.writes.note_overflow()
     if CUT_OFF in lineage.earlier_requests:
         # `note_loss` makes later reads cover the writes whose markers are missing.
         session.note_loss(in_response=True)

@@ -132,10 +132,10 @@ class Rule:
         if self.fresh_paths is None and self.fresh_tasks is None:
             return True
         # Some frameworks serve a path also with repeated slashes.
-        paths = [re.sub("/+", "/", f"/{path}") for path in session.paths]
+        paths = [re.sub("/+", "/", f"/{path}") for path in session.handling.paths]
         return any(fnmatchcase(path, one) for one in self.fresh_paths or () for path in paths) or (
-            bool(session.task)
-            and any(fnmatchcase(session.task, one) for one in self.fresh_tasks or ())
+            bool(session.handling.task)
+            and any(fnmatchcase(session.handling.task, one) for one in self.fresh_tasks or ())
         )
 
     @property

@@ -68,8 +68,8 @@ def context_fields(*, compat: bool = False, timeout: float = 10.0) -> dict[str, 
                 "functions of the original Rendezvous do not wait for writes outside of a zone."
                 ' Begin the request with client.request(zone=":0")',
             )
-        wait_until(lambda: not session.is_registering, timeout)
-        if left := session.unacknowledged:
+        wait_until(lambda: not session.writes.is_registering, timeout)
+        if left := session.writes.unacknowledged:
             raise DeadlineExceeded(
                 f"the registration of {left[0]} is not confirmed, so functions of the original"
                 " Rendezvous would not wait for it. Send the message later. If another service has"

@@ -20,7 +20,7 @@ import grpc
 from google.protobuf.message import Message
 
 from rendezvous_raft.client import AsyncClient, Client, RetryPolicy, Seconds
-from rendezvous_raft.client.mistakes import Mistakes
+from rendezvous_raft.client.mistakes import use_clock
 from rendezvous_raft.client.transport import (
     AnswerT,
     AsyncTransport,
@@ -58,7 +58,7 @@ class DirectClient(Client):
     def __init__(self, node: InProcessNode, *, region: str, timeout: Seconds) -> None:
         super().__init__(ENDPOINT, region=region, timeout=timeout, retry=ONCE)
         self._transport = _DirectTransport(node)
-        self._mistakes = _mistakes(node)
+        use_clock(self, lambda: node.clock.wall_ms() / 1000)
 
 
 class DirectAsyncClient(AsyncClient):
@@ -70,7 +70,7 @@ class DirectAsyncClient(AsyncClient):
     def __init__(self, node: InProcessNode, *, region: str, timeout: Seconds) -> None:
         super().__init__(ENDPOINT, region=region, timeout=timeout, retry=ONCE)
         self._transport = _DirectAsyncTransport(node)
-        self._mistakes = _mistakes(node)
+        use_clock(self, lambda: node.clock.wall_ms() / 1000)
 
 
 def client_of_port(
@@ -78,12 +78,8 @@ def client_of_port(
 ) -> ClientT:
     """Returns a client of the SDK's own class, which alone registers writes on its stream."""
     client = kind(address, region=region, timeout=timeout, retry=ONCE)
-    client._mistakes = _mistakes(node)  # noqa: SLF001
+    use_clock(client, lambda: node.clock.wall_ms() / 1000)
     return client
-
-
-def _mistakes(node: InProcessNode) -> Mistakes:
-    return Mistakes(strict_names=False, now_s=lambda: node.clock.wall_ms() / 1000)
 
 
 class _DirectTransport(SyncTransport):

@@ -17,7 +17,7 @@ from weakref import WeakSet
 from google.protobuf.message import Message
 
 from rendezvous_raft.client import AsyncClient, Client, Seconds, background
-from rendezvous_raft.context.session import onlookers
+from rendezvous_raft.context.request_writes import onlookers
 from rendezvous_raft.core.commands import Close
 from rendezvous_raft.core.model import Branch
 from rendezvous_raft.errors import InternalError, RendezvousError

@@ -39,7 +39,7 @@ class WaitingReads:
         self._may_yield[read] = may_yield
         self._capacity = max(self._capacity, len(self._may_yield))
         _all_waiting().add(read)
-        workload.open_calls.discard(session.identity)
+        workload.open_calls.discard(session.handling)
 
     def remove(self, read: object) -> None:
         """Notes that a read's wait is over."""

@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from rendezvous_raft.client.claim_waits import await_claims
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import FIRST_REVISION, LOST, UNCONFIRMED, Session, use_session
 from rendezvous_raft.context.claims import claimed_branches
@@ -85,7 +86,9 @@ class CloseWaiter:
         """
         # `LOST` and `UNCONFIRMED` stand for writes whose ids the context does not have. If these
         # may belong to any service, no description is known to be complete.
-        if ANY_SERVICE in session.unnamed and {LOST, UNCONFIRMED} & set(session.unacknowledged):
+        if ANY_SERVICE in session.writes.unnamed and {LOST, UNCONFIRMED} & set(
+            session.writes.unacknowledged
+        ):
             raise VisibilityUnknown("a context of this request was lost, or had no room")
         if self.outage.is_known(session):
             raise VisibilityUnknown(NO_ANSWER, details={"evidence": Reason.UNAVAILABLE.value})
@@ -93,7 +96,7 @@ class CloseWaiter:
         try:
             with use_session(session):
                 if with_claims and (claimed := claimed_branches(session)):
-                    waiting = self.client._await_claims(session, max(timeout_s, 0))  # noqa: SLF001
+                    waiting = await_claims(self.client, session, max(timeout_s, 0))
                     if not await resolved(waiting):
                         raise _timed_out([], claimed)
                 required = sorted(set(named) - {UNCONFIRMED})
@@ -153,7 +156,11 @@ class CloseWaiter:
         branches: list[BranchDescription] = []
         missing: list[str] = []
         # A registration may be acknowledged while an older answer is on its way.
-        unacknowledged, revision, token = session.unacknowledged, session.min_revision, ""
+        unacknowledged, revision, token = (
+            session.writes.unacknowledged,
+            session.writes.min_revision,
+            "",
+        )
         try:
             while True:
                 page = await resolved(
@@ -168,7 +175,9 @@ class CloseWaiter:
                 # The verdict `HOLDS` means that the branch blocks a wait.
                 branches += (one for one in page.branches if one.verdict in (Verdict.HOLDS, None))
                 missing += page.missing_branches
-                session.fold(page.revision, page.cluster_identity)  # raises the session's revision
+                session.writes.fold(
+                    page.revision, page.cluster_identity
+                )  # raises the session's revision
                 if not (token := page.next_page_token):
                     return branches, missing
         except (RequestExpired, RequestNotFound) as error:

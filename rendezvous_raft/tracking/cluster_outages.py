@@ -89,7 +89,11 @@ class ClusterOutages:
             return False
         # The context may have caused the timeout if it names a revision or a particular cluster, or
         # has writes that only a node can list (`unnamed`).
-        if session.min_revision > FIRST_REVISION or session.cluster_identity or session.unnamed:
+        if (
+            session.writes.min_revision > FIRST_REVISION
+            or session.writes.cluster_identity
+            or session.writes.unnamed
+        ):
             await self.check(client, session)
         else:
             self.begin(session)

@@ -150,11 +150,11 @@ def summary(counts: Mapping[Key, int]) -> str:
 def _described(place: str, data: str) -> str:
     """Returns a place with the route or task of the current request, and the data that it reads."""
     session, work = current_session(), ""
-    if session is not None and session.task:
-        work = f"task {session.task[-NAME_LENGTH_MAX:]}"
-    elif session is not None and session.paths:
+    if session is not None and session.handling.task:
+        work = f"task {session.handling.task[-NAME_LENGTH_MAX:]}"
+    elif session is not None and session.handling.paths:
         # A client chooses the path, so the first slice bounds the work of the regular expression.
-        work = "route " + _ID_IN_PATH.sub("*", session.paths[0][:1_000])[:NAME_LENGTH_MAX]
+        work = "route " + _ID_IN_PATH.sub("*", session.handling.paths[0][:1_000])[:NAME_LENGTH_MAX]
         if len(_routes) >= PLACES_MAX:
             _routes.clear()
         if len(known := _routes.setdefault((place, data), set())) < ROUTES_MAX:

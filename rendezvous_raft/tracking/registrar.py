@@ -82,8 +82,8 @@ class Registration:
         self.is_over, self.notice_id = False, ""
         self.error: BaseException | None = None
         self._futures: list[Future[None]] = []
-        session.begin_write(self.branch_id)
-        session.watch_cluster(partial(background.is_down, client))
+        session.writes.begin_write(self.branch_id)
+        session.writes.is_down = partial(background.is_down, client)
         reports.offer_summaries(client, session)
         _submit(self, is_urgent=is_urgent)
 
@@ -106,7 +106,7 @@ class Registration:
         if with_notice:  # The id is chosen here, so that retries register the same notice.
             self.notice_id = _ids.branch_id(self.spec.service)
         if (session := self.request.alive()) is not None:
-            session.withdraw([self.branch_id])
+            session.writes.withdraw([self.branch_id])
         # Assign before reading `is_over`, so that either this thread or `end` queues the close.
         self._due_close = [self]
         if self.is_over:
@@ -115,7 +115,7 @@ class Registration:
     def end(self, error: BaseException | None = None) -> None:
         """Notes that the branch is registered, or why it is not. Call it once."""
         if error is not None and (session := self.request.alive()) is not None:
-            session.note_unregistered(self.branch_id)
+            session.writes.note_unregistered(self.branch_id)
         self.error = error
         self.is_over = True
         if self._due_close:

@@ -82,7 +82,7 @@ def fresh_since_s(session: Session, rule: RuleSettings) -> float | None:
     """Returns the moment up to which a read needs all commits. None: the read is not fresh."""
     if session.fresh_block is not None:
         return session.fresh_block.began_s
-    return session.began_s if rule.fresh and rule.is_fresh_for(session) else None
+    return session.handling.began_s if rule.fresh and rule.is_fresh_for(session) else None
 
 
 def strictest_of(requirements: Sequence[RequiredCheckpoint]) -> RequiredCheckpoint:

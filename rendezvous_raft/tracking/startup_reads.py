@@ -107,7 +107,9 @@ class StartupRead:
         """
         is_always_fresh = rule.fresh and rule.fresh_paths is None and rule.fresh_tasks is None
         if is_always_fresh and not self._is_covered:
-            return RequiredCheckpoint(CheckpointCause.FRESH, self.since_s or self._session.began_s)
+            return RequiredCheckpoint(
+                CheckpointCause.FRESH, self.since_s or self._session.handling.began_s
+            )
         if self.since_s is None:
             return None
         return RequiredCheckpoint(CheckpointCause.STARTUP, self.since_s)
@@ -148,7 +150,7 @@ class StartupRead:
         elif not (self._session.is_script or self._budget().has_expired(self._began_s)):
             # A healthy server must start without a warning, however much it reads. That includes
             # a migration on Galera, whose reads follow a write and so may have an old snapshot.
-            evidence._increment(reason)  # noqa: SLF001 - counts without logging the totals
+            evidence.count_silently(reason)
             if once.is_first("startup", server, hourly=True):
                 _log.info("some startup reads of %s get no checkpoint, and may be stale", server)
         elif reason is Reason.NO_REQUEST:

@@ -126,21 +126,23 @@ class WaitBeforeRead:
 
 def _is_blank() -> bool:
     """Returns whether the current request cannot have writes, so that no node need be asked."""
-    return (session := entered_session()) is not None and session.is_blank
+    return (session := entered_session()) is not None and session.writes.is_blank
 
 
 @contextmanager
 def _accepting_absence() -> Generator[None]:
     """Ignores the error for an unknown or expired request, if it cannot have open writes."""
     session = entered_session()
-    names_writes = session is not None and bool(session.unacknowledged)
+    names_writes = session is not None and bool(session.writes.unacknowledged)
     try:
         yield
     except (RequestNotFound, RequestExpired) as error:
         # An older node says "not found" also for a request that it dropped with open branches.
         # So a request counts as unused only if it has seen no state of the cluster
         # (`min_revision`).
-        is_unused = isinstance(error, RequestNotFound) and not (session and session.min_revision)
+        is_unused = isinstance(error, RequestNotFound) and not (
+            session and session.writes.min_revision
+        )
         is_settled = is_unused or error.details.get("settled") == "true"
         if names_writes or not is_settled:
             raise VisibilityUnknown(

@@ -3,7 +3,7 @@
 The instrumentation of a datastore creates a `Write`, stores its markers with the data, and reports
 the outcome. From the first statement on, the markers are in the `Session`, the request's state in
 this process, and so in every context that the request sends. With a cluster, each marker is also a
-branch. `Session.defer` postpones its registration until somebody may ask the cluster about it.
+branch. `RequestWrites.defer` postpones its registration until somebody may ask the cluster for it.
 
 | the write ends with | its marker | its branch |
 |---|---|---|
@@ -185,7 +185,7 @@ class Write:
         self._locator = (locator or BESIDE + origin.encode())[:LOCATOR_BYTES_MAX]
         self._branches: list[Registration] = []
         self._replaces: list[tuple[Session, str, RuleSettings]] = []
-        self._exports = session.exports
+        self._exports = session.writes.exports
         """How many contexts the request had handed out when the write began."""
         self._must_confirm = False
         """Whether `confirm` must wait for the registrations, as within `confirm_writes`."""
@@ -203,7 +203,7 @@ class Write:
             self.markers.append((rule, branch_id))
             recent_writes.begin(self, branch_id)
             # From now on, the request's contexts list the marker.
-            self.session.name_marker(
+            self.session.writes.name_marker(
                 branch_id, self._origin, is_registered=bool(self._client), is_open=True
             )
             if self._client is None:
@@ -212,7 +212,7 @@ class Write:
             # Register at once if somebody needs the branch in any case. A rule's `tag` exists for
             # `wait_request` to select, and readers without `trust_connection` rely on the monitors.
             is_asked_for = is_confirming() or rule.tag or not rule.trust_connection
-            if is_asked_for or not self.session.defer(branch_id, register):
+            if is_asked_for or not self.session.writes.defer(branch_id, register):
                 register(is_urgent=is_confirming())
 
     @property
@@ -232,7 +232,7 @@ class Write:
         """Notes that the application carries on before the commit. No replica has the write."""
         if not self.is_pending:
             self.is_pending = True
-            self.session.note_change()
+            self.session.writes.note_change()
 
     def committed(self) -> None:
         """Notes that the server has the data and the markers."""
@@ -249,17 +249,17 @@ class Write:
             recent_writes.end(
                 branch_id, self._identity if is_committed else _NOWHERE, is_marked=False
             )
-            self.session.note_end_of_write(branch_id, is_sure=False)
-        self.session.note_change()
+            self.session.writes.note_end_of_write(branch_id, is_sure=False)
+        self.session.writes.note_change()
 
     def rolled_back(self) -> None:
         """Notes that nothing was written."""
         self._replaces = []
         if self._end(_EVERYWHERE, is_marked=False):
             self._must_confirm = False
-            self.session.drop_markers(branch_id for _, branch_id in self.markers)
+            self.session.writes.drop_markers(branch_id for _, branch_id in self.markers)
             # If `exports` has grown, a context that names the markers may have left.
-            self.is_awaited = bool(self.markers) and self.session.exports != self._exports
+            self.is_awaited = bool(self.markers) and self.session.writes.exports != self._exports
             self._is_withdrawn = True
             self._withdraw()
 
@@ -361,13 +361,13 @@ class Write:
                 tracing.count_primary_call(rule.service, "marker")
         for session, branch_id, rule in self._replaces:
             # If other services may know the old marker, the context tells them to drop it too.
-            if not session.is_unsent(branch_id):
-                self.session.note_replaced([branch_id])
+            if not session.writes.is_unsent(branch_id):
+                self.session.writes.note_replaced([branch_id])
             # An explicit wait for the rule's tag still needs the old marker's branch.
-            session.drop_markers([branch_id], keeps_branches=bool(rule.tag and self._client))
+            session.writes.drop_markers([branch_id], keeps_branches=bool(rule.tag and self._client))
         self._replaces = []
         for _, branch_id in self.markers:
-            self.session.note_end_of_write(branch_id, is_sure=is_sure)
+            self.session.writes.note_end_of_write(branch_id, is_sure=is_sure)
         return True
 
 
@@ -401,8 +401,8 @@ async def find_earlier_markers(
 
 def _earlier_markers(session: Session, rule: RuleSettings) -> list[tuple[Session, str, str]]:
     """Returns the session, id and origin of a service's markers in a request and its cookie."""
-    earlier = session.earlier
-    if earlier is None and not session.markers:
+    earlier = session.needs.earlier
+    if earlier is None and not session.writes.markers:
         return []
     prefix = branch_prefix(rule.service)
     # `earlier` holds other requests whose writes this request needs. Those from a cookie have their
@@ -411,7 +411,7 @@ def _earlier_markers(session: Session, rule: RuleSettings) -> list[tuple[Session
     return [
         (owner, branch_id, origin)
         for owner in (session, *cookie)
-        for branch_id, origin in owner.markers.items()
+        for branch_id, origin in owner.writes.markers.items()
         if branch_id[: branch_id.rfind("-") + 1] == prefix
     ]
 
@@ -480,15 +480,15 @@ class RecentWrites:
     def is_open(self, branch_id: str, session: Session) -> bool:
         """Returns whether a request has begun a write in this process, and not ended it."""
         write = self._open_write(branch_id)
-        return write is not None and write.session.identity is session.identity
+        return write is not None and write.session.handling is session.handling
 
     def pending(self, session: Session, service: str) -> list[tuple[str, Write]]:
         """Returns the markers of the caller's open transactions, each with its write."""
         return [
             (branch_id, write)
-            for branch_id in (session.markers if self._open else ())
+            for branch_id in (session.writes.markers if self._open else ())
             if (write := self._open_write(branch_id)) is not None and write.is_pending
-            if write.session.identity is session.identity
+            if write.session.handling is session.handling
             # Outside of requests (`is_lasting`), threads share a session but no transactions.
             and (not session.is_lasting or write.thread == threading.get_ident())
             and branch_id[: branch_id.rfind("-") + 1] == branch_prefix(service)
@@ -502,7 +502,7 @@ class RecentWrites:
         if (write := self._open_write(branch_id)) is None:
             return False
         is_blocked = write.thread == threading.get_ident() == threading.main_thread().ident
-        return write.session.has_ended or (is_blocked and not is_async)
+        return write.session.handling.has_ended or (is_blocked and not is_async)
 
     def server_of(self, branch_id: str) -> str:
         """Returns the identity of the server that has a write, also an open one. Empty: unknown."""

@@ -266,7 +266,7 @@ async def test_a_queue_keeps_nothing_of_a_request(node, client, budget, refused)
     def view():
         ContextVar("request").set(body := Body())
         with client.request(), suppress(KeyError), tracker.track(bool):
-            alive.update([body, current_session().identity])
+            alive.update([body, current_session().needs])
             raise KeyError(body)
 
     for _ in range(5):

@@ -210,8 +210,8 @@ async def test_tasks_of_a_request_share_what_they_learn() -> None:
     async def child() -> None:
         session = current_session()
         assert session is not None
-        session.begin(["b1"])
-        session.fold(9)
+        session.writes.begin(["b1"])
+        session.writes.fold(9)
 
     with use_context(RendezvousContext("r")):
         await asyncio.create_task(child())
@@ -230,9 +230,9 @@ def test_threads_of_a_request_share_what_they_learn() -> None:
 def test_acknowledged_branches_are_covered_by_the_revision() -> None:
     with use_context(RendezvousContext("r", unacknowledged=("a",))) as session:
         assert session is not None
-        session.begin(["a", "b"])
-        assert session.unacknowledged == ("a", "b")
-        session.acknowledge(["a"], revision=8)
+        session.writes.begin(["a", "b"])
+        assert session.writes.unacknowledged == ("a", "b")
+        session.writes.acknowledge(["a"], revision=8)
         assert session.context == RendezvousContext("r", None, 8, ("b",))
 
 
@@ -240,24 +240,24 @@ def test_a_branch_is_on_its_way_until_the_last_call_that_registers_it_has_failed
     # semantics: R1.1
     with use_context(RendezvousContext("r", unacknowledged=("sent",))) as session:
         assert session is not None
-        session.begin(["b", "sent"])
-        session.begin(["b"])
-        session.withdraw(["b", "sent"])
-        assert session.unacknowledged == ("sent", "b")
-        session.withdraw(["b"])
-        assert session.unacknowledged == ("sent",)
-        session.withdraw(["b"])
-        assert session.unacknowledged == ("sent",)
+        session.writes.begin(["b", "sent"])
+        session.writes.begin(["b"])
+        session.writes.withdraw(["b", "sent"])
+        assert session.writes.unacknowledged == ("sent", "b")
+        session.writes.withdraw(["b"])
+        assert session.writes.unacknowledged == ("sent",)
+        session.writes.withdraw(["b"])
+        assert session.writes.unacknowledged == ("sent",)
 
 
 def test_branches_on_their_way_are_bounded() -> None:
     with use_context(RendezvousContext("r")) as session:
         assert session is not None
-        session.begin(str(n) for n in range(10_000))
+        session.writes.begin(str(n) for n in range(10_000))
         with pytest.raises(LimitExceeded):
-            session.begin(["one-more"])
-        session.begin(["0"])  # no new one
-        assert len(session.unacknowledged) == 10_000
+            session.writes.begin(["one-more"])
+        session.writes.begin(["0"])  # no new one
+        assert len(session.writes.unacknowledged) == 10_000
 
 
 IDENTITY, OTHER = "9f3a51c07be2d486", "0000000000000abc"
@@ -279,12 +279,12 @@ def test_a_malformed_identity_is_refused(text: str) -> None:
 def test_a_context_keeps_its_first_identity_and_its_revisions() -> None:
     with use_context(RendezvousContext("r", min_revision=5)) as session:
         assert session is not None
-        session.fold(6)  # an older node does not say to which cluster it belongs
-        session.fold(4, IDENTITY)
-        session.fold(9, OTHER)
+        session.writes.fold(6)  # an older node does not say to which cluster it belongs
+        session.writes.fold(4, IDENTITY)
+        session.writes.fold(9, OTHER)
         assert session.context == RendezvousContext("r", None, 6, (), IDENTITY)
-        session.fold(7, IDENTITY)
-        session.fold(8)
+        session.writes.fold(7, IDENTITY)
+        session.writes.fold(8)
         assert session.context == RendezvousContext("r", None, 8, (), IDENTITY)
 
 
@@ -292,10 +292,10 @@ def test_branches_of_another_cluster_keep_waits_from_ending() -> None:
     """Their ids would not do: a monitor of the own cluster may find their data and close them."""
     with use_context(RendezvousContext("r", cluster_identity=IDENTITY)) as session:
         assert session is not None
-        session.begin(["a", "b", "c", "d"])
-        session.acknowledge(["a", "b"], revision=3, cluster_identity=OTHER)
-        session.acknowledge(["c"], revision=4, cluster_identity=OTHER)
-        session.acknowledge(["d"], revision=2, cluster_identity=IDENTITY)
+        session.writes.begin(["a", "b", "c", "d"])
+        session.writes.acknowledge(["a", "b"], revision=3, cluster_identity=OTHER)
+        session.writes.acknowledge(["c"], revision=4, cluster_identity=OTHER)
+        session.writes.acknowledge(["d"], revision=2, cluster_identity=IDENTITY)
         elsewhere = (f"written-in-cluster-{OTHER}",)
         assert session.context == RendezvousContext("r", None, 2, elsewhere, IDENTITY)
 
@@ -318,7 +318,7 @@ def test_a_nested_request_does_not_inherit_the_cluster() -> None:
 def begin_a_write(branch_id: str) -> None:
     session = current_session()
     assert session is not None
-    session.begin([branch_id])
+    session.writes.begin([branch_id])
 
 
 def test_the_context_of_a_new_request_lets_the_reader_s_own_node_answer() -> None:
@@ -420,7 +420,7 @@ def test_a_bound_function_belongs_to_the_request_in_every_thread() -> None:
         both_run.wait()
         session = current_session()
         assert session is not None
-        session.begin([branch_id])
+        session.writes.begin([branch_id])
         both_run.wait()
         return session.request_id
 
@@ -429,7 +429,7 @@ def test_a_bound_function_belongs_to_the_request_in_every_thread() -> None:
             bound = bind_context(register)
             assert list(pool.map(bound, ["a", "b"])) == ["r", "r"]
         assert session is not None
-        assert set(session.unacknowledged) == {"a", "b"}
+        assert set(session.writes.unacknowledged) == {"a", "b"}
         assert pool.submit(current_context).result() is None
 
 
@@ -458,8 +458,8 @@ def test_a_session_learns_what_a_called_service_has_written() -> None:
         session.learn(RendezvousContext("r", "", 8, (), IDENTITY))
         session.learn(RendezvousContext("another", None, 99, ("b",), IDENTITY))
         assert session.context.min_revision == 8
-        session.withdraw(["own"])
-        assert session.unacknowledged == ("theirs",)
+        session.writes.withdraw(["own"])
+        assert session.writes.unacknowledged == ("theirs",)
 
 
 def test_what_was_written_in_another_cluster_keeps_waits_from_ending() -> None:

@@ -62,7 +62,7 @@ def test_too_many_headers_are_not_parsed(monkeypatch):
 def test_an_oversized_list_of_a_task_is_not_parsed():
     fields = {jobs.CONTEXT: "1;r=r;m=;u=+", jobs.ALL_MARKERS: ";m=" + "!a" * jobs.MARKERS_BYTES_MAX}
     session = jobs.arrive(IncomingPolicy(), fields)
-    assert (session.markers, session.unnamed) == ({}, (CUT_OFF,))
+    assert (session.writes.markers, session.writes.unnamed) == ({}, (CUT_OFF,))
 
 
 def test_an_origin_that_cannot_be_sent_on_counts_as_damaged():

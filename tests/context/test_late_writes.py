@@ -14,11 +14,11 @@ from rendezvous_raft.propagation import asgi, wsgi
 
 
 def write():
-    current_session().name_marker("shop-1", "origin", is_registered=False)
+    current_session().writes.name_marker("shop-1", "origin", is_registered=False)
 
 
 def write_with_shim():
-    current_session().begin_write("shop-2")
+    current_session().writes.begin_write("shop-2")
 
 
 async def test_a_task_that_writes_after_its_request_is_reported_once(caplog):

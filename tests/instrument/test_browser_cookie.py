@@ -202,7 +202,9 @@ def test_the_cookie_and_the_token_fit_into_the_buffer_of_nginx(services, store):
         session = current_session()
         for number in range(services):
             marker = IdFactory().branch_id(f"service-{number}")
-            session.name_marker(marker, "p.12345678.12345678.0123456789", is_registered=False)
+            session.writes.name_marker(
+                marker, "p.12345678.12345678.0123456789", is_registered=False
+            )
         return ""
 
     browser = site.test_client()
@@ -220,7 +222,10 @@ def test_an_older_request_in_the_cookie_loses_its_replaced_markers():
         context = RendezvousContext(f"r{number}", None, 1, (own,), lineage=lineage)
         header = jar.extend(header, context, is_secure=False).partition(";")[0]
     jar.receive(header, session := Session.private("next"))
-    named = [(one.request_id, *one.markers, *one.unnamed) for one in session.earlier.sessions]
+    named = [
+        (one.request_id, *one.writes.markers, *one.writes.unnamed)
+        for one in session.needs.earlier.sessions
+    ]
     assert named == [("r2", "orders-2"), ("r1",), ("r0",)]
 
 
@@ -237,5 +242,5 @@ def test_a_polled_message_neither_replaces_nor_outlives_the_block_around_it():
             prepare_switch()(message)
             assert current_context().request_id == "message"
         prepare_switch()(message)
-        assert (current_context().request_id, own.earlier.sessions) == ("own", (message,))
+        assert (current_context().request_id, own.needs.earlier.sessions) == ("own", (message,))
     assert current_context() is None

@@ -18,11 +18,11 @@ from rendezvous_raft.instrument.request import incoming
 from rendezvous_raft.instrument.outside_requests import OutsideInstrumentor
 
 def write(name):
-    current_session().name_marker(name, "origin", is_registered=False)
+    current_session().writes.name_marker(name, "origin", is_registered=False)
     return name
 
 def knows(name):
-    return name in current_session().markers
+    return name in current_session().writes.markers
 
 def is_fresh():
     return current_session().fresh_block is not None

@@ -25,10 +25,10 @@ from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.protocol.ids import IdFactory
 
 def write():  # a stand-in for a driver's hook
-    current_session().name_marker("shop-" + IdFactory().request_id(), "", is_registered=False)
+    current_session().writes.name_marker(IdFactory().branch_id("shop"), "", is_registered=False)
 
 def handle(*_):
-    known = len(current_session().markers)
+    known = len(current_session().writes.markers)
     write()
     return b"%d" % known
 
@@ -57,7 +57,7 @@ async def main():
         for call in (from_thread, from_loop):
             with use_session(request := new_request()):
                 write()
-                seen.append([int(await call(target)), len(request.markers)])
+                seen.append([int(await call(target)), len(request.writes.markers)])
     threaded.stop(None).wait(), await on_loop.stop(None)
     print(json.dumps(seen))
 

@@ -209,7 +209,7 @@ def test_an_answer_from_before_the_registration_is_no_evidence(world, monkeypatc
 
     with world.client.request():
         branch_id = IdFactory().branch_id("keys")
-        current_session().name_marker(branch_id, "origin", is_registered=True)
+        current_session().writes.name_marker(branch_id, "origin", is_registered=True)
         monkeypatch.setattr(world.client, "describe_request", describe_too_early)
         assert (hold(30), world.open()) == (True, 0)
 

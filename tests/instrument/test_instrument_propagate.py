@@ -106,7 +106,7 @@ async def test_only_trusted_hosts_get_the_context(
 def test_a_header_that_is_passed_on_gets_the_writes_of_the_caller(call, service, instrumentor):
     received = RendezvousContext("r1", zone="mail", min_revision=2)
     with use_context(received) as session:
-        session.begin(["shop-1"])
+        session.writes.begin(["shop-1"])
         call(service.url, headers=received.to_headers())
         assert current_context().min_revision == 99
     assert service.contexts == ["1;r=r1;z=mail;v=2;q=shop-1"]
@@ -122,18 +122,18 @@ async def test_a_call_never_fails_because_of_registrations_in_flight(
 
     def wait(_: float) -> None:
         if is_confirmed:
-            session.acknowledge(branches[:3], revision=8)
+            session.writes.acknowledge(branches[:3], revision=8)
         else:
             monkeypatch.setattr(calls, "monotonic", lambda: float("inf"))
 
     monkeypatch.setattr(calls, "time", SimpleNamespace(sleep=wait))
     with use_context(CONTEXT) as session:
         assert session is not None
-        session.begin(branches)
+        session.writes.begin(branches)
         answer = call(service.url)
         if isawaitable(answer):
             await answer
-        assert len(session.unacknowledged) == (14 if is_confirmed else 17)
+        assert len(session.writes.unacknowledged) == (14 if is_confirmed else 17)
     (sent,) = map(RendezvousContext.decode, service.contexts)
     assert sent is not None
     expected = branches[3:] if is_confirmed else [calls.UNCONFIRMED]

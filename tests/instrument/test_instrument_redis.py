@@ -563,7 +563,7 @@ def test_a_read_does_not_repeat_a_wait(
             assert waits("post:1", "post:1") == 1
         session = current_session()
         assert session is not None
-        session.begin(["in-flight"])
+        session.writes.begin(["in-flight"])
         with use_context(None):  # the request does not get the answer
             client.register_branch(
                 "posts", request_id=request.request_id, regions=["eu"], branch_id="in-flight"

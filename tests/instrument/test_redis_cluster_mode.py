@@ -165,7 +165,7 @@ def assert_counted(cluster, monkeypatch, caplog, prefixes=PREFIXES):
                 assert store.set("post", "one")
                 assert store.pipeline().append("post", " two").execute() == [7]
                 assert store.get("post") == b"one two"
-                assert not session.markers, "a counter on another shard would prove nothing"
+                assert not session.writes.markers, "a counter on another shard would prove nothing"
     assert (costs.counted, len(costs.warnings)) == ({"cannot_know": 4 * len(prefixes)}, 1)
     with request_with(fresh=True, **generated()):
         cluster.connect().get("post")

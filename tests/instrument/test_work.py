@@ -135,7 +135,7 @@ def test_a_job_stays_open_until_its_last_write_is_registered(
     for _ in range(count - 1):
         register()
     report_with(register, monkeypatch)
-    perform(message, job=lambda: current_session().begin(writes))
+    perform(message, job=lambda: current_session().writes.begin(writes))
     assert missing == []
     assert job not in rendezvous_server.open_branches()
 
@@ -152,14 +152,14 @@ def test_a_worker_gives_up_on_a_write_that_is_never_registered(
     (job,) = rendezvous_server.open_branches()
     report_with(pause, monkeypatch)
     monkeypatch.setattr(work, "clock", SimpleNamespace(monotonic=lambda: sum(pauses)))
-    perform(message, job=lambda: current_session().begin(["views-lost"]))
+    perform(message, job=lambda: current_session().writes.begin(["views-lost"]))
     assert rendezvous_server.open_branches() == [job]
     assert f"Readers wait for {job} until they time out" in caplog.text
 
 
 def test_a_late_job_of_a_polled_task_fails_no_page(client):
     with client.request():
-        current_session().name_marker("views-1", "primary", is_registered=False)
+        current_session().writes.name_marker("views-1", "primary", is_registered=False)
         send(INDEX)
         end = jobs.end_to_send()
     before = Counter(reads_without_evidence())
@@ -214,7 +214,7 @@ def test_the_next_page_waits_for_the_job_and_for_its_writes(
     def project():
         write = store.begin_write([VIEWS], "primary")
         write.committed()
-        written.extend(current_session().markers)
+        written.extend(current_session().writes.markers)
 
     caller, written = site.test_client(use_cookies=has_cookies), []
     answer = caller.post("/")

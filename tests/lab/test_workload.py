@@ -234,7 +234,7 @@ class FakeClient:
         assert session is not None
         self.registered = {"service": service, "request_id": session.request_id, **arguments}
         await self.may_answer.wait()
-        session.acknowledge([str(arguments["branch_id"])], revision=12)
+        session.writes.acknowledge([str(arguments["branch_id"])], revision=12)
 
     async def wait_request(self, **arguments: object) -> FakeResult:
         session = current_session()

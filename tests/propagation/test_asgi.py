@@ -148,8 +148,8 @@ async def test_a_response_returns_what_the_caller_does_not_know() -> None:
     def write() -> None:
         session = current_session()
         assert session is not None
-        session.begin(["in-flight", "known"])
-        session.fold(9, "00000000000000aa")
+        session.writes.begin(["in-flight", "known"])
+        session.writes.fold(9, "00000000000000aa")
 
     context = RendezvousContext("r", "zone", 5, ("known",))
     async with asgi_client(write) as http:
@@ -171,8 +171,8 @@ async def test_too_many_registrations_in_flight_do_not_break_a_response() -> Non
     def write() -> None:
         session = current_session()
         assert session is not None
-        session.begin(f"b{number}" for number in range(17))
-        session.fold(9)
+        session.writes.begin(f"b{number}" for number in range(17))
+        session.writes.fold(9)
 
     reasons: list[str] = []
     async with asgi_client(write, on_dropped=reasons.append) as http:

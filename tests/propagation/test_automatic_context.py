@@ -235,7 +235,7 @@ async def call_grpc(port: int) -> tuple[set[bytes], set[int]]:
         with use_context(RendezvousContext("r1", min_revision=5)) as session:
             answers.add(await call(port))
             assert session is not None
-            revisions.add(session.min_revision)
+            revisions.add(session.writes.min_revision)
     return answers, revisions
 
 

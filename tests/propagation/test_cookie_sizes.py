@@ -46,14 +46,14 @@ class Browser:
     def write(self, count):
         for number in range(count):
             self.needed.add(marker := IdFactory().branch_id(f"shop{number}"))
-            current_session().name_marker(marker, ORIGIN, is_registered=False)
+            current_session().writes.name_marker(marker, ORIGIN, is_registered=False)
 
     def post(self, count=1, own=(), *, replaces_and_sends_task=False):
         """Sends a request that writes `count` markers. `own` has the application's headers."""
 
         def app(_, start_response):
             if replaces_and_sends_task:
-                current_session().note_replaced(self.needed)
+                current_session().writes.note_replaced(self.needed)
                 self.needed = set()
             self.write(count)
             if replaces_and_sends_task:
@@ -79,11 +79,11 @@ class Browser:
 
         environ = self.variables() | self.server | {"PATH_INFO": "/" * 300}
         (page,) = wsgi.ContextMiddleware(app, admission=self.edge)(environ, None)
-        if page.earlier is None:
+        if page.needs.earlier is None:
             return "none"
-        if page.earlier.is_cut:
+        if page.needs.earlier.is_cut:
             return "checkpoint"
-        named = {marker for one in page.earlier.sessions for marker in one.markers}
+        named = {marker for one in page.needs.earlier.sessions for marker in one.writes.markers}
         return "markers" if self.needed <= named else "none"
 
 
@@ -205,14 +205,17 @@ def test_the_cookies_make_space_for_a_new_cookie_of_the_application_and_return(m
 
 def test_a_full_cookie_keeps_the_marker_of_an_open_transaction():
     def write_and_leave_open(count):
-        current_session().name_marker(marker, ORIGIN, is_registered=False, is_open=True)
+        current_session().writes.name_marker(marker, ORIGIN, is_registered=False, is_open=True)
         Browser.write(browser, count)
 
     browser, marker = Browser(), IdFactory().branch_id("shop")
     browser.write = write_and_leave_open
     browser.post(12)
     SITE.receive(browser.header(), page := Session.private("page"))
-    assert (list(page.earlier.sessions[0].markers), page.earlier.is_cut) == ([marker], True)
+    assert (list(page.needs.earlier.sessions[0].writes.markers), page.needs.earlier.is_cut) == (
+        [marker],
+        True,
+    )
 
 
 def test_two_applications_together_fit_and_keep_their_writes():

@@ -49,8 +49,8 @@ application = flask.Flask(__name__)
 def page():
     session = current_session()
     if flask.request.method == "POST":
-        session.name_marker(IdFactory().branch_id("shop"), "", is_registered=False)
-    earlier = session.earlier
+        session.writes.name_marker(IdFactory().branch_id("shop"), "", is_registered=False)
+    earlier = session.needs.earlier
     protection = "checkpoint" if earlier and earlier.is_cut else "markers" if earlier else "none"
     return {"protection": protection, "counted": reads_without_evidence().get("context_lost", 0)}
 """

@@ -72,7 +72,9 @@ def write(own_bytes, headers=(), **given):
         CallDetails(headers, **given), on_dropped=None, start_request=None, admission=policy
     )
     for service in ("orders", "cache"):
-        call.session.name_marker(IdFactory().branch_id(service), "p.1.2.3", is_registered=False)
+        call.session.writes.name_marker(
+            IdFactory().branch_id(service), "p.1.2.3", is_registered=False
+        )
     own = iter([("link", "x" * own_bytes)])
     return call.session.request_id, http_headers(call, is_secure=True, method="GET", own=own)
 
@@ -92,8 +94,8 @@ def test_the_added_headers_fit_beside_those_of_the_application(carrier):
             header = added.get("set-cookie") or f"rendezvous={added['rendezvous-token']}"
             header = header.partition(";")[0]
             JAR.receive(header, next_page := Session.private("next"))
-            assert next_page.earlier.sessions[0].request_id == request_id
-        assert next_page.earlier.is_cut
+            assert next_page.needs.earlier.sessions[0].request_id == request_id
+        assert next_page.needs.earlier.is_cut
     # If the application's own headers leave no space, the edge adds none.
     assert write(3_800)[1] == []
 

@@ -40,8 +40,8 @@ def write(request: bytes) -> bytes:
     session = current_session()
     if session is None:
         return b"none"
-    session.begin([request.decode()])
-    session.fold(session.min_revision + 1, IDENTITY)
+    session.writes.begin([request.decode()])
+    session.writes.fold(session.writes.min_revision + 1, IDENTITY)
     return session.request_id.encode()
 
 
@@ -233,10 +233,12 @@ def test_whoever_sees_the_end_of_a_future_finds_the_context_updated() -> None:
         intercepted = grpc.intercept_channel(channel, ClientInterceptor(), slow)
         future = intercepted.unary_unary("/test/Write").future(b"b1")
         found = []
-        future.add_done_callback(lambda _: (found.append(session.unacknowledged), has_ended.set()))
+        future.add_done_callback(
+            lambda _: (found.append(session.writes.unacknowledged), has_ended.set())
+        )
         is_sent.set()
         assert future.result() == b"r"
-        assert session.unacknowledged == ("b1",)
+        assert session.writes.unacknowledged == ("b1",)
         slow.may_end.set()
         assert has_ended.wait(10)
         assert found == [("b1",)]
@@ -249,7 +251,7 @@ async def test_a_call_never_fails_because_of_registrations_in_flight(
 
     def handle(_: bytes, context: grpc.ServicerContext) -> bytes:
         session = current_session()
-        return b"" if session is None else ",".join(session.unacknowledged).encode()
+        return b"" if session is None else ",".join(session.writes.unacknowledged).encode()
 
     service = grpc.method_handlers_generic_handler(
         "test", {"Read": grpc.unary_unary_rpc_method_handler(handle)}

@@ -58,7 +58,9 @@ def shop(sessions, cookies=()):
     @app.post("/order")
     def order():
         sessions.append(current_session())
-        sessions[-1].name_marker(IdFactory().branch_id("shop"), "p.1.2.3", is_registered=False)
+        sessions[-1].writes.name_marker(
+            IdFactory().branch_id("shop"), "p.1.2.3", is_registered=False
+        )
         return "", [("Set-Cookie", f"{name}=1") for name in cookies]
 
     return app
@@ -85,7 +87,7 @@ async def visit(app, path="/order", times=2, url="http://shop.test:8000"):
 
 
 def follows(later, first):
-    return [one.markers for one in later.earlier.sessions] == [first.markers]
+    return [one.writes.markers for one in later.needs.earlier.sessions] == [first.writes.markers]
 
 
 @pytest.mark.filterwarnings("ignore:Uvicorn's native WSGI")
@@ -111,7 +113,7 @@ def test_a_view_that_calls_applications_in_its_process_names_their_writes(instru
 
     browser = front.test_client()
     assert [browser.post("http://localhost:8000/").json for _ in range(2)] == [[], []]
-    assert len(sessions[0].markers) == 2
+    assert len(sessions[0].writes.markers) == 2
     assert follows(sessions[2], sessions[0])
 
 
@@ -126,7 +128,7 @@ async def test_the_rule_and_the_paths_of_the_inner_application_apply(instrument,
         Reception(libraries=["flask"], **EDGE, hold=True, hold_paths=["/order"]),
     )
     await visit(Starlette(routes=[Mount("/old", WSGIMiddleware(shop(sessions)))]), "/old/order")
-    assert set(sessions[0].paths) == {"/old/order", "/order"}
+    assert set(sessions[0].handling.paths) == {"/old/order", "/order"}
     assert follows(sessions[1], sessions[0])
     assert len(held) == 2
 

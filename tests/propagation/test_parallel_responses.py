@@ -51,8 +51,10 @@ def write(jar, site=COOKIE, others=0, own=""):
     """
     call, marker = visit(jar, site), IdFactory().branch_id("shop")
     for number in range(others):
-        call.session.name_marker(IdFactory().branch_id(f"s{number}"), "p.1", is_registered=False)
-    call.session.name_marker(marker, "p.1.2.3", is_registered=False)
+        call.session.writes.name_marker(
+            IdFactory().branch_id(f"s{number}"), "p.1", is_registered=False
+        )
+    call.session.writes.name_marker(marker, "p.1.2.3", is_registered=False)
     own = [("Set-Cookie", f" session={own}; Path=/")] if own else []
     headers = http_headers(call, is_secure=True, own=own)
     cookies = [text for name, text in headers if name == "set-cookie"]
@@ -72,18 +74,22 @@ def test_a_page_and_its_callee_know_exactly_when_the_cookie_lacks_a_write():
             confirmed.add(marker)
             page = visit(jar).session
             for session in (page, Session(RendezvousContext.decode(page.context.encode()))):
-                named = {marker for one in session.earlier.sessions for marker in one.markers}
-                assert session.earlier.is_cut == (named != confirmed), seed
-                outcomes.add(session.earlier.is_cut)
+                named = {
+                    marker
+                    for one in session.needs.earlier.sessions
+                    for marker in one.writes.markers
+                }
+                assert session.needs.earlier.is_cut == (named != confirmed), seed
+                outcomes.add(session.needs.earlier.is_cut)
     assert outcomes == {True, False}
 
 
 def known_to(site, jar):
     """Returns the markers that a page waits for, and whether it takes a checkpoint."""
-    earlier = visit(jar, site).session.earlier
+    earlier = visit(jar, site).session.needs.earlier
     if earlier is None:
         return set(), False
-    return {marker for one in earlier.sessions for marker in one.markers}, earlier.is_cut
+    return {marker for one in earlier.sessions for marker in one.writes.markers}, earlier.is_cut
 
 
 @pytest.mark.parametrize(
@@ -227,7 +233,7 @@ def test_a_loss_ends_when_the_lost_write_would_have_expired(monkeypatch):
     jar = write({})[1] | write({})[1]
     for age_s in (59, 61, 599, 601):
         jar |= write(jar)[1]
-        earlier = visit(jar).session.earlier
+        earlier = visit(jar).session.needs.earlier
         seen[age_s] = earlier.is_cut, earlier.is_cut_recently
     assert seen == {59: (True, True), 61: (True, False), 599: (True, False), 601: (False, False)}
 
@@ -238,10 +244,10 @@ def test_a_server_without_stamps_takes_turns_with_one_that_has_them():
     for number in range(1, 7):
         cookies = write(jar)[1]
         jar |= {cookie.NAME: cookies[cookie.NAME]} if number % 2 else cookies
-        earlier = visit(jar).session.earlier
+        earlier = visit(jar).session.needs.earlier
         assert (len(earlier.sessions), earlier.is_cut) == (number, False)
 
 
 @pytest.mark.parametrize("value", ["", "ü", "9" * 5_000, f"{'9' * 12}.{'9' * 12}..{'0' * 16}"])
 def test_a_damaged_or_unsigned_list_causes_no_checkpoint(value):
-    assert not visit(write({})[1] | {cookie_overwrites.SEEN: value}).session.earlier.is_cut
+    assert not visit(write({})[1] | {cookie_overwrites.SEEN: value}).session.needs.earlier.is_cut

@@ -19,8 +19,8 @@ RABBITMQ_FRAME_BYTES = 128 * 1_024
 
 def write(session, numbers):
     for number in numbers:
-        session.name_marker(marker := f"shop-{number:026}", "primary", is_registered=True)
-        session.acknowledge([marker], revision=2 + number)
+        session.writes.name_marker(marker := f"shop-{number:026}", "primary", is_registered=True)
+        session.writes.acknowledge([marker], revision=2 + number)
     return session
 
 
@@ -33,7 +33,7 @@ def test_a_sender_waits_for_a_slow_cluster_but_not_for_long(
         pauses.append(pause_s)
         assert len(pauses) < 1_000
         if sum(pauses) >= answer_s:
-            session.acknowledge(branch_ids, revision=2)
+            session.writes.acknowledge(branch_ids, revision=2)
 
     pauses, branch_ids = [], [f"shop-{number:026}" for number in range(100)]
     monkeypatch.setattr(calls, "time", SimpleNamespace(sleep=sleep))
@@ -41,9 +41,9 @@ def test_a_sender_waits_for_a_slow_cluster_but_not_for_long(
     monkeypatch.setattr(jobs, "_outage", ClusterOutages())
     monkeypatch.setattr(jobs, "_confirmers", set())
     with use_context(RendezvousContext("sender")) as session:
-        session.begin(branch_ids)
+        session.writes.begin(branch_ids)
         send()
-    assert session.is_registering != is_confirmed
+    assert session.writes.is_registering != is_confirmed
 
 
 def test_the_markers_of_a_caller_leave_space_for_those_of_the_response():
@@ -52,7 +52,7 @@ def test_the_markers_of_a_caller_leave_space_for_those_of_the_response():
     call = calls.IncomingCall(details, on_dropped=None, start_request=None)
     write(call.session, range(40, 80))
     calls.learn(caller, call.response_headers(), None)
-    assert (len(caller.markers), caller.unnamed) == (80, ())
+    assert (len(caller.writes.markers), caller.writes.unnamed) == (80, ())
 
 
 @pytest.mark.parametrize(("count", "unnamed"), [(2_000, ()), (5_000, (CUT_OFF,))])
@@ -60,7 +60,7 @@ def test_a_task_gets_as_many_markers_as_its_broker_accepts(count, unnamed):
     with use_session(write(Session.private("sender"), range(count))):
         fields = jobs.fields_to_send()
     assert sum(map(len, fields.values())) < RABBITMQ_FRAME_BYTES
-    assert jobs.arrive(IncomingPolicy(), fields).unnamed == unnamed
+    assert jobs.arrive(IncomingPolicy(), fields).writes.unnamed == unnamed
 
 
 def test_a_page_that_polls_a_result_waits_once_for_its_writes():
@@ -68,4 +68,4 @@ def test_a_page_that_polls_a_result_waits_once_for_its_writes():
     with use_context(RendezvousContext("page")) as page:
         for _ in range(100):
             jobs.learn_end("task-1", end)
-    assert len(page.earlier.sessions) == 1
+    assert len(page.needs.earlier.sessions) == 1

@@ -46,16 +46,16 @@ def sent_by(secret, text=TEXT):
 def test_only_a_service_with_the_same_secret_is_believed(secret, is_believed):
     session = call(sent_by(secret)).session
     assert session.request_id == "sent"
-    assert (list(session.markers) == [MARKER]) == is_believed
+    assert (list(session.writes.markers) == [MARKER]) == is_believed
 
 
 def test_a_signed_header_does_not_vouch_for_a_second_one():
     pairs = [*sent_by(SECRET, "1;r=sent;v=1").items(), (CONTEXT_HEADER, TEXT)]
-    assert call(pairs).session.markers == {}
+    assert call(pairs).session.writes.markers == {}
 
 
 def test_an_internal_service_needs_no_signature():
-    assert list(call({CONTEXT_HEADER: TEXT}, IncomingPolicy()).session.markers) == [MARKER]
+    assert list(call({CONTEXT_HEADER: TEXT}, IncomingPolicy()).session.writes.markers) == [MARKER]
 
 
 @pytest.mark.parametrize("name", [CONTEXT_HEADER, "baggage"])
@@ -82,9 +82,9 @@ def test_an_unsigned_caller_learns_of_the_writes_but_gets_no_signature():
     caller, written = Session(RendezvousContext.decode(TEXT)), IdFactory().branch_id("shop")
     served = call(caller.context.to_headers())
     assert served.response_headers() == {}
-    served.session.name_marker(written, "", is_registered=False)
+    served.session.writes.name_marker(written, "", is_registered=False)
     learn(caller, headers := served.response_headers(), None)
-    assert list(caller.markers) == [MARKER, written]
+    assert list(caller.writes.markers) == [MARKER, written]
     assert headers[CONTEXT_HEADER] == f"1;r=sent;q={written};m=!{written}"
 
 

@@ -47,9 +47,9 @@ def described(session):
         "v": str(context.min_revision or ""),
         "c": context.cluster_identity,
         "q": sorted(context.unacknowledged),
-        "m": session.markers,
+        "m": session.writes.markers,
         "e": context.lineage and dict(context.lineage.earlier),
-        "u": sorted(session.unnamed),
+        "u": sorted(session.writes.unnamed),
         "x": context.lineage and sorted(context.lineage.replaced),
         "o": uncommitted is not None and f"[{','.join(sorted(uncommitted))}]",
         "d": context.lineage and sorted(context.lineage.claims),
@@ -95,7 +95,7 @@ def test_a_signature_covers_the_whole_context(vector):
 @each("reads")
 def test_a_read_knows_what_it_needs(vector):
     session, rule = received(vector["text"]), Rule(service=vector["service"])
-    requests = [session, *(session.earlier.sessions if session.earlier else ())]
+    requests = [session, *(session.needs.earlier.sessions if session.needs.earlier else ())]
     needs = [RequiredWrites(one, rule, None, NodeAnswers()) for one in requests]
     assert sorted(one for some in needs for one in some.wanted(in_snapshot=False)) == vector["ids"]
     assert (needs[0].uncertainty() is None) == vector["complete"]
@@ -134,9 +134,9 @@ def test_a_token_names_earlier_requests(vector, monkeypatch):
     session = Session.private("new")
     browser = cookie.BrowserCookie(secret=vector["secret"], timeout_s=1, max_age_s=60)
     browser.receive(f"rendezvous={vector['value']}", session)
-    found = session.earlier.sessions if session.earlier else ()
+    found = session.needs.earlier.sessions if session.needs.earlier else ()
     # Each line is one earlier request. Its second word is the context, and `;s=1` ends the line of
     # a private request.
-    assert [(one.is_private, described(one)) for one in found] == [
+    assert [(one.writes.is_private, described(one)) for one in found] == [
         (line.endswith(";s=1"), described(received(line.split()[1]))) for line in vector["lines"]
     ]

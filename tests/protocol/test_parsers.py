@@ -65,7 +65,7 @@ def read_baggage(text):
 def read_cookie(text):
     session = Session(RendezvousContext("r2"))
     COOKIES.receive(text, session)
-    assert TOKEN in text or session.earlier is None
+    assert TOKEN in text or session.needs.earlier is None
 
 
 def read_id(text):

@@ -39,7 +39,7 @@ from rendezvous_raft.tracking.script_session import ScriptSession
 ids, wanted = IdFactory(now_ms=lambda: 1), Wanted(Address("db", 5432, "shop", ""))
 request = Session(RendezvousContext(ids.request_id()))
 script = ScriptSession(ids.request_id, {"shop-committed": ""}, bool)
-script.name_marker("shop-open", "", is_registered=False, is_open=True)
+script.writes.name_marker("shop-open", "", is_registered=False, is_open=True)
 script.budgets["replica"] = None
 idle = shared_pool().take(wanted)
 idle.idle_since_s = 0.0
@@ -57,8 +57,8 @@ def queues():
 def locks():
     return (
         shared_pool()._lock, primary_connection._watchdog()._lock, marker_retries.retries()._lock,
-        queue_budget.budget()._lock, observations._lock(), request._progress.lock,
-        script._progress.lock,
+        queue_budget.budget()._lock, observations._lock(), request.writes.lock,
+        script.writes.lock,
     )
 
 
@@ -81,8 +81,8 @@ def check_child():
     assert not set(map(id, queues())) & set(map(id, queues_of_parent))
     assert shared_pool().take(wanted) is not idle
     assert (background.running(), queue_budget.budget().taken_bytes) == ([], 0)
-    script.name_marker("shop-own", "", is_registered=False, is_open=True)
-    assert (list(script.markers), script.budgets) == (["shop-committed", "shop-own"], {})
+    script.writes.name_marker("shop-own", "", is_registered=False, is_open=True)
+    assert (list(script.writes.markers), script.budgets) == (["shop-committed", "shop-own"], {})
 
 
 sys.setswitchinterval(1_000)  # No thread asks for the GIL during a fork.
@@ -104,7 +104,7 @@ for hooks in ("none", "child's", "all"):
     is_over.set()
     holder.join()
     assert os.waitpid(child, 0)[1] == 0
-assert shared_pool().take(wanted) is idle and "shop-open" in script.markers
+assert shared_pool().take(wanted) is idle and "shop-open" in script.writes.markers
 os._exit(0)
 """
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from rendezvous_raft import AsyncClient, Client, Overloaded, RendezvousError
-from rendezvous_raft.context import Session, session
+from rendezvous_raft.context import Session, request_writes
 from rendezvous_raft.server.api.series import Series
 from rendezvous_raft.testing import TestServer, server
 
@@ -20,10 +20,10 @@ def test_our_fixture_has_the_clients_of_the_sdk(rendezvous_client, async_rendezv
 @pytest.mark.parametrize("options", [{}, {"as_in_production": True}])
 def test_only_the_default_registers_a_private_write_at_once(options, monkeypatch):
     onlookers = set()  # Other tests may have left a server running.
-    for module in (session, server):
+    for module in (request_writes, server):
         monkeypatch.setattr(module, "onlookers", onlookers)
     with TestServer(**options):
-        assert Session.private("r").defer("b", lambda: None) is bool(options)
+        assert Session.private("r").writes.defer("b", lambda: None) is bool(options)
 
 
 async def test_calls_share_a_command_but_are_recorded_and_fail_alone(

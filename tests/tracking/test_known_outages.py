@@ -90,10 +90,10 @@ def test_no_task_or_message_waits_for_registrations_in_an_outage(unreachable, mo
     with use_context(RendezvousContext("task")) as session:
         for number in range(17):
             Write(unreachable, session, f"db-{number}", "").add([GENERATED])
-        until_sync(lambda: session.is_cluster_down, timeout_s=None)
+        until_sync(lambda: session.writes.is_cluster_down, timeout_s=None)
         jobs.confirm_own_writes()
         assert len(calls.context_with_space().lineage.markers) == 17
-        assert session.is_registering
+        assert session.writes.is_registering
 
 
 @pytest.mark.slow
@@ -106,7 +106,7 @@ def test_a_worker_that_forks_for_each_job_waits_once():
         for _ in range(3):
             if os.fork() == 0:
                 with use_context(RendezvousContext("job")) as session:
-                    session.name_marker("shop-1", "", is_registered=True)
+                    session.writes.name_marker("shop-1", "", is_registered=True)
                     jobs.confirm_own_writes()
                 os._exit(0)
             assert os.wait()[1] == 0

@@ -112,7 +112,7 @@ def test_all_findings_are_counted_and_ever_fewer_logged(sent, caplog, finding, t
 )
 def test_a_place_names_its_work_without_ids(sent, task, paths, work):
     with use_session(session := request()):
-        session.task, session.paths = task, paths
+        session.handling.task, session.handling.paths = task, paths
         note(Finding.STALE, "shop", "a.py")
     assert sent() == {("stale", "shop", f"a.py{work}"): 1}
 
@@ -124,7 +124,7 @@ def test_callers_cannot_make_the_findings_grow(sent, monkeypatch, limit, rest):
     monkeypatch.setattr(observations, limit, 2)
     with use_session(session := request()):
         for path in "abcda":
-            session.paths = (path,)
+            session.handling.paths = (path,)
             note(Finding.STALE, "shop", "x")
     assert {key[2]: n for key, n in sent().items()} == {"x  route a": 2, "x  route b": 1, rest: 2}
 
@@ -194,7 +194,7 @@ def test_the_routes_of_many_places_are_forgotten(sent, monkeypatch):
     with use_session(session := request()):
         for data, path in "xa", "xb", "ya", "xb":
             observations.name_data(data)
-            session.paths = (path,)
+            session.handling.paths = (path,)
             places.append(observations.place_for_later().split("  ")[1])
     assert places == ["route a", "other routes", "route a", "route b"]
 

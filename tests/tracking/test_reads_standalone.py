@@ -224,7 +224,7 @@ def test_nobody_waits_long_for_a_lost_write(server, age_s, fields, answer, waite
 
 def test_nobody_waits_for_a_write_that_cannot_arrive(server):
     marker = new_id(5)
-    called = Session.called(context(marker, uncommitted=(marker,)))
+    called = Session(context(marker, uncommitted=(marker,)), is_call=True)
     assert server.read(called, LENIENT) == ("timeout", 0)
     for field, value in ("detached", frozenset([marker])), ("is_primary", True):
         setattr(seen := SeenMarkers(), field, value)
@@ -379,7 +379,7 @@ def test_a_driver_may_send_the_check_with_its_read_only_if_the_markers_are_all(s
     own, sufficient = server.write(), server.reader.sufficient_markers
     assert sufficient(request(own, new_id(service="mail")), STRICT) == [own]
     assert sufficient(page_after(own), STRICT) == [own]
-    (cut := page_after(own)).follow_unknown()
+    (cut := page_after(own)).needs.follow_unknown()
     server.read(has_waited := request(own))
     for session in cut, has_waited, request(own, unnamed=("+",)), request(own).fresh_from_now():
         assert sufficient(session, STRICT) is None
@@ -528,7 +528,7 @@ def test_a_request_that_has_fallen_back_reads_other_services_from_its_replica(se
 
 
 def test_a_call_may_proceed_although_its_rule_would_raise(server):
-    (session := request(server.write(0.08))).proceeds = True
+    (session := request(server.write(0.08))).needs.proceeds = True
     server.read(session)
     session.learn(context(new_id()))
     assert server.read(session) == ("timeout", 0.9)

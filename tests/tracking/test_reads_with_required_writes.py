@@ -116,7 +116,7 @@ def test_an_answer_serves_until_the_request_learns_of_more(server, node):
     assert calls(session) == "describe wait", "a wait checks the names"
     assert (node.calls[1].timeout, node.calls[1].continues) == (0.001, True)
     assert calls(session) == ""
-    session.fold(6)
+    session.writes.fold(6)
     assert calls(session) == "describe"
     session = request(revision=0)
     assert calls(session) == calls(session) == "describe"
@@ -139,7 +139,7 @@ def test_the_first_service_asks_only_if_others_may_have_written(
     write.committed()
     server.arrivals_s[marker] = 0
     if is_shared:
-        session.note_shared()
+        session.writes.note_shared()
     assert server.read(session, seen_markers=SeenMarkers(identity)) == AT_ONCE
     assert bool(node.calls) == asks
 
@@ -374,19 +374,19 @@ def test_a_request_without_markers_pays_once_for_a_silent_node(server, node):
 def test_a_grant_does_not_cover_the_writes_that_follow_it(server, node):
     session = request()
     assert server.read(session, has_markers=False) == AT_ONCE
-    session.begin_write(node.add(new_id(), 0.3))
+    session.writes.begin_write(node.add(new_id(), 0.3))
     assert server.read(session, has_markers=False) == ("read", 0.3)
 
 
 def test_a_shared_request_waits_for_the_monitors_without_a_write_of_its_own(server, node):
-    (session := Session.private("r")).note_shared()
+    (session := Session.private("r")).writes.note_shared()
     node.add(new_id(), 0.3)
     assert server.read(session, has_markers=False) == ("read", 0.3)
 
 
 def test_only_a_cookie_is_given_up_after_one_wait_for_the_monitors(server, node):
     session = page_after(new_id(service="mail"))
-    session.begin_write(node.add(new_id()))
+    session.writes.begin_write(node.add(new_id()))
     outcomes = [server.read(session, has_markers=False) for _ in "12"]
     assert outcomes == [TOO_LATE, ("DeadlineExceeded", 0)]
 
@@ -395,7 +395,7 @@ def test_only_a_cookie_is_given_up_after_one_wait_for_the_monitors(server, node)
 def test_a_short_wait_for_the_monitors_is_free(server, node, closes_in_s, left_s):
     node.add(new_id(), closes_in_s)
     server.read(session := request(), LENIENT, has_markers=False)
-    session.begin_write(node.add(new_id()))
+    session.writes.begin_write(node.add(new_id()))
     assert server.read(session, LENIENT, has_markers=False) == ("timeout", left_s)
 
 
@@ -414,7 +414,7 @@ def test_the_first_service_learns_of_a_withdrawal_while_it_waits(server, node, w
 
     write, marker = begin_write(session := Session.private("r"))
     write.committed()
-    session.note_shared()
+    session.writes.note_shared()
     assert server.read(session, check_markers=find_markers) == ("read", 0.3)
 
 
@@ -430,7 +430,7 @@ def test_a_write_that_the_monitors_have_found_stays_found(server, node):
     marker, session = node.add(new_id(), 0), request(**UNNAMED)
     assert server.read(session) == AT_ONCE
     node.add(marker)  # as a node says that is further behind
-    session.fold(6)
+    session.writes.fold(6)
     assert server.read(session) == AT_ONCE
 
 
@@ -596,7 +596,11 @@ def test_a_hold_waits_for_the_selected_branches(node, closes_in_s, ignored, outc
     waits = [one for one in node.calls if one.verb == "wait"]
     assert [one.timeout for one in waits] == pytest.approx(pauses_s)
     assert all(one.continues for one in waits)
-    assert (node.calls[0].timeout, node.calls[0].open_only, session.min_revision) == (3, True, 6)
+    assert (node.calls[0].timeout, node.calls[0].open_only, session.writes.min_revision) == (
+        3,
+        True,
+        6,
+    )
 
 
 def test_a_hold_considers_more_branches_than_one_call_can_name(node):

@@ -198,7 +198,7 @@ def test_the_summary_of_another_service_is_no_evidence(outage, rendezvous_server
         patch.setattr(_summary, "register", lambda *_: None)  # The writer dies.
         reports.offer_summaries(client)
         for _ in range(17):
-            current_session().begin_write(client._ids.branch_id("media"))
+            current_session().writes.begin_write(client._ids.branch_id("media"))
         orphan = context_headers()
     with client.request():
         for _ in range(17):
@@ -216,9 +216,9 @@ def test_the_summary_of_another_service_is_no_evidence(outage, rendezvous_server
 def test_writes_past_the_limit_neither_fail_nor_get_lost():
     session = Session(RendezvousContext("r"))
     for number in range(10_005):
-        session.begin_write(str(number))
-    session.acknowledge(map(str, range(10_000)), revision=1)
-    assert session.unacknowledged == (UNCONFIRMED,)
+        session.writes.begin_write(str(number))
+    session.writes.acknowledge(map(str, range(10_000)), revision=1)
+    assert session.writes.unacknowledged == (UNCONFIRMED,)
 
 
 def test_a_message_for_the_original_leaves_after_its_registrations(outage, monkeypatch):

@@ -120,7 +120,7 @@ def test_a_withdrawn_branch_is_closed_once_if_it_was_registered(cluster, error, 
         branch.withdraw()
         finish(cluster)
     assert cluster.closes == ([] if error else ["write-1"])
-    assert not cluster.writer.unacknowledged
+    assert not cluster.writer.writes.unacknowledged
 
 
 def test_a_repeated_close_keeps_its_notice_and_closes_it_with_the_branch(cluster, caplog):
@@ -161,10 +161,10 @@ def test_a_batch_that_is_given_up_has_one_line_in_the_log(cluster, caplog):
 
 def test_a_marker_stays_unacknowledged_if_its_registration_is_given_up(cluster):
     session, cluster.error = cluster.writer, REFUSAL
-    session.name_marker("write-1", "", is_registered=True)
+    session.writes.name_marker("write-1", "", is_registered=True)
     begin(cluster, "write-1")
     finish(cluster)
-    assert (session.is_registering, session.unacknowledged) == (False, ("write-1",))
+    assert (session.writes.is_registering, session.writes.unacknowledged) == (False, ("write-1",))
 
 
 def test_a_registration_may_outlive_its_request_and_those_who_wait(cluster):

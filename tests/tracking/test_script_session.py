@@ -31,33 +31,37 @@ def script_with(*markers):
 def test_each_context_that_leaves_begins_a_request():
     session = script_with()
     blank = session.context
-    session.inherit({"shop-1": HERE})
+    session.writes.inherit({"shop-1": HERE})
     assert (blank.request_id, blank.min_revision) == ("b", 0)
     assert session.context == context("shop-1", request_id="c", unacknowledged=("shop-1",))
-    assert (session.is_private, session.proceeds, session.is_registering) == (True, True, False)
+    assert (session.writes.is_private, session.needs.proceeds, session.writes.is_registering) == (
+        True,
+        True,
+        False,
+    )
 
 
 def test_markers_expire_after_ten_minutes_unless_their_transaction_is_open(world):
     _, still_open = begin_write(session := script_with("shop-1"))
     for pause_s, expected in (0, 2), (590, 2), (10, 1), (9_000, 1):
         world.sleep(pause_s)
-        assert len(session.swept().markers) == expected
-    assert (list(session.markers), committed_markers([session])) == ([still_open], {})
+        assert len(session.swept().writes.markers) == expected
+    assert (list(session.writes.markers), committed_markers([session])) == ([still_open], {})
 
 
 def test_a_marker_lasts_ten_minutes_from_the_sweep_that_first_finds_it(world):
-    (session := script_with()).swept().inherit({"shop-1": HERE})
+    (session := script_with()).swept().writes.inherit({"shop-1": HERE})
     for pause_s, expected in (9.5, 1), (0.5, 1), (599.5, 1), (9.5, 1), (0.5, 0):
         world.sleep(pause_s)
-        assert len(session.swept().markers) == expected
+        assert len(session.swept().writes.markers) == expected
 
 
 def test_the_open_transaction_of_a_callee_is_remembered(world):
     (session := script_with()).learn(context("shop-1"))
-    assert not session.swept().others_open
+    assert not session.swept().writes.others_open
     for answer in (context("shop-2", uncommitted=("shop-2",)), context("shop-3")):
         session.learn(answer)
-        assert session.others_open
+        assert session.writes.others_open
 
 
 def test_a_child_of_a_fork_keeps_committed_markers_and_gets_its_own_budget(server, monkeypatch):
@@ -67,7 +71,10 @@ def test_a_child_of_a_fork_keeps_committed_markers_and_gets_its_own_budget(serve
     begin_write(session)
 
     def in_child():
-        assert (list(session.markers), session.context.lineage.uncommitted) == ([committed], None)
+        assert (list(session.writes.markers), session.context.lineage.uncommitted) == (
+            [committed],
+            None,
+        )
         assert server.read(session)[0] == "read"
 
     run_in_fork(in_child)
@@ -81,7 +88,7 @@ def test_a_fresh_block_of_a_script_needs_one_checkpoint_for_all_reads(server, wo
 
 def test_the_oldest_marker_gives_way():
     session = script_with(*(f"shop-{n}" for n in range(MARKERS_PER_CHECK_MAX + 1)))
-    assert next(iter(session.markers)) == "shop-1"
+    assert next(iter(session.writes.markers)) == "shop-1"
 
 
 def task_of(script):
@@ -93,7 +100,9 @@ def task_of(script):
 def test_a_task_waits_for_a_write_whose_marker_gave_way(world, node, has_cluster):
     server = Server(world, node if has_cluster else None)
     script, server.lag_s = script_with(server.write(lag_s=0.5)), 0.5
-    script.fresh_from_now().inherit({server.write(): HERE for _ in range(MARKERS_PER_CHECK_MAX)})
+    script.fresh_from_now().writes.inherit(
+        {server.write(): HERE for _ in range(MARKERS_PER_CHECK_MAX)}
+    )
     assert server.read(task_of(script)) == ("read", 0.5)
     assert len(server.checkpoints) == 1
 
@@ -164,10 +173,10 @@ def test_it_learns_from_the_response_of_any_request(world):
     (session := script_with("shop-1")).learn(
         context("shop-2", replaced=("shop-1",), uncommitted=())
     )
-    assert (list(session.swept().markers), session.others_open) == (["shop-2"], True)
+    assert (list(session.swept().writes.markers), session.writes.others_open) == (["shop-2"], True)
     world.sleep(600)
     session.learn(context(unnamed=("+",)))
-    assert (session.swept().others_open, session.unnamed) == (False, ())
+    assert (session.swept().writes.others_open, session.writes.unnamed) == (False, ())
 
 
 @pytest.mark.parametrize(
@@ -278,7 +287,7 @@ def test_waits_that_never_end_a_read_do_not_keep_one_checkpoint_alive(server, wo
 def test_ordinary_lag_does_not_use_up_the_time_of_a_script(server, lag_s, outcome):
     session, rule = starting(), replace(STRICT, timeout=0.1)
     for _ in range(8):
-        session.inherit({server.write(lag_s): HERE})
+        session.writes.inherit({server.write(lag_s): HERE})
         last = server.read(session, rule)[0]
     assert last == outcome
 

@@ -286,10 +286,10 @@ def test_a_registration_in_the_background_starts_no_trace(tracer, rendezvous_ser
 @pytest.mark.parametrize("is_answered", [True, False])
 def test_a_task_that_waits_for_its_registrations_gets_a_span(page, monkeypatch, is_answered):
     session = request()
-    session.begin_write(branch_id := new_id())
+    session.writes.begin_write(branch_id := new_id())
     monkeypatch.setattr(jobs, "RESULT_DELAY_S_MAX", 0.01)
     monkeypatch.setattr(jobs, "_outage", type(jobs._outage)())
-    answers = [lambda: session.acknowledge([branch_id], revision=2)] * is_answered
+    answers = [lambda: session.writes.acknowledge([branch_id], revision=2)] * is_answered
     monkeypatch.setattr("rendezvous_raft.propagation.calls.hurry_hooks", answers)
     with use_session(session):
         jobs.confirm_own_writes()

@@ -96,7 +96,7 @@ def test_a_read_that_fails_closed_still_waits(server, kind):
 
 def test_a_request_that_fails_open_stops_waiting_although_its_rule_would_raise(server):
     sessions = [request(server.write(inf)) for _ in range(3)]
-    sessions[1].proceeds = True
+    sessions[1].needs.proceeds = True
     outcomes = [server.read(one, STRICT) for one in sessions]
     assert outcomes == [("DeadlineExceeded", 1), ("timeout", 0), ("DeadlineExceeded", 1)]
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
-from rendezvous_raft.context.session import onlookers
+from rendezvous_raft.context.request_writes import onlookers
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.tracking.close_waits import CloseWaiter
 

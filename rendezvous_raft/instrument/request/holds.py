@@ -111,7 +111,7 @@ class Hold:
         self._inherited: frozenset[str] = frozenset()
         if session and is_response:
             claimed = (one.removeprefix(IN_FLIGHT) for one in claims_of(session))
-            self._inherited = frozenset((*session.markers, *claimed))
+            self._inherited = frozenset((*session.writes.markers, *claimed))
         self._changes = -1
         self._is_visible = True
 
@@ -132,9 +132,9 @@ class Hold:
         if (session := self._session) is None:
             evidence.count(evidence.Reason.HOLD, NO_REQUEST if once.is_first(NO_REQUEST) else "")
             return False
-        is_blank = session.is_blank and session.earlier is None
-        is_idle = not session.has_writes if self._is_response else is_blank
-        is_unchanged = session.changes == self._changes
+        is_blank = session.writes.is_blank and session.needs.earlier is None
+        is_idle = not session.writes.has_writes if self._is_response else is_blank
+        is_unchanged = session.writes.changes == self._changes
         if is_idle or is_unchanged or observations.is_on():
             return self._is_visible
         with tracing.delay(tracing.HOLD) as delay:
@@ -144,7 +144,7 @@ class Hold:
         return is_visible
 
     async def _wait_within_budget(self, session: Session, *, is_async: bool) -> bool:
-        self._changes, shared = session.changes, read_state_of(session)
+        self._changes, shared = session.writes.changes, read_state_of(session)
         budget, began_s = shared.other_budgets.setdefault("", WaitBudget()), clock.monotonic()
         deadline_s = budget.end_s(session, self._timeout_s, began_s, proceeds=True)
         try:
@@ -169,7 +169,7 @@ class Hold:
         """Waits for the branches to close. Returns why writes may not be visible, or ""."""
         if cluster_client.is_standalone():
             return f"hold() {NEEDS_CLUSTER}"
-        named = {*session.markers, *session.unacknowledged} - self._inherited
+        named = {*session.writes.markers, *session.writes.unacknowledged} - self._inherited
         uncommitted = {one for one in named if recent_writes.is_open(one, session)}
 
         def selects(branch: BranchDescription) -> bool:
@@ -183,15 +183,15 @@ class Hold:
             )
 
         waiter = cluster_client.close_waiter(is_async=is_async)
-        if not session.is_blank:
+        if not session.writes.is_blank:
             left_s, with_claims = deadline_s - clock.monotonic(), not self._is_response
             await waiter.wait(
                 session, named - uncommitted, selects, left_s, with_claims=with_claims
             )
         # A page that follows a redirect may announce what the request before it has written.
-        if (earlier := session.earlier) is not None and not self._is_response:
+        if (earlier := session.needs.earlier) is not None and not self._is_response:
             for one in _requests_in(earlier, session.request_id):
-                named = {*one.markers, *one.unacknowledged}
+                named = {*one.writes.markers, *one.writes.unacknowledged}
                 await waiter.wait(one, named, selects, deadline_s - clock.monotonic())
             if earlier.is_cut or UNREPORTED in (earlier.passed_on or ()):
                 return _INCOMPLETE
@@ -207,7 +207,9 @@ def _requests_in(earlier: EarlierRequests, own_id: str) -> list[Session]:
     requests = [one.split("!") for one in earlier.passed_on if one not in (CUT_OFF, UNREPORTED)]
     listed = {branch_id for request in requests for branch_id in request}
     # That list is optional, unlike the markers. Monitors look up those that nobody has registered.
-    unlisted = [one for cookie in earlier.sessions for one in cookie.markers if one not in listed]
+    unlisted = [
+        one for cookie in earlier.sessions for one in cookie.writes.markers if one not in listed
+    ]
     if unlisted:
         requests.append([own_id, *unlisted])
     return [

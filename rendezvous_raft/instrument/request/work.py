@@ -193,7 +193,7 @@ class Work:
         job = Registration(client, session, spec, is_urgent=False)
         # `note_shared` records that others may now write for this request. That is so even if the
         # context is never sent anywhere: the worker may be a thread that outlives the request.
-        session.note_shared()
+        session.writes.note_shared()
         # The new job replaces any job of this `Work` in the zone. Jobs of other kinds stay.
         jobs = [*(one for one in _jobs_in(session) if not self._is_own(one)), branch_id]
         while len(",".join(jobs)) > NAME_BYTES_MAX:
@@ -218,9 +218,9 @@ class Work:
         # The close needs the job's writes registered, so `hurry` sends the pending batches now.
         background.hurry()
         call = partial(_report, waiter.client, session, jobs[0])
-        branches = len(session.unacknowledged)
+        branches = len(session.writes.unacknowledged)
         report: Future[None] = reports.report(waiter.client, branches, call)
-        if waiter.outage.is_known(session) or session.is_cluster_down:
+        if waiter.outage.is_known(session) or session.writes.is_cluster_down:
             # The cluster has recently failed to answer, so waiting would only delay the worker.
             return
         # Some workers end their process after each job, without waiting for threads.
@@ -265,7 +265,7 @@ class Work:
                 observations.note(finding, self.name, place, str(problem[0]))
 
         # A request that cannot have writes (`is_blank`) has sent no jobs either.
-        if session.earlier is not None or not session.is_blank:
+        if session.needs.earlier is not None or not session.writes.is_blank:
             background.run_in_thread(cluster_client.close_waiter(is_async=False).client, check)
 
     async def _wait(self, session: Session, *, is_async: bool) -> bool:
@@ -282,15 +282,15 @@ class Work:
         # All waits of a request for this `Work` share one timeout. The budget sums their time.
         budget = shared.other_budgets.setdefault(self.name, WaitBudget())
         began_s = clock.monotonic()
-        # `session.proceeds` says that every read of this request fails open.
-        proceeds = session.proceeds or self._on_timeout == "proceed"
+        # `session.needs.proceeds` says that every read of this request fails open.
+        proceeds = session.needs.proceeds or self._on_timeout == "proceed"
         deadline_s = budget.end_s(session, self._timeout_s, began_s, proceeds=proceeds)
         try:
             problem = await self._first_problem(session, deadline_s, is_async=is_async)
         finally:
             budget.charge(began_s, clock.monotonic())
             # Later reads must ask the cluster again, to learn of the workers' writes.
-            session.note_change()
+            session.writes.note_change()
         if problem is None:
             return True
         budget.explain_failure(self._timeout_s, deadline_s)
@@ -317,7 +317,7 @@ class Work:
         Returns None if all have ended. Otherwise returns the first error, and whether the failed
         wait was best effort.
         """
-        earlier = session.earlier
+        earlier = session.needs.earlier
         for one in (session, *(earlier.sessions if earlier else ())):
             # `patience_s` is set for the requests of a cookie, a token or a polled task result.
             is_best_effort = one is not session and bool(earlier and earlier.patience_s is not None)
@@ -342,7 +342,7 @@ class Work:
         """Waits for the jobs of one request. Returns None if all have ended, or else the error."""
         # A job is a branch without a marker. Others can add one only if they know the request's id,
         # and the request lists its own branches without markers in `unnamed`.
-        may_have_jobs = not request.is_private or bool(request.unnamed)
+        may_have_jobs = not request.writes.is_private or bool(request.writes.unnamed)
         if not may_have_jobs:
             return None
         current_jobs = _jobs_in(request)  # a worker must not wait for its own job
@@ -369,7 +369,7 @@ class Work:
         # fit into the context.
         unregistered = [
             one
-            for one in request.unacknowledged
+            for one in request.writes.unacknowledged
             if self._is_own(one) or is_placeholder(one)
             if one not in current_jobs and not is_too_old(one)
         ]
@@ -406,7 +406,7 @@ def _report(client: Client, session: Session, job: str, pause: Callable[[float],
     while clock.monotonic() < deadline_s:
         try:
             with use_session(session):
-                required = [job, *session.unacknowledged]
+                required = [job, *session.writes.unacknowledged]
                 batches = (
                     required[start : start + REQUIRED_BRANCHES_MAX]
                     for start in range(0, len(required), REQUIRED_BRANCHES_MAX)

@@ -49,11 +49,11 @@ def _checking_backend(task: Any) -> Generator[None]:
     uses an instrumented queue.
     """
     session = current_session()
-    exports = session and session.exports
+    exports = session and session.writes.exports
     yield
     kind = type(task.get_backend())
     is_known = any(one.__module__.startswith(_KNOWN_BACKENDS) for one in kind.__mro__)
-    if not is_known and session is not None and session.exports == exports:
+    if not is_known and session is not None and session.writes.exports == exports:
         warn_not_covered(f"the task backend {kind.__module__}.{kind.__name__}")
 
 

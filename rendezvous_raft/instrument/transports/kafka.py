@@ -133,7 +133,7 @@ def _request_of_all(batches: Sequence[_Batch]) -> Session | None:
     # If one message has no context, the batch's writes are not all known either.
     kind = ContextlessSession if any(one.unprotected for one in found) else Session
     session = workload.queued(kind.private(new_request_id()))
-    session.follow(found)
+    session.needs.follow(found)
     for batch in batches:
         batch.whole = session
     return session

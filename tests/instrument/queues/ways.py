@@ -54,7 +54,7 @@ def read():
 
 def read_after(_):
     """Reads in the caller, once it has seen the end of a task."""
-    return "the end is unknown" if "?" in current_session().unnamed else read()
+    return "the end is unknown" if "?" in current_session().writes.unnamed else read()
 
 
 def note(name):

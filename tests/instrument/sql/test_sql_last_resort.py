@@ -298,7 +298,7 @@ def test_a_full_context_costs_nothing_on_the_primary(rig, costs):
         recent_writes.__init__()
         for _ in range(2):
             with called(context_headers()) as callee:
-                assert CUT_OFF in callee.session.unnamed
+                assert CUT_OFF in callee.session.writes.unnamed
                 assert primary.execute(READ) == []
                 primary.execute(BUMP)
         update_context(callee.response_headers())

@@ -79,7 +79,7 @@ def standalone(*markers):
     """Returns the context of a writer that registers nothing."""
     session = Session.private(ids.request_id())
     for marker in markers:
-        session.name_marker(marker, "db", is_registered=False)
+        session.writes.name_marker(marker, "db", is_registered=False)
     return session.context.encode()
 
 

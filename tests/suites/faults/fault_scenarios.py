@@ -329,7 +329,7 @@ class Probes(_Scenario):
     def _close_branch(self):
         with use_session(session := new_request()):
             self._application.write(key := _new_key())
-        self._expect(session.markers, "the write has no branch")
+        self._expect(session.writes.markers, "the write has no branch")
         self._await(lambda: not self._node.open_branches(), "a branch stays open")
         with suppress():
             rows = self._application.read(key)

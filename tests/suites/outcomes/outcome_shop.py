@@ -102,7 +102,7 @@ def accept(key: str, background: fastapi.BackgroundTasks):
 
 
 def _report_to_the_test():
-    pause, increment = read_wait.ReadWait._pause, evidence._increment
+    pause, increment = read_wait.ReadWait._pause, evidence.count_silently
 
     def note_pause(*arguments):
         with Path(f"{_current.key}.pauses").open("ab") as file:
@@ -113,7 +113,7 @@ def _report_to_the_test():
         _current.is_counted = True  # The metric does not say which of several reads it means.
         increment(reason)
 
-    read_wait.ReadWait._pause, evidence._increment = note_pause, note_count
+    read_wait.ReadWait._pause, evidence.count_silently = note_pause, note_count
 
 
 def _follow_the_test():

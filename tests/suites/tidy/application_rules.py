@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
 from rendezvous_raft.instrument.patching.private_names import PRIVATE_NAMES
@@ -20,7 +21,7 @@ THREAD_TABLE = f"{PACKAGE}/instrument/DESIGN.md"
 ADAPTERS = f"{PACKAGE}/instrument/sql/adapters"
 PRIVATE = re.compile(r"_+[A-Za-z]\w*(?<!__)")
 PRIVATE_MODULE = re.compile(r"[A-Za-z]\w*(\.\w+)*\._[a-z]\w*(?<!__)(\.\w+)*(?=:|$)")
-OF_NAMED_TUPLES = {"_asdict", "_fields", "_replace"}
+OF_NAMED_TUPLES = {"_asdict", "_fields", "_make", "_replace"}
 GUARDED_IN_PLACE = {
     f"{PACKAGE}/client/_green.py": {"grpc._cython.cygrpc", "__threadlocal"},
     f"{PACKAGE}/client/background.py": {"grpc._channel"},
@@ -31,6 +32,7 @@ GUARDED_IN_PLACE = {
     f"{PACKAGE}/shims/sql_django.py": {"_commit"},
     f"{PACKAGE}/shims/sql_sessions.py": {"_connections"},
     f"{PACKAGE}/system/stream_polling.py": {"grpc._common"},
+    f"{PACKAGE}/system/tracing.py": {"_channel", "_interceptor"},
 }
 """These files also work without these names."""
 
@@ -72,6 +74,49 @@ def private_names(tree: Tree) -> Iterator[Finding]:
         for line, name in _used(source):
             if PRIVATE.fullmatch(name) and name not in known and "_rendezvous" not in name:
                 yield Finding(source.path, line, f"{name} has no guard")
+
+
+def package_privacy(tree: Tree) -> Iterator[Finding]:
+    """No module imports or looks up a private name of another of our packages.
+
+    The rule knows no types. It reports an attribute that only other packages define, and any
+    private name of an imported module or class. A subclass may use the names of its base.
+    """
+    sources = list(tree.python(PACKAGE))
+    owners = defaultdict(set)
+    for source in sources:
+        for name in _defined(source):
+            owners[name].add(_package_of(source.path))
+    lists = (names for places in PRIVATE_NAMES.values() for names in places.values())
+    of_libraries = {name for names in lists for name in names.split()}
+    for source in sources:
+        own, imported = _package_of(source.path), imported_names(source.nodes)
+        for node in source.nodes:
+            paths = []
+            match node:
+                case ast.ImportFrom(str(module), aliases):
+                    paths = [f"{module}.{one.name}" for one in aliases]
+                case ast.Import(aliases):
+                    paths = [one.name for one in aliases]
+                case ast.Attribute(_, name) if PRIVATE.fullmatch(name):
+                    paths = [dotted(node, imported)]
+            for path in paths:
+                top, package, *inner = [*path.split("."), ""]
+                is_private = any(map(PRIVATE.fullmatch, inner))
+                if top == PACKAGE and package not in {own, "_proto"} and is_private:
+                    yield Finding(source.path, node.lineno, f"{path} is private to {package}")
+        if source.within(ADAPTERS, f"{PACKAGE}/observability/metrics.py"):
+            continue  # These use a library's objects, whose names may equal ours by chance.
+        known = OF_NAMED_TUPLES | (of_libraries if own == "instrument" else set())
+        known |= GUARDED_IN_PLACE.get(source.path, set())
+        for line, name in _used(source):
+            others = owners.get(name) or {own}
+            if PRIVATE.fullmatch(name) and own not in others and name not in known:
+                yield Finding(source.path, line, f"{name} is private to {min(others)}")
+
+
+def _package_of(path: str) -> str:
+    return path.split("/")[1].removesuffix(".py")
 
 
 def private_modules(tree: Tree) -> Iterator[Finding]:

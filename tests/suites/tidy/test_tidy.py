@@ -49,6 +49,7 @@ RULES: dict[str, Rule] = {
     "process-life": application_rules.process_life,
     "listed-threads": application_rules.listed_threads,
     "private-names": application_rules.private_names,
+    "package-privacy": application_rules.package_privacy,
     "private-modules": application_rules.private_modules,
     "impurity": core_rules.impurity,
     "set-order": core_rules.set_order,
@@ -182,6 +183,9 @@ PLANTED = [
     ("private-names", CLIENT, "vars(connection).get('_socket')\n"),
     ("private-names", CLIENT, "from grpc import _channel\n"),
     ("private-names", CLIENT, "import grpc\ngrpc._cython.cygrpc\n"),
+    ("package-privacy", NODE, "from rendezvous_raft.core.machine import _step\n"),
+    ("package-privacy", NODE, "import rendezvous_raft.client._calls\n"),
+    ("package-privacy", NODE, "from rendezvous_raft.core import machine\nmachine._step()\n"),
     ("private-modules", CLIENT, "import_module('grpc._cython.cygrpc')\n"),
     ("private-modules", SERVER, "sys.modules['grpc._cython']\n"),
     ("private-modules", NODE, "resolve_name('grpc._cython.cygrpc:Channel')\n"),
@@ -347,6 +351,8 @@ INNOCENT = [
     ("process-life", CLIENT, "import threading\nthreading.Lock(), threading.main_thread()\n"),
     ("process-life", SERVER, "import threading\nthreading.Thread(target=f)\n"),
     ("private-names", CLIENT, "def _own(): ...\nother._own(), self._any, row._replace(a=1)\n"),
+    ("package-privacy", CLIENT, "from rendezvous_raft.client._calls import _retry\n"),
+    ("package-privacy", NODE, "from rendezvous_raft._proto.rendezvous import v1\n"),
     ("private-modules", CLIENT, "import_module('rendezvous_raft.client._green')\n"),
     ("columns", "README.md", "y" * 101),
     ("columns", NODE, "x" * 100),
@@ -449,3 +455,9 @@ def test_a_circle_is_found_whichever_import_closes_it(text: str, circles: int) -
     files |= {"c": text, "lowest": "import os"}
     tree = Tree.of(*(Source(f"rendezvous_raft/node/{one}.py", files[one]) for one in files))
     assert len(breaches("import-circles", tree)) == circles
+
+
+@pytest.mark.parametrize(("user", "count"), [(NODE, 1), ("rendezvous_raft/core/queries.py", 0)])
+def test_a_private_attribute_stays_in_its_package(user, count):
+    owner = Source(CORE, "class State:\n    def __init__(self):\n        self._rows = []\n")
+    assert len(breaches("package-privacy", Tree.of(owner, Source(user, "x._rows\n")))) == count

@@ -10,7 +10,7 @@ from visibility_deployment import RULES, Deployment, Outage
 
 from chaos.benches.virtual_time import run_virtual
 from rendezvous_raft.client.checks import find_request
-from rendezvous_raft.context import current_context, late, session
+from rendezvous_raft.context import current_context, late, request_writes
 from rendezvous_raft.errors import Unavailable
 from rendezvous_raft.instrument import hold_async
 from rendezvous_raft.instrument.request import cluster_client, holds
@@ -32,7 +32,7 @@ def story(monkeypatch):
             await world.stop()
 
     onlookers = set()  # Other tests may have left a server running.
-    for module in (session, cluster_client):
+    for module in (request_writes, cluster_client):
         monkeypatch.setattr(module, "onlookers", onlookers)
     return lambda function: run_virtual(tell(function))
 
@@ -79,10 +79,10 @@ def name_to_a_node(world, work):
         Deployment.send,
         take_context,
         name_to_a_node,
-        lambda _, work: work.session.note_shared(),
-        lambda _, work: work.session.unacknowledged,
-        lambda _, work: work.session.is_registering,
-        lambda _, work: work.session.begin(["by-hand"]),
+        lambda _, work: work.session.writes.note_shared(),
+        lambda _, work: work.session.writes.unacknowledged,
+        lambda _, work: work.session.writes.is_registering,
+        lambda _, work: work.session.writes.begin(["by-hand"]),
     ],
 )
 def test_only_writes_that_the_request_still_names_are_registered_when_it_is_shared(story, share):
@@ -116,11 +116,11 @@ def test_a_reader_that_cannot_check_gets_evidence_for_the_cookie_from_a_monitor(
         shard, blind = world.shards[0], replace(SHOP, trust_connection=False)
         await write(world, form)
         page = world.visit(form.process, world.cookie_of(form))
-        page.session.earlier.patience_s = 5
+        page.session.needs.earlier.patience_s = 5
         assert (await world.query(page, shard.replica, blind))[1] == "counted"
         shard.replicate()
         page = world.visit(form.process, world.cookie_of(form))
-        page.session.earlier.patience_s = 60
+        page.session.needs.earlier.patience_s = 60
         assert (await world.query(page, shard.replica, blind))[1] == "read"
 
     story(browse)

@@ -93,12 +93,12 @@ async def test_a_caller_drops_the_markers_that_a_service_with_many_writes_has_re
         for _ in range(20):
             await site.write(callee, site.first)
         site.world.respond(callee, site.page)
-    assert len(site.page.session.markers) == 1
+    assert len(site.page.session.writes.markers) == 1
 
 
 async def test_a_request_waits_for_a_polled_message_that_has_the_markers_of_a_cookie(site):
     await site.write(site.page, site.first)
-    markers = tuple(site.page.session.markers.items())
+    markers = tuple(site.page.session.writes.markers.items())
     lineage = Lineage(markers, earlier=(("media-1", "p..."),))
     poller = site.world.visit(site.processes[1])
     with site.world.within(poller):

@@ -504,7 +504,7 @@ FAULTS = {
     "a statement counts as ended when its writer gives up": (
         STALE, writes.Write, "in_doubt", "is_sure=False", "is_sure=True"),
     "a response is ignored": (
-        STALE, Session, "learn", "!= self.request_id", "== self.request_id"),
+        STALE, Session, "learn", "== self.request_id", "!= self.request_id"),
     "a request shares a checkpoint that began before it": (
         STALE, checkpoints.Checkpoint, "serves", "self.began_s >", "self.ended_s >"),
     "a fresh read without a checkpoint is not counted": (

@@ -61,7 +61,7 @@ class Outage:
         await self.see(committed, *(one for one in REGIONS if one not in self.stuck))
         self.lacking += committed * bool(self.stuck)
         if self.steps % 4 == 0:
-            session.begin_write(branch_id)
+            session.writes.begin_write(branch_id)
             self.messages.append((sent(session), branch_id))
 
     async def see(self, branch_ids, *regions):

@@ -105,7 +105,7 @@ async def test_a_range_replaces_the_ids_of_lost_requests(world, request_id):
     assert world.state.past.lost_bytes == 0
     assert [await world.read(message) for message in messages] == ["forgotten"] * 2
     for message in messages:  # An instrumented read may ask for the blocking branches instead.
-        asked = {"scope": ScopeDescription(), "required_branches": message.unacknowledged}
+        asked = {"scope": ScopeDescription(), "required_branches": message.writes.unacknowledged}
         assert await outcome(within(message, world.us.describe_request, **asked)) == "forgotten"
     await world.replicate()
     assert [await world.read(message) for message in new] == ["granted"] * 2
@@ -132,7 +132,7 @@ async def test_a_late_write_is_tracked(world, request_id, age):
     await world.replicate()
     await world.jump(age)
     world.start_monitor("mail")
-    await world.write(consumer, "mail", parent_branch_id=early.unacknowledged[0])[1]()
+    await world.write(consumer, "mail", parent_branch_id=early.writes.unacknowledged[0])[1]()
     assert await world.wait(sent(consumer)) == "granted"
     assert await world.wait(sent(consumer), wait_dependencies=True) == "deadline"
     assert await world.read(sent(consumer), "mail") == "deadline"
@@ -246,7 +246,7 @@ async def test_a_rollback_says_nothing_about_a_stuck_replica(world):
     dead = world.new_request()
     world.write(dead)
     rolled_back, _ = await written(world)
-    await world.us.close_branch(rolled_back.unacknowledged[0], all_regions=True)
+    await world.us.close_branch(rolled_back.writes.unacknowledged[0], all_regions=True)
     await world.jump(DAY)
     await world.install_snapshot()
     assert await world.read(dead) == "deadline"

@@ -164,7 +164,7 @@ class World(VirtualCluster):
         """Writes as a shim does. Returns the branch, and the function that registers it."""
         client = client or self.us
         branch_id = options.pop("branch_id", None) or client._ids.branch_id(service)
-        session.begin_write(branch_id)
+        session.writes.begin_write(branch_id)
         self.in_transit.append(branch_id)
         options = {"regions": ["us"], "branch_id": branch_id, **options}
         return branch_id, partial(within, session, client.register_branch, service, **options)

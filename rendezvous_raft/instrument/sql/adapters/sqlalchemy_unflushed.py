@@ -56,17 +56,17 @@ def _modify(_: object, original: Hook, state: Any, /, *arguments: Any, **options
 def _note_change(session: Any, state: Any) -> None:
     """Records an ORM session's first change. `current_session()` is Rendezvous's request state."""
     if (request := current_session()) is not None and session._is_clean():
-        setattr(session, _NOTE, (request, request.exports, state.class_.__qualname__))
+        setattr(session, _NOTE, (request, request.writes.exports, state.class_.__qualname__))
 
 
 def _flush(_: object, original: Hook, session: Any, /, *arguments: Any, **options: Any) -> Any:
     request, exports, model = vars(session).pop(_NOTE, (None, 0, ""))
-    if request is None or request.exports == exports:
+    if request is None or request.writes.exports == exports:
         return original(session, *arguments, **options)
-    named = set(request.markers)
+    named = set(request.writes.markers)
     result = original(session, *arguments, **options)
     # If the flush adds no marker, no warning is needed: either the context already listed the
     # marker of this transaction, or no rule covers the data.
-    if not named.issuperset(request.markers):
+    if not named.issuperset(request.writes.markers):
         _log.warn_once(NOT_FLUSHED, model)
     return result

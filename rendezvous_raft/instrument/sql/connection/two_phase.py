@@ -128,7 +128,7 @@ class PreparedTransaction:
 
     def belongs_to(self, session: Session) -> bool:
         """Returns whether a request has written in the transaction."""
-        return any(write.session.identity is session.identity for write in self.writes)
+        return any(write.session.handling is session.handling for write in self.writes)
 
     def end(self, *, is_committed: bool) -> list[Write]:
         """Records the second phase, and returns the writes whose markers the caller must insert.

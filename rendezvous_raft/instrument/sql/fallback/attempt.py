@@ -305,7 +305,12 @@ class Attempt:
         # `now()` is the start of the transaction, and must not precede a write that the read sees.
         # So a new write (`changes` grows), or a new block of fresh reads, needs a new transaction.
         block = self.request.fresh_block
-        return self.settings, ref(self.request), self.request.changes, block and block.began_s
+        return (
+            self.settings,
+            ref(self.request),
+            self.request.writes.changes,
+            block and block.began_s,
+        )
 
     # Step 3: the proof
 

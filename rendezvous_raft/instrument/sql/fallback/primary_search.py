@@ -209,7 +209,7 @@ class PrimarySearch:
         variables = peer.variables | self._statement.variables
         # `settings_version` misses the queries that had nothing to wait for. So the settings are
         # also read again whenever the request's state has changed (`changes`).
-        key = peer.settings_version, request.changes, variables, link.options()
+        key = peer.settings_version, request.writes.changes, variables, link.options()
         # If some statements bypass the hooks, the key can miss a change. Each query then reads the
         # settings once.
         may_miss_change = not (link.shows_all_calls() or self._has_read_settings)

@@ -392,7 +392,7 @@ class PrimaryPool:
 
 def _serves_request(primary: PrimaryConnection) -> bool:
     """Returns whether the request that has last used a connection is still running."""
-    return (request := primary.request()) is not None and not request.has_ended
+    return (request := primary.request()) is not None and not request.handling.has_ended
 
 
 def _must_roll_back(primary: PrimaryConnection) -> bool:
