@@ -15,13 +15,13 @@ from functools import wraps
 from typing import Any, Protocol, TypeAlias
 
 from rendezvous_raft.client import Client, background, evidence
-from rendezvous_raft.client.arguments import OnMissing, OnTimeout
 from rendezvous_raft.client.checks import wait_margin_s
 from rendezvous_raft.context import RendezvousContext, entered_session, use_session
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.propagation import lambda_events
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.messages import find_context, parse_json
+from rendezvous_raft.protocol.policies import OnMissing, OnTimeout
 from rendezvous_raft.system import tracing
 from rendezvous_raft.tracking.waits import WaitBeforeRead
 

@@ -37,7 +37,6 @@ from rendezvous_raft.client.results import (
     CloseBranchResult,
     RegisterBranchResult,
     RegisterRequestResult,
-    SubscriptionEventKind,
 )
 from rendezvous_raft.devcluster.cluster import (
     ClusterSettings,
@@ -48,6 +47,7 @@ from rendezvous_raft.devcluster.cluster import (
 from rendezvous_raft.devcluster.node_process import NodeFailed
 from rendezvous_raft.devcluster.topology import DevNode
 from rendezvous_raft.errors import DeadlineExceeded, RendezvousError
+from rendezvous_raft.types import SubscriptionEventKind
 
 WRITERS_PER_NODE = 2
 READERS_PER_NODE = 1

@@ -10,7 +10,7 @@ from contextlib import suppress
 from chaos.running.nodes import READY_TIMEOUT_S, Nodes, NotRecovered
 from chaos.running.stage import NODES, Fault, Turn, evidence
 from rendezvous_raft.client import AsyncClient
-from rendezvous_raft.client.arguments import MemberSpec
+from rendezvous_raft.client.descriptions import MemberSpec
 from rendezvous_raft.errors import NotFound, RendezvousError
 from rendezvous_raft.types import Standing
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 
 from chaos.judging.ledger import SeenBranch
 from rendezvous_raft.client import AsyncClient
-from rendezvous_raft.client.results import ClusterDescription, RequestDescription
+from rendezvous_raft.client.descriptions import ClusterDescription, RequestDescription
 from rendezvous_raft.devcluster.cluster import DevCluster
 from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.devcluster.node_process import describe_exit

@@ -14,7 +14,7 @@ from rendezvous_raft.admin.rules import is_standalone
 from rendezvous_raft.admin.servers import Server
 from rendezvous_raft.admin.standalone import read_rules
 from rendezvous_raft.instrument.automatic import RULES_FILE
-from rendezvous_raft.instrument.instrumentor import Rule
+from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.monitor.primaries import DATABASES
 from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig
 from rendezvous_raft.settings.datastores import DATASTORES

@@ -16,7 +16,7 @@ from rendezvous_raft.admin.members import (
     ask_shards,
 )
 from rendezvous_raft.admin.target import Target
-from rendezvous_raft.client.results import ClusterDescription, DigestResult
+from rendezvous_raft.client.descriptions import ClusterDescription, DigestResult
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.protocol.pushback import shed_warnings
 from rendezvous_raft.tls.protection import cluster_warnings

@@ -15,10 +15,7 @@ from rendezvous_raft.admin.members import (
     target_for,
 )
 from rendezvous_raft.admin.target import Target
-from rendezvous_raft.client.results import (
-    BranchDescription,
-    RequestDescription,
-)
+from rendezvous_raft.client.descriptions import BranchDescription, RequestDescription
 from rendezvous_raft.errors import (
     RendezvousError,
 )

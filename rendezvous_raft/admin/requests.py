@@ -14,7 +14,7 @@ from rendezvous_raft.admin.failures import in_plain_words, reason_at
 from rendezvous_raft.admin.members import mapped_shards
 from rendezvous_raft.admin.target import Note, Target
 from rendezvous_raft.client import AsyncClient, CloseSpec
-from rendezvous_raft.client.results import (
+from rendezvous_raft.client.descriptions import (
     BranchDescription,
     RequestDescription,
     RequestPage,

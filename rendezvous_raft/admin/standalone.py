@@ -27,7 +27,7 @@ from rendezvous_raft.admin.servers import Server, members_of, parse_servers
 from rendezvous_raft.admin.trial import Trial, behind_alias, covers
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.automatic import INSTRUMENTORS, RULES_FILE, load_rules
-from rendezvous_raft.instrument.instrumentor import Rule
+from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.monitor.primaries import DATABASES
 from rendezvous_raft.protocol.markers import DOCTOR_PREFIX
 from rendezvous_raft.settings.datastores import DATASTORES

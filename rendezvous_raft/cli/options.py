@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import click
 
 from rendezvous_raft.cli.parameters import DURATION_S_MAX, seconds_of
-from rendezvous_raft.client.results import ScopeDescription
+from rendezvous_raft.client.descriptions import ScopeDescription
 from rendezvous_raft.context import (
     CLUSTER_IDENTITY_PATTERN,
     RendezvousContext,

@@ -38,14 +38,13 @@ from rendezvous_raft.cli.parameters import examples
 from rendezvous_raft.cli.request_views import request_tables, timestamp, tree_lines
 from rendezvous_raft.cli.request_wait import wait
 from rendezvous_raft.cli.session import ExitCode, Session
-from rendezvous_raft.client.results import (
-    CheckResult,
+from rendezvous_raft.client.descriptions import (
     Dependencies,
     RegionStatuses,
-    RegisterRequestResult,
     RequestSummary,
     ScopeDescription,
 )
+from rendezvous_raft.client.results import CheckResult, RegisterRequestResult
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.types import Consistency, Status
 

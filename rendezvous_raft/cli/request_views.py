@@ -16,7 +16,7 @@ import click
 
 from rendezvous_raft.admin.request_report import RequestReport
 from rendezvous_raft.cli.output import COLUMNS, GAP, Table, duration_text, wrapped
-from rendezvous_raft.client.results import (
+from rendezvous_raft.client.descriptions import (
     BranchDescription,
     RegionStatus,
     RequestDescription,

@@ -42,12 +42,12 @@ from rendezvous_raft.cli.request_views import (
 )
 from rendezvous_raft.cli.session import ExitCode, Session
 from rendezvous_raft.client import AsyncClient, mistakes
-from rendezvous_raft.client.results import (
+from rendezvous_raft.client.descriptions import (
     BranchDescription,
     RequestDescription,
     ScopeDescription,
-    WaitResult,
 )
+from rendezvous_raft.client.results import WaitResult
 from rendezvous_raft.errors import (
     NoLeader,
     RendezvousError,

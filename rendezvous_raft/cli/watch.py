@@ -24,12 +24,8 @@ from rendezvous_raft.cli.request_views import (
     tree_lines,
 )
 from rendezvous_raft.cli.session import ExitCode, Session
-from rendezvous_raft.client.results import (
-    RequestDescription,
-    SubscriptionEvent,
-    SubscriptionEventKind,
-)
-from rendezvous_raft.types import Status
+from rendezvous_raft.client.descriptions import RequestDescription, SubscriptionEvent
+from rendezvous_raft.types import Status, SubscriptionEventKind
 
 OPEN_REMEMBERED_MAX = 1_000_000
 """Open branches to remember, to find out which ones closed between two streams."""

@@ -10,21 +10,15 @@ import importlib
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.context import RequestScope
+from rendezvous_raft.protocol.policies import Seconds
 
 if TYPE_CHECKING:
-    from rendezvous_raft.client import hooks
     from rendezvous_raft.client._async_client import AsyncClient
     from rendezvous_raft.client._policy import RetryPolicy
     from rendezvous_raft.client._sync_client import Client
-    from rendezvous_raft.client.arguments import (
-        AttemptEnded,
-        AttemptStarted,
-        BranchSpec,
-        CloseSpec,
-        Hooks,
-        MemberSpec,
-        Seconds,
-    )
+    from rendezvous_raft.client.arguments import BranchSpec, CloseSpec
+    from rendezvous_raft.client.descriptions import MemberSpec
+    from rendezvous_raft.client.hooks import AttemptEnded, AttemptStarted, Hooks
 
 __all__ = [
     "AsyncClient",
@@ -38,18 +32,25 @@ __all__ = [
     "RequestScope",
     "RetryPolicy",
     "Seconds",
-    "hooks",
 ]
 
-_MODULES = {"AsyncClient": "_async_client", "Client": "_sync_client", "RetryPolicy": "_policy"}
+_MODULES = {
+    "AsyncClient": "_async_client",
+    "AttemptEnded": "hooks",
+    "AttemptStarted": "hooks",
+    "BranchSpec": "arguments",
+    "Client": "_sync_client",
+    "CloseSpec": "arguments",
+    "Hooks": "hooks",
+    "MemberSpec": "descriptions",
+    "RetryPolicy": "_policy",
+}
 
 
 def __getattr__(name: str) -> object:
-    if name in {"arguments", "hooks"}:
-        return importlib.import_module(f"{__name__}.{name}")
-    if name not in __all__:
+    if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    module = importlib.import_module(f"{__name__}.{_MODULES.get(name, 'arguments')}")
+    module = importlib.import_module(f"{__name__}.{_MODULES[name]}")
     value: object = getattr(module, name)
     globals()[name] = value
     return value

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import cast
 
 from rendezvous_raft.client._policy import RetryPolicy
-from rendezvous_raft.client.arguments import BranchSpec, CloseSpec, MemberSpec
-from rendezvous_raft.client.results import ScopeDescription
+from rendezvous_raft.client.arguments import BranchSpec, CloseSpec
+from rendezvous_raft.client.descriptions import MemberSpec, ScopeDescription
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.types import Consistency, Status
 
@@ -62,7 +62,7 @@ def _faults(
     field: str, value: object, annotation: str, *, is_strict: bool
 ) -> Iterator[InvalidArgument]:
     """Yields what is wrong with a value. Only `is_strict` also reports values that may work."""
-    kind = annotation.removesuffix(" | None").removeprefix("results.")
+    kind = annotation.removesuffix(" | None").removeprefix("descriptions.")
     if value is None and annotation.endswith(" | None"):
         return
     is_element = field.endswith("]")  # of a sequence, where None never works

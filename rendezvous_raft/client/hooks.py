@@ -6,8 +6,6 @@ from dataclasses import dataclass
 
 from rendezvous_raft.errors import RendezvousError
 
-__all__ = ["AttemptEnded", "AttemptStarted", "Hooks"]
-
 
 @dataclass(frozen=True, slots=True)
 class AttemptStarted:

@@ -26,8 +26,6 @@ from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.patching.patcher import (
     Always,
     Hook,
-    Library,
-    LibraryPatcher,
     Patcher,
 )
 from rendezvous_raft.instrument.request.cluster_client import is_standalone, use_clients
@@ -44,17 +42,6 @@ from rendezvous_raft.tracking.sync_async import run_now
 if TYPE_CHECKING:  # they load gRPC
     from rendezvous_raft.client import AsyncClient, Client
     from rendezvous_raft.shims.tracking import IsRejected
-
-__all__ = [
-    "Always",
-    "Hook",
-    "Instrumentor",
-    "Library",
-    "LibraryPatcher",
-    "NotSupported",
-    "Patcher",
-    "Rule",
-]
 
 
 class NotSupported(Exception):

@@ -26,19 +26,9 @@ from rendezvous_raft.instrument.instrumentor import Instrumentor, NotSupported
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.warnings.unmatched_patterns import UnmatchedPatterns
 from rendezvous_raft.tracking.blocks import is_suppressed, is_tracked, tracks_any
-from rendezvous_raft.tracking.read_source import Snapshot, Source, StaleSnapshot
+from rendezvous_raft.tracking.read_source import Source
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.writes import Write
-
-__all__ = [
-    "OrderedInstrumentor",
-    "Snapshot",
-    "Source",
-    "StaleSnapshot",
-    "Write",
-    "checkpoint",
-    "checkpoint_async",
-]
 
 SERVERS_MAX = 1_000
 """For how many servers an instrumentor caches the rules. This bounds its memory."""

@@ -15,7 +15,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from itertools import chain
 
-from rendezvous_raft.client.results import SubscriptionEvent, SubscriptionEventKind
+from rendezvous_raft.client.descriptions import SubscriptionEvent
 from rendezvous_raft.errors import DeadlineExceeded
 from rendezvous_raft.monitor.ports import (
     EndpointReport,
@@ -30,7 +30,7 @@ from rendezvous_raft.monitor.ports import (
     Selection,
 )
 from rendezvous_raft.monitor.prober import PROBE_TIMEOUT_S
-from rendezvous_raft.types import BranchId
+from rendezvous_raft.types import BranchId, SubscriptionEventKind
 
 PROGRESS_INTERVAL_S = 5.0
 """Time between two calls of `on_progress`."""

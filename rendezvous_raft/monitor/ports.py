@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from typing import Protocol, runtime_checkable
 
 from rendezvous_raft.client.arguments import CloseSpec
-from rendezvous_raft.client.results import CloseResult, SubscriptionEvent
+from rendezvous_raft.client.descriptions import SubscriptionEvent
+from rendezvous_raft.client.results import CloseResult
 from rendezvous_raft.types import BranchId, Region, Service, Tag
 
 

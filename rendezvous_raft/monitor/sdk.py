@@ -9,9 +9,10 @@ from typing import Protocol
 
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.arguments import CloseSpec
+from rendezvous_raft.client.descriptions import SubscriptionEvent
 from rendezvous_raft.client.relay import OneRound
 from rendezvous_raft.client.releases import ReleaseSender
-from rendezvous_raft.client.results import CloseBranchesResult, CloseResult, SubscriptionEvent
+from rendezvous_raft.client.results import CloseBranchesResult, CloseResult
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.monitor.ports import Selection
 from rendezvous_raft.protocol.shard_map import ShardMap

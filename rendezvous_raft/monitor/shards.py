@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 
-from rendezvous_raft.client.results import SubscriptionEvent
+from rendezvous_raft.client.descriptions import SubscriptionEvent
 from rendezvous_raft.monitor.closer import Closer
 from rendezvous_raft.monitor.pacing import Wakeup
 from rendezvous_raft.monitor.ports import MetadataService, Selection, ShardedService

@@ -15,10 +15,11 @@ from typing import Protocol
 
 import structlog
 
-from rendezvous_raft.client.results import SubscriptionEvent, SubscriptionEventKind
+from rendezvous_raft.client.descriptions import SubscriptionEvent
 from rendezvous_raft.errors import PermissionDenied, RendezvousError, Unauthenticated
 from rendezvous_raft.monitor.pacing import Backoff, raise_if_cancelled
 from rendezvous_raft.monitor.ports import MetadataService, MonitorObserver, Selection
+from rendezvous_raft.types import SubscriptionEventKind
 
 RESUBSCRIBE_FIRST_S = 0.050
 RESUBSCRIBE_MAX_S = 2.0

@@ -15,9 +15,8 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from typing import Any, TypeAlias
 
-from rendezvous_raft.client.arguments import Seconds
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.protocol.policies import check_seconds
+from rendezvous_raft.protocol.policies import Seconds, check_seconds
 
 ADVANCE_S_MAX = 86_400
 """How far a test may advance the clock at once. A node works every second, also in skipped time."""

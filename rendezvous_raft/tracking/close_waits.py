@@ -43,7 +43,7 @@ from rendezvous_raft.types import Status, Verdict
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client
-    from rendezvous_raft.client.results import BranchDescription
+    from rendezvous_raft.client.descriptions import BranchDescription
 
 PAUSE_S_MAX = 1.0
 """The longest pause between two descriptions. It limits how long a close can go unnoticed."""
@@ -151,7 +151,7 @@ class CloseWaiter:
         self, session: Session, required: list[str], timeout_s: float
     ) -> tuple[list[BranchDescription], list[str]]:
         """Returns the request's open branches, and the required ids that are not registered."""
-        from rendezvous_raft.client.results import ScopeDescription  # noqa: PLC0415 - loads slowly
+        from rendezvous_raft.client.descriptions import ScopeDescription  # noqa: PLC0415 - loads slowly
 
         branches: list[BranchDescription] = []
         missing: list[str] = []

@@ -14,8 +14,8 @@ from PIL import Image
 from suites.integration.chromium import chromium  # type: ignore[import-not-found]
 
 from rendezvous_raft.client import AsyncClient
-from rendezvous_raft.client.results import SubscriptionEventKind
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
+from rendezvous_raft.types import SubscriptionEventKind
 
 PICTURE = Path(__file__).resolve().parents[2] / "docs" / "console.png"
 LAGS_S = {"eu": 0.02, "us": 0.3, "ap": 0.7}

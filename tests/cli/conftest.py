@@ -8,7 +8,7 @@ from fake_cluster import MOMENT, FakeCluster, Invoke, description
 from support import command_line
 
 from rendezvous_raft.cli.session import Session
-from rendezvous_raft.client import results
+from rendezvous_raft.client import descriptions, results
 from rendezvous_raft.errors import RequestNotFound
 from rendezvous_raft.types import Status, WaitOutcome
 
@@ -23,12 +23,12 @@ def cluster() -> FakeCluster:
             "wait_request": results.WaitResult(
                 WaitOutcome.BLOCKED, True, False, 0.412, 43, (), True
             ),
-            "take_snapshot": results.SnapshotResult(40, 50, 1234),
+            "take_snapshot": descriptions.SnapshotResult(40, 50, 1234),
             "transfer_leadership": "n2",
             "list_requests": [
-                results.RequestPage(
+                descriptions.RequestPage(
                     (
-                        results.RequestSummary(
+                        descriptions.RequestSummary(
                             "r1", Status.OPEN, 2, 1, ("post-storage", "audit"), MOMENT
                         ),
                     ),

@@ -11,7 +11,7 @@ from typing import Any, Self, cast
 
 from click.testing import Result
 
-from rendezvous_raft.client import AsyncClient, results
+from rendezvous_raft.client import AsyncClient, descriptions
 from rendezvous_raft.context import RequestScope, current_context
 from rendezvous_raft.errors import NoLeader
 from rendezvous_raft.protocol.shard_map import ShardMap
@@ -22,8 +22,8 @@ Invoke = Callable[..., Result]
 MOMENT = dt.datetime(2030, 1, 2, 3, 4, 5, tzinfo=dt.UTC)
 
 
-def member(name: str, region: str, address: str) -> results.MemberDescription:
-    return results.MemberDescription(
+def member(name: str, region: str, address: str) -> descriptions.MemberDescription:
+    return descriptions.MemberDescription(
         name, region, address, "127.0.0.1:1", None, True, 0, Standing.VOTER, "127.0.0.1:2"
     )
 
@@ -35,7 +35,7 @@ MEMBERS = (
 )
 
 
-def status(name: str = "n1", **changes: Any) -> results.ClusterDescription:
+def status(name: str = "n1", **changes: Any) -> descriptions.ClusterDescription:
     fields: dict[str, Any] = {
         "name": name,
         "region": next(known.region for known in MEMBERS if known.name == name),
@@ -55,11 +55,11 @@ def status(name: str = "n1", **changes: Any) -> results.ClusterDescription:
         "pid": 7,
         "ready": True,
     }
-    return results.ClusterDescription(**{**fields, **changes})
+    return descriptions.ClusterDescription(**{**fields, **changes})
 
 
-def description(**changes: Any) -> results.RequestDescription:
-    branch = results.BranchDescription(
+def description(**changes: Any) -> descriptions.RequestDescription:
+    branch = descriptions.BranchDescription(
         branch_id="b1",
         service="post-storage",
         tag="write",
@@ -67,17 +67,17 @@ def description(**changes: Any) -> results.RequestDescription:
         parent_branch_id="",
         kind=BranchKind.REGIONAL,
         regions=(
-            results.RegionStatus("eu", Status.CLOSED, MOMENT),
-            results.RegionStatus("us", Status.OPEN, None),
+            descriptions.RegionStatus("eu", Status.CLOSED, MOMENT),
+            descriptions.RegionStatus("us", Status.OPEN, None),
         ),
         monitored=True,
         locator=b"\xff\x00",
         registered_at=MOMENT,
         status=Status.OPEN,
     )
-    scope = results.ScopeDescription(("post-storage",), "us", "", None, "", False)
-    waiter = results.WaiterDescription("n2", scope, 0.412, held_by=("b1",))
-    found = results.RequestDescription(
+    scope = descriptions.ScopeDescription(("post-storage",), "us", "", None, "", False)
+    waiter = descriptions.WaiterDescription("n2", scope, 0.412, held_by=("b1",))
+    found = descriptions.RequestDescription(
         request_id="r1",
         status=Status.OPEN,
         registered_at=MOMENT,
@@ -118,7 +118,7 @@ class FakeCluster:
     )
     digests: dict[str, Any] = field(
         default_factory=lambda: {
-            known.grpc_address: results.DigestResult(40, "ab" * 32) for known in MEMBERS
+            known.grpc_address: descriptions.DigestResult(40, "ab" * 32) for known in MEMBERS
         }
     )
     answers: dict[str, Any] = field(default_factory=dict)
@@ -192,7 +192,7 @@ class FakeClient:
 
     async def watch_request(
         self, request_id: str, **kwargs: Any
-    ) -> AsyncGenerator[results.RequestDescription]:
+    ) -> AsyncGenerator[descriptions.RequestDescription]:
         self._cluster.calls.append((self._endpoints, "watch_request", (request_id,), kwargs))
         for step in self._cluster.streams("watch_request"):
             if isinstance(step, BaseException):
@@ -208,7 +208,7 @@ class FakeClient:
         *,
         tags: Sequence[str] = (),
         observe_only: bool,
-    ) -> AsyncGenerator[results.SubscriptionEvent]:
+    ) -> AsyncGenerator[descriptions.SubscriptionEvent]:
         assert observe_only
         self._cluster.calls.append((self._endpoints, "subscribe", (service, region, tags), {}))
         for event in self._cluster.streams("subscribe"):
@@ -218,7 +218,9 @@ class FakeClient:
                 await asyncio.Event().wait()
             yield event
 
-    async def save_snapshot(self, *, local: bool = False) -> AsyncGenerator[results.SnapshotPart]:
+    async def save_snapshot(
+        self, *, local: bool = False
+    ) -> AsyncGenerator[descriptions.SnapshotPart]:
         self._cluster.calls.append((self._endpoints, "save_snapshot", (), {"local": local}))
         for part in self._cluster.streams("save_snapshot"):
             if isinstance(part, BaseException):

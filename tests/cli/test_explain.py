@@ -12,17 +12,19 @@ from fake_cluster import FOREVER, MOMENT, BlockedUntil, FakeCluster, Invoke, des
 
 from rendezvous_raft.cli import request_wait
 from rendezvous_raft.cli.session import ExitCode
-from rendezvous_raft.client import results
+from rendezvous_raft.client import descriptions, results
 from rendezvous_raft.errors import Disconnected, NoLeader, RequestNotFound
 from rendezvous_raft.types import Consistency, Status, Verdict, WaitOutcome
 
 
-def branch(branch_id: str, verdict: Verdict, **changes: Any) -> results.BranchDescription:
+def branch(branch_id: str, verdict: Verdict, **changes: Any) -> descriptions.BranchDescription:
     (made,) = description().branches
     return dataclasses.replace(made, branch_id=branch_id, verdict=verdict, **changes)
 
 
-def told(*branches: results.BranchDescription, **changes: Any) -> results.RequestDescription:
+def told(
+    *branches: descriptions.BranchDescription, **changes: Any
+) -> descriptions.RequestDescription:
     facts = {"branches": branches, "branches_open": len(branches), "branches_total": 9}
     return description(**{**facts, **changes})
 
@@ -32,8 +34,8 @@ CLOSED = dataclasses.replace(
     HELD,
     verdict=Verdict.OTHER_REGION,
     regions=(
-        results.RegionStatus("eu", Status.OPEN, None),
-        results.RegionStatus("us", Status.CLOSED, MOMENT + dt.timedelta(seconds=5)),
+        descriptions.RegionStatus("eu", Status.OPEN, None),
+        descriptions.RegionStatus("us", Status.CLOSED, MOMENT + dt.timedelta(seconds=5)),
     ),
 )
 LAST_QUERY = "describe_request"
@@ -80,7 +82,7 @@ def test_a_blocked_wait_is_explained_and_so_is_its_end(
     # The answer itself stays alone on standard output.
     assert outcome.stdout.splitlines()[1].startswith("r1\tblocked\tyes\t412 ms")
     asked = blocked.called("watch_request")
-    assert asked["scope"] == results.ScopeDescription(("post-storage",), "us")
+    assert asked["scope"] == descriptions.ScopeDescription(("post-storage",), "us")
     assert (asked["open_only"], asked["consistency"]) == (True, Consistency.LOCAL)
 
 

@@ -9,7 +9,7 @@ import pytest
 from fake_cluster import MEMBERS, BlockedUntil, FakeClient, status
 
 from rendezvous_raft.admin import health
-from rendezvous_raft.client.results import DigestResult
+from rendezvous_raft.client.descriptions import DigestResult
 from rendezvous_raft.protocol.shard_map import Endpoint, Shard, ShardMap, ShardState
 
 N1, N2, N3 = (member.grpc_address for member in MEMBERS)

@@ -11,8 +11,7 @@ from fake_cluster import FakeCluster, Invoke, status
 
 from rendezvous_raft import errors
 from rendezvous_raft.cli.session import ExitCode
-from rendezvous_raft.client.arguments import MemberSpec
-from rendezvous_raft.client.results import InitClusterResult, MemberDescription
+from rendezvous_raft.client.descriptions import InitClusterResult, MemberDescription, MemberSpec
 from rendezvous_raft.replication.raft.log.files import RealFiles
 from rendezvous_raft.replication.raft.log.metadata import MetadataFile, Owner
 from rendezvous_raft.types import Standing

@@ -8,7 +8,7 @@ import json
 from fake_cluster import FakeCluster, Invoke, description
 
 from rendezvous_raft.cli.session import ExitCode
-from rendezvous_raft.client import CloseSpec, results
+from rendezvous_raft.client import CloseSpec, descriptions, results
 from rendezvous_raft.errors import BranchNotFound, OutcomeUnknown
 from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX
 from rendezvous_raft.types import BranchKind, Consistency, Status
@@ -22,11 +22,11 @@ def _branch(name: str, service: str = "post-storage", *, region: str = "us") -> 
         return dataclasses.replace(
             LISTED, branch_id=name, service=service, kind=BranchKind.GLOBAL, regions=()
         )
-    part = results.RegionStatus(region, Status.OPEN, None)
+    part = descriptions.RegionStatus(region, Status.OPEN, None)
     return dataclasses.replace(LISTED, branch_id=name, service=service, regions=(part,))
 
 
-def _listed(*branches: object, next_page: str = "") -> results.RequestDescription:
+def _listed(*branches: object, next_page: str = "") -> descriptions.RequestDescription:
     return description(branches=branches, branches_open=9, next_page_token=next_page)
 
 

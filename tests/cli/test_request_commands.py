@@ -11,7 +11,7 @@ import pytest
 from fake_cluster import FakeCluster, Invoke
 
 from rendezvous_raft.cli.session import ExitCode
-from rendezvous_raft.client import BranchSpec, CloseSpec, results
+from rendezvous_raft.client import BranchSpec, CloseSpec, descriptions, results
 from rendezvous_raft.errors import BranchNotFound
 from rendezvous_raft.types import Status
 
@@ -64,8 +64,10 @@ def test_a_check_says_by_its_status_whether_all_is_closed(
 
 def test_regions_and_dependencies(invoke: Invoke, cluster: FakeCluster) -> None:
     # semantics: C2, D1
-    cluster.answers["check_request_by_regions"] = results.RegionStatuses({"eu": Status.OPEN}, 4)
-    cluster.answers["fetch_dependencies"] = results.Dependencies(("a",), ("b",), 4)
+    cluster.answers["check_request_by_regions"] = descriptions.RegionStatuses(
+        {"eu": Status.OPEN}, 4
+    )
+    cluster.answers["fetch_dependencies"] = descriptions.Dependencies(("a",), ("b",), 4)
     outcome = invoke("request check-regions r1 --service a --min-revision 3")
     assert outcome.stdout.splitlines() == ["region\tstatus", "eu\topen"]
     call = cluster.called("check_request_by_regions")
@@ -79,7 +81,7 @@ def test_regions_and_dependencies(invoke: Invoke, cluster: FakeCluster) -> None:
 def test_a_list_goes_on_where_another_ended(invoke: Invoke, cluster: FakeCluster) -> None:
     # semantics: Q1.1
     (page,) = cluster.answers["list_requests"]
-    cluster.answers["list_requests"] = [results.RequestPage(page.requests, "9", 40)]
+    cluster.answers["list_requests"] = [descriptions.RequestPage(page.requests, "9", 40)]
     outcome = invoke("request list --limit 1 --page-token 4 --service audit -o json")
     assert '"next_page_token": "9"' in outcome.stdout
     assert "add --page-token 9" in outcome.stderr

@@ -16,29 +16,29 @@ from rendezvous_raft.admin.request_report import AskedNode, RequestReport
 from rendezvous_raft.cli.request_views import COLUMNS, request_tables, tree_lines
 from rendezvous_raft.cli.request_wait import explanation_lines
 from rendezvous_raft.cli.session import ExitCode
-from rendezvous_raft.client import results
+from rendezvous_raft.client import descriptions
 from rendezvous_raft.errors import DeadlineExceeded, NoLeader
 from rendezvous_raft.types import BranchKind, Status, Verdict
 
-SCOPE = results.ScopeDescription(("post-storage",), "us", "", "", "reader", True)
+SCOPE = descriptions.ScopeDescription(("post-storage",), "us", "", "", "reader", True)
 
 
-def branch(branch_id: str, **changes: object) -> results.BranchDescription:
+def branch(branch_id: str, **changes: object) -> descriptions.BranchDescription:
     (made,) = description().branches
     return dataclasses.replace(made, branch_id=branch_id, **changes)  # type: ignore[arg-type]
 
 
-def part(region: str, *, open_: bool = True, subscribers: int = 0) -> results.RegionStatus:
+def part(region: str, *, open_: bool = True, subscribers: int = 0) -> descriptions.RegionStatus:
     closed_at = None if open_ else MOMENT + dt.timedelta(seconds=1.2)
     status = Status.OPEN if open_ else Status.CLOSED
-    return results.RegionStatus(region, status, closed_at, subscribers)
+    return descriptions.RegionStatus(region, status, closed_at, subscribers)
 
 
 def plain(shown: RequestReport) -> list[str]:
     return [click.unstyle(line) for line in tree_lines(shown)]
 
 
-def family() -> results.RequestDescription:
+def family() -> descriptions.RequestDescription:
     """A branch of each kind, as a family."""
     branches = (
         branch("post-1", regions=(part("eu", open_=False), part("us", subscribers=2))),
@@ -67,7 +67,7 @@ def family() -> results.RequestDescription:
             regions=(part(""),),
         ),
     )
-    lease = results.WaiterDescription(
+    lease = descriptions.WaiterDescription(
         node="n3",
         scope=dataclasses.replace(SCOPE, services=("a", "b")),
         blocked_for=None,
@@ -75,7 +75,7 @@ def family() -> results.RequestDescription:
         held_by=("b1", "b2", "b3", "b4"),
         lease_ends_in=6.0,
     )
-    waiter = results.WaiterDescription(
+    waiter = descriptions.WaiterDescription(
         node="n2",
         scope=SCOPE,
         blocked_for=0.412,
@@ -232,7 +232,7 @@ def test_plain_columns_name_the_writer_and_who_has_ended_a_branch() -> None:
     assert [row[-2:] for row in found.rows] == [("app", "alice, app"), ("", "")]
 
 
-def seen_by(node: str, **changes: object) -> results.RequestDescription:
+def seen_by(node: str, **changes: object) -> descriptions.RequestDescription:
     return description(node=node, **changes)
 
 

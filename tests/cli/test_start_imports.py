@@ -152,8 +152,7 @@ def test_a_standalone_application_loads_no_part_of_a_client():
 def test_an_application_with_a_cluster_loads_the_descriptions_before_its_first_request():
     FILE.write_text("[[redis]]\nservice = 'posts'\nregions = ['eu']")
     environment = environment_for(str(FILE), {"RENDEZVOUS_ENDPOINTS": "127.0.0.1:1"})
-    program = "import redis\nvars(sys.modules['rendezvous_raft.client.results'])['RegionStatus']"
-    assert "instrument.redis" in modules_after(program, environment)
+    assert {"instrument.redis", "client.descriptions"} <= modules_after("import redis", environment)
 
 
 def test_the_rules_know_the_libraries_that_have_hooks():

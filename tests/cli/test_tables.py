@@ -11,7 +11,7 @@ from fake_cluster import MEMBERS, MOMENT, FakeCluster, Invoke, description, stat
 
 from rendezvous_raft.cli.output import Table, table_lines
 from rendezvous_raft.cli.session import ExitCode
-from rendezvous_raft.client import results
+from rendezvous_raft.client import descriptions, results
 from rendezvous_raft.errors import BranchNotFound, Unreachable
 from rendezvous_raft.types import Status, WaitOutcome
 
@@ -40,18 +40,18 @@ def long_names(cluster: FakeCluster) -> FakeCluster:
     gone = results.CloseResult(
         closed=False, already_closed=False, failure=BranchNotFound(f"no branch has the id {BRANCH}")
     )
-    summary = results.RequestSummary(REQUEST, Status.OPEN, 2, 1, (SERVICE, "audit"), MOMENT)
+    summary = descriptions.RequestSummary(REQUEST, Status.OPEN, 2, 1, (SERVICE, "audit"), MOMENT)
     cluster.answers |= {
         "register_branch": results.RegisterBranchResult(REQUEST, BRANCH, False, 41, IDENTITY),
         "register_request": results.RegisterRequestResult(REQUEST, True, 41, IDENTITY),
         "close_branches": results.CloseBranchesResult((gone,), 43, IDENTITY),
         "close_branch": results.CloseBranchResult(True, False, 43, IDENTITY),
         "describe_request": description(request_id=REQUEST, branches=(branch,)),
-        "list_requests": [results.RequestPage((summary,), "", 40)],
+        "list_requests": [descriptions.RequestPage((summary,), "", 40)],
         "check_request": results.CheckResult(
             Status.OPEN, {}, dict.fromkeys(REGIONS, Status.OPEN), 4
         ),
-        "fetch_dependencies": results.Dependencies((SERVICE,), (), 4),
+        "fetch_dependencies": descriptions.Dependencies((SERVICE,), (), 4),
         "wait_request": results.WaitResult(
             WaitOutcome.TIMED_OUT, False, True, 5.0, 43, (still_open,), True
         ),
@@ -113,7 +113,7 @@ n3: not reachable at 127.0.0.1:7620 (from the member list of n1): connection
 
 
 def test_a_usual_list_of_requests_is_a_table(invoke: Invoke, cluster: FakeCluster) -> None:
-    summary = results.RequestSummary(
+    summary = descriptions.RequestSummary(
         "01MAFRYVXF8N3WXG6DM2S12PJK",
         Status.OPEN,
         12,
@@ -121,12 +121,12 @@ def test_a_usual_list_of_requests_is_a_table(invoke: Invoke, cluster: FakeCluste
         ("post-storage", "media", "audit"),
         dt.datetime.now(dt.UTC) - dt.timedelta(minutes=100),
     )
-    cluster.answers["list_requests"] = [results.RequestPage((summary,) * 2, "", 40)]
+    cluster.answers["list_requests"] = [descriptions.RequestPage((summary,) * 2, "", 40)]
     assert invoke("request list", env=TERMINAL).stdout.splitlines() == [
         "request                     status  open     age      services",
         *["01MAFRYVXF8N3WXG6DM2S12PJK  open    1 of 12  100 min  post-storage, media …"] * 2,
     ]
-    cluster.answers["list_requests"] = [results.RequestPage((), "", 40)]
+    cluster.answers["list_requests"] = [descriptions.RequestPage((), "", 40)]
     assert invoke("request list", env=TERMINAL).stdout == "no requests\n"
 
 

@@ -12,8 +12,8 @@ from fake_cluster import FOREVER, MOMENT, FakeCluster, Invoke, description
 
 from rendezvous_raft.cli.request_views import ChangeKind, changes
 from rendezvous_raft.cli.session import ExitCode
-from rendezvous_raft.client import results
-from rendezvous_raft.client.results import SubscriptionEvent, SubscriptionEventKind
+from rendezvous_raft.client import descriptions
+from rendezvous_raft.client.descriptions import SubscriptionEvent
 from rendezvous_raft.errors import (
     DeadlineExceeded,
     NoLeader,
@@ -22,7 +22,7 @@ from rendezvous_raft.errors import (
     RequestNotFound,
     SubscriptionOverflow,
 )
-from rendezvous_raft.types import BranchKind, Status, Verdict
+from rendezvous_raft.types import BranchKind, Status, SubscriptionEventKind, Verdict
 
 OPEN, CLOSED, SYNCED = SubscriptionEventKind
 NOTE = "Waits and subscribers are those that n2 knows of; --all-nodes asks every node."
@@ -171,14 +171,14 @@ def test_what_does_not_go_together_is_a_usage_error(
 # A request
 
 
-def part(region: str, *, open_: bool, subscribers: int = 0) -> results.RegionStatus:
+def part(region: str, *, open_: bool, subscribers: int = 0) -> descriptions.RegionStatus:
     closed_at = None if open_ else MOMENT + dt.timedelta(seconds=2)
-    return results.RegionStatus(
+    return descriptions.RegionStatus(
         region, Status.OPEN if open_ else Status.CLOSED, closed_at, subscribers
     )
 
 
-def branch(branch_id: str, *parts: results.RegionStatus, **changes: Any) -> Any:
+def branch(branch_id: str, *parts: descriptions.RegionStatus, **changes: Any) -> Any:
     (made,) = description().branches
     return dataclasses.replace(made, branch_id=branch_id, regions=parts, **changes)
 

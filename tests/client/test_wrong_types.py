@@ -12,7 +12,7 @@ from either_client import call, collect
 from fake_node import Hang
 
 from rendezvous_raft.client import AsyncClient, BranchSpec, Client, CloseSpec, Hooks, MemberSpec
-from rendezvous_raft.client.results import ScopeDescription
+from rendezvous_raft.client.descriptions import ScopeDescription
 from rendezvous_raft.context import RendezvousContext
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.shims.tracking import WriteTracker

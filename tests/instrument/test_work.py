@@ -24,13 +24,14 @@ from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.client.mistakes import unknown_names
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument import Rule, Work
-from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source
+from rendezvous_raft.instrument.ordered import OrderedInstrumentor
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
 from rendezvous_raft.instrument.request import work
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation import cookie
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.tracking import observations
+from rendezvous_raft.tracking.read_source import Source
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from rendezvous_raft.client.results import RequestDescription
+from rendezvous_raft.client.descriptions import RequestDescription
 from rendezvous_raft.devcluster.topology import RegionLatencies
 from rendezvous_raft.lab.post_notification import (
     BenchmarkSettings,

@@ -9,8 +9,8 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 
 from chaos.benches.virtual_time import advance
 from rendezvous_raft.client.arguments import CloseSpec
-from rendezvous_raft.client.results import CloseResult, SubscriptionEvent
-from rendezvous_raft.client.results import SubscriptionEventKind as Kind
+from rendezvous_raft.client.descriptions import SubscriptionEvent
+from rendezvous_raft.client.results import CloseResult
 from rendezvous_raft.errors import (
     BranchNotFound,
     InvalidArgument,
@@ -27,6 +27,7 @@ from rendezvous_raft.monitor.ports import (
     Selection,
 )
 from rendezvous_raft.types import BranchId, Region
+from rendezvous_raft.types import SubscriptionEventKind as Kind
 
 QUEUE_MAX = 64
 

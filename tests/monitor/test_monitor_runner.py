@@ -23,12 +23,8 @@ from monitor_fakes import FakeProbe
 from chaos.benches.virtual_time import advance, run_virtual
 from rendezvous_raft import AsyncClient
 from rendezvous_raft.client.arguments import CloseSpec
-from rendezvous_raft.client.results import (
-    CloseBranchesResult,
-    CloseResult,
-    SubscriptionEvent,
-    SubscriptionEventKind,
-)
+from rendezvous_raft.client.descriptions import SubscriptionEvent
+from rendezvous_raft.client.results import CloseBranchesResult, CloseResult
 from rendezvous_raft.errors import BranchNotFound, Disconnected, InvalidArgument
 from rendezvous_raft.lab.stores.embedded import EmbeddedStore, ReplicationLag
 from rendezvous_raft.monitor import close_visible_branches
@@ -50,7 +46,7 @@ from rendezvous_raft.monitor.settings import (
 )
 from rendezvous_raft.protocol.shard_map import ShardMap
 from rendezvous_raft.settings.loader import ConfigError
-from rendezvous_raft.types import BranchId, Region, Service, Tag
+from rendezvous_raft.types import BranchId, Region, Service, SubscriptionEventKind, Tag
 
 WATCH = {"service": "s", "region": "eu", "probe": {"kind": "embedded", "path": "x"}}
 REFUSED = ProbeMisconfigured("refused")

@@ -31,7 +31,7 @@ from support.waiting import until
 from rendezvous_raft import AsyncClient, BranchSpec, CloseSpec, Consistency
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2
-from rendezvous_raft.client.results import ScopeDescription, SubscriptionEvent
+from rendezvous_raft.client.descriptions import ScopeDescription, SubscriptionEvent
 from rendezvous_raft.core.commands import Close, NewBranch, Scope
 from rendezvous_raft.node.calls import WaitQuery
 from rendezvous_raft.protocol.limits import NodeLimits

@@ -284,7 +284,7 @@ def test_a_cold_start_loads_only_the_client() -> None:
     own = [name for name in loaded if name.startswith("rendezvous_raft")]
     assert len(set(own) - {name.rpartition(".")[0] for name in own}) <= MODULES_MAX
     assert not {"decimal", "difflib", "hashlib", "importlib.metadata", "tomllib"} & set(loaded)
-    slow = {f"rendezvous_raft.{name}" for name in ("client._descriptions", "protocol.limits")}
+    slow = {f"rendezvous_raft.{name}" for name in ("client.descriptions", "protocol.limits")}
     assert not slow & set(loaded)
     small = ("", ".clock", ".manual", ".once", ".process", ".tracing")
     of_system = {f"rendezvous_raft.system{name}" for name in small}

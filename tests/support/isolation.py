@@ -20,8 +20,8 @@ from pathlib import Path
 import pytest
 import structlog
 
-from rendezvous_raft.instrument.instrumentor import Patcher
 from rendezvous_raft.instrument.patching import imports
+from rendezvous_raft.instrument.patching.patcher import Patcher
 from rendezvous_raft.system import once
 
 

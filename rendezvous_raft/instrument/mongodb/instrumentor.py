@@ -62,7 +62,7 @@ from rendezvous_raft.instrument.mongodb.checkpoint_writer import (
     primary_of,
 )
 from rendezvous_raft.instrument.mongodb.markers import DatabaseNotes, MarkerCollection
-from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Snapshot, Source, Write
+from rendezvous_raft.instrument.ordered import OrderedInstrumentor
 from rendezvous_raft.instrument.patching import private_names
 from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.rule import Rule
@@ -74,10 +74,10 @@ from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
 from rendezvous_raft.tracking.primary_liveness import run_until
-from rendezvous_raft.tracking.read_source import SeenMarkers
+from rendezvous_raft.tracking.read_source import SeenMarkers, Snapshot, Source
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
-from rendezvous_raft.tracking.writes import find_earlier_markers
+from rendezvous_raft.tracking.writes import Write, find_earlier_markers
 
 DATABASES_MAX = 1_000
 """How many `DatabaseNotes` a process remembers, which bounds its memory."""
@@ -480,7 +480,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
                     is_async=isinstance(writes.client, AsyncMongoClient),
                     seen_markers=seen,
                     ulid=partial(_ulid, markers.name(), notes, session.request_id),
-                    locator=BESIDE + markers.origin_text().encode(),  # for released readers
+                    locator=BESIDE + markers.origin_text().encode(),
                 )
             writes.by_database[key].move_to(server, seen)  # a retry may find another primary
             writes.by_database[key].add(rules)

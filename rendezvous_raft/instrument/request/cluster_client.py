@@ -35,7 +35,7 @@ def is_standalone() -> bool:
 def use_clients(client: Client, async_client: AsyncClient) -> None:
     """Makes `hold()` and `Work` use these clients, and applies the setting `register_all`."""
     # Reads and holds need these classes. Loading them later would delay a request.
-    from rendezvous_raft.client.results import RequestDescription  # noqa: F401, PLC0415
+    from rendezvous_raft.client.descriptions import RequestDescription  # noqa: F401, PLC0415
 
     _waiters.update({False: CloseWaiter(client), True: CloseWaiter(async_client)})
     if inputs.is_switched_on(REGISTER_ALL_VARIABLE, os.environ):

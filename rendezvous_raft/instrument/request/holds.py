@@ -37,7 +37,7 @@ from rendezvous_raft.tracking.wait_budget import WaitBudget, read_state_of
 from rendezvous_raft.tracking.writes import recent_writes
 
 if TYPE_CHECKING:
-    from rendezvous_raft.client.results import BranchDescription
+    from rendezvous_raft.client.descriptions import BranchDescription
 
 NEEDS_CLUSTER = needs_cluster(WHY_CLUSTER)
 NO_REQUEST = "hold() was called outside of a request. In a thread, use bind_context"

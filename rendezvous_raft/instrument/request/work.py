@@ -31,7 +31,7 @@ from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.client.arguments import BranchSpec, OnTimeout
+from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.context import Session, entered_session, use_session
 from rendezvous_raft.context.value import is_placeholder
 from rendezvous_raft.errors import (
@@ -45,7 +45,7 @@ from rendezvous_raft.instrument.rule import needs_cluster
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.call_limits import NAME_BYTES_MAX, REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
-from rendezvous_raft.protocol.policies import check_policy, check_timeout
+from rendezvous_raft.protocol.policies import OnTimeout, check_policy, check_timeout
 from rendezvous_raft.system import Logger, clock, tracing
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.decision import RECENT_S
@@ -55,7 +55,7 @@ from rendezvous_raft.tracking.wait_budget import WaitBudget, read_state_of
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import Client
-    from rendezvous_raft.client.results import BranchDescription
+    from rendezvous_raft.client.descriptions import BranchDescription
 
 NAME_LENGTH_MAX = 36
 """The longest name of a `Work`. A context's `zone` fits two branch ids with such names, or three

@@ -47,9 +47,9 @@ from support.retained import assert_retries_keep_no_request
 
 from rendezvous_raft import DeadlineExceeded, bind_context, current_context, use_context
 from rendezvous_raft.instrument import checkpoint_async
-from rendezvous_raft.instrument.ordered import StaleSnapshot
 from rendezvous_raft.instrument.sql.instrumentors import link_to
 from rendezvous_raft.shims.sql import SqlShim
+from rendezvous_raft.tracking.read_source import StaleSnapshot
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.request import urlopen
 
-from rendezvous_raft.client import AsyncClient, results
+from rendezvous_raft.client import AsyncClient, descriptions, results
 from rendezvous_raft.lab.stores.embedded import EmbeddedStore, ReplicationLag
 from rendezvous_raft.monitor.monitor import Monitor
 from rendezvous_raft.monitor.ports import PendingBranch, Probe, ProbeResult, Selection
@@ -104,8 +104,8 @@ class World:
 
 
 async def until_described(
-    client: AsyncClient, request_id: str, holds: Callable[[results.RequestDescription], bool]
-) -> results.RequestDescription:
+    client: AsyncClient, request_id: str, holds: Callable[[descriptions.RequestDescription], bool]
+) -> descriptions.RequestDescription:
     """Watches a request at the client's node until something holds of it."""
     watching = client.watch_request(request_id, await_registration=PATIENCE_S)
     async with asyncio.timeout(PATIENCE_S), aclosing(watching) as descriptions:
@@ -145,7 +145,7 @@ class LookupProbe:
         pass
 
 
-def one_of(found: results.RequestDescription, branch_id: str) -> Any:
+def one_of(found: descriptions.RequestDescription, branch_id: str) -> Any:
     """A branch of a description."""
     (branch,) = [b for b in found.branches if b.branch_id == BranchId(branch_id)]
     return branch

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from claims_world import World, blocked, first_branch, until_described
 
-from rendezvous_raft.client import results
+from rendezvous_raft.client import descriptions
 from rendezvous_raft.types import Verdict, WaitOutcome
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), pytest.mark.xdist_group("claims")]
@@ -44,7 +44,7 @@ async def test_zones_nest(world: World) -> None:
     outer = await first_branch(eu, "outer", regions=["eu"], zone="/0")
     request_id = outer.request_id
     inner = await eu.register_branch("inner", regions=["eu"], zone="/0/0", request_id=request_id)
-    scope = results.ScopeDescription(region="eu", zone="/0")
+    scope = descriptions.ScopeDescription(region="eu", zone="/0")
     found = await eu.describe_request(request_id, scope=scope)
     verdicts = {branch.branch_id: branch.verdict for branch in found.branches}
     assert verdicts == {outer.branch_id: Verdict.OWN_ZONE, inner.branch_id: Verdict.HOLDS}
@@ -107,7 +107,7 @@ async def test_services_that_wait_for_each_other_do_not_hold_each_other(world: W
     for_cart = await blocked(us, request_id, waiting)
     found = await until_described(eu, request_id, lambda found: bool(found.waiters))
     assert [(waiter.node, waiter.leased) for waiter in found.waiters] == [("n2", True)]
-    scope = results.ScopeDescription(zone="cart", waiter_service="cart")
+    scope = descriptions.ScopeDescription(zone="cart", waiter_service="cart")
     found = await eu.describe_request(request_id, scope=scope)
     verdicts = {branch.branch_id: branch.verdict for branch in found.branches}
     assert verdicts == {cart.branch_id: Verdict.OWN_ZONE, stock.branch_id: Verdict.SERVICE_WAITS}

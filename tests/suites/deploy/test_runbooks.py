@@ -26,7 +26,7 @@ from support.waiting import until
 from rendezvous_raft import errors
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.client import AsyncClient
-from rendezvous_raft.client.results import ClusterDescription
+from rendezvous_raft.client.descriptions import ClusterDescription
 from rendezvous_raft.devcluster.cluster import node_command
 from rendezvous_raft.devcluster.node_process import NodeProcess
 from rendezvous_raft.devcluster.topology import DevNode, free_ports

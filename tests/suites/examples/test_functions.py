@@ -21,7 +21,7 @@ from moto import mock_aws
 
 from rendezvous_raft import RendezvousContext, use_context
 from rendezvous_raft.instrument.automatic import load_rules
-from rendezvous_raft.instrument.instrumentor import LibraryPatcher, Patcher
+from rendezvous_raft.instrument.patching.patcher import LibraryPatcher, Patcher
 from rendezvous_raft.instrument.redis import RedisInstrumentor
 from rendezvous_raft.propagation import context_headers, find_context
 from rendezvous_raft.testing import TestServer

@@ -14,7 +14,7 @@ import pytest
 
 import rendezvous_raft
 from rendezvous_raft import errors, types
-from rendezvous_raft.client import results
+from rendezvous_raft.client import descriptions, results
 
 ROOT = Path(__file__).parents[3]
 
@@ -139,13 +139,14 @@ def test_every_error_enum_and_result_is_public() -> None:
         if inspect.isclass(value) and value.__module__ == types.__name__
     }
     assert enums <= set(PUBLIC)
-    modules = {results.__name__, results.RequestDescription.__module__}
     defined = {
         name
-        for name, value in vars(results).items()
-        if inspect.isclass(value) and value.__module__ in modules
+        for module in (descriptions, results)
+        for name, value in vars(module).items()
+        if inspect.isclass(value) and value.__module__ == module.__name__
     }
-    assert defined - {"MemberSpec"} <= set(results.__all__) <= set(PUBLIC)
+    assert "WaitResult" in defined
+    assert defined <= set(PUBLIC)
 
 
 def test_an_unknown_name_is_an_attribute_error() -> None:

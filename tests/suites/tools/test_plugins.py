@@ -15,7 +15,7 @@ import hypothesis
 import pytest
 from support.isolation import restored
 
-from rendezvous_raft.instrument.instrumentor import Patcher
+from rendezvous_raft.instrument.patching.patcher import Patcher
 from rendezvous_raft.observability.logs import configure_logs
 
 MIXED = """

@@ -13,7 +13,7 @@ from support.cluster import DAY, MINUTE
 from visibility_world import World, outcome, sent, within
 
 from chaos.benches.virtual_time import advance
-from rendezvous_raft.client.results import ScopeDescription
+from rendezvous_raft.client.descriptions import ScopeDescription
 from rendezvous_raft.core.commands import BACKLOGS_VERSION, COVERAGE_VERSION, ActivateVersion
 from rendezvous_raft.monitor.custom import FunctionProbe
 from rendezvous_raft.monitor.monitor import Monitor

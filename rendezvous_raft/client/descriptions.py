@@ -1,7 +1,7 @@
-"""The results of the calls that describe branches, requests and clusters.
+"""The results of the calls that describe branches, requests and clusters, and `MemberSpec`.
 
-`results.py` exports them, and `arguments.py` exports `MemberSpec`. Registering, closing and waiting
-need none of these classes, and creating them is slow. So they load at their first use.
+Registering, closing and waiting need none of these classes, and creating them is slow. So they are
+apart from `results.py`, whose conventions they follow, and a client loads them at their first use.
 """
 
 from __future__ import annotations
