@@ -17,8 +17,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import IntEnum, auto
 
-from rendezvous_raft.proofs.sql_server import Rows, SqlServer
+from rendezvous_raft.proofs.sql_server import Rows, Run, SqlServer
 
+OWN_WRITES_MIN = 10
+"""So many writes in a row tell a primary from a replica that has got a stray write."""
 _MAY_BE_REPLICA = (
     "it may be a writable replica. If it is the primary, remove its replication settings, and grant"
     " the user REPLICATION CLIENT, or SLAVE MONITOR in MariaDB"
@@ -31,9 +33,10 @@ _COMMITS = ("Binlog_cache_use", "Binlog_stmt_cache_use")
 _STOPS = ("Com_stop_slave", "Com_stop_all_slaves", "Com_slave_stop", "Com_replica_stop")
 """Count the statements that stop the replication, under the names of MariaDB and of MySQL."""
 _STATUS = (*_COMMITS, *_STOPS, "Slaves_running", "Slaves_connected")
+_OF_GROUPS = ("wsrep_on", "group_replication_group_name")
 _VARIABLES = (
     *("read_only", "innodb_read_only", "log_bin", "server_id", "server_uuid"),
-    *("gtid_slave_pos", "gtid_current_pos", "wsrep_on", "group_replication_group_name"),
+    *("gtid_slave_pos", "gtid_current_pos", *_OF_GROUPS),
 )
 _THREADS = slice(10, 12)
 """The columns of Oracle's SHOW REPLICA STATUS that say whether the replica runs."""
@@ -75,15 +78,14 @@ async def require_primary(server: SqlServer, change: Change) -> Primary:
         if (await server.run(_IN_POSTGRES.format(table=server.table.encode().hex())))[0][0] != "0":
             raise NotPrimary("it is a replica")
         return Primary()
-    facts = await _show(server, "STATUS", _STATUS) | await _show(server, "VARIABLES", _VARIABLES)
+    facts = await _facts(server.run)
     is_oracle, sources = "server_uuid" in facts, await _sources(server, facts)
     is_running = is_oracle and any(set(row[_THREADS]) != {"No"} for row in sources or ())
     if is_running or _is_set(facts, "read_only", "innodb_read_only", "Slaves_running"):
         raise NotPrimary("it is a replica")
-    if _is_set(facts, "wsrep_on", "group_replication_group_name"):
+    if _is_set(facts, *_OF_GROUPS):
         return Primary(has_peers=True)
-    if _is_set(facts, "log_bin") and not _is_set(facts, *_COMMITS, *_STOPS):
-        raise NotPrimary(_MAY_BE_FORMER)
+    _refuse_idle_restart(facts)
     has_no_source = sources is not None and not sources
     if not has_no_source and change > await _safe_change(server, facts, sources):
         raise NotPrimary(_MAY_BE_REPLICA)
@@ -93,24 +95,44 @@ async def require_primary(server: SqlServer, change: Change) -> Primary:
     )
 
 
+async def refuse_former_primary(run: Run) -> None:
+    """Raises `NotPrimary` if a MySQL server may be a former primary that has restarted."""
+    _refuse_idle_restart(await _facts(run))
+
+
+async def has_all_recent_writes(server: SqlServer) -> bool:
+    """Returns whether the server has taken all recent writes itself.
+
+    Right after such a write, that makes it the primary of its markers, even if it has a source. An
+    example is the active one of two servers that replicate each other.
+    """
+    recent = await server.recent_primaries()
+    return len(recent) >= OWN_WRITES_MIN and set(recent) == {await server.name()}
+
+
+def _refuse_idle_restart(facts: Mapping[str, str]) -> None:
+    if _is_set(facts, "log_bin") and not _is_set(facts, *_COMMITS, *_STOPS, *_OF_GROUPS):
+        raise NotPrimary(_MAY_BE_FORMER)
+
+
 async def _safe_change(server: SqlServer, facts: Mapping[str, str], sources: Rows | None) -> int:
     """Returns the greatest safe `Change`, or 0, for a server with a stopped or hidden source."""
+    executed = ""
     if is_oracle := "server_uuid" in facts:
         executed = (await server.run("SELECT @@global.gtid_executed"))[0][0]
         writers = {one.partition(":")[0].strip() for one in executed.split(",")} - {""}
         has_never_replicated, has_last_commit = writers == {facts["server_uuid"]}, False
     else:
-        writers = {facts.get("gtid_current_pos", "")}
         has_never_replicated = not facts.get("gtid_slave_pos")
         has_last_commit = f"-{facts['server_id']}-" in facts.get("gtid_current_pos", "")
     if has_never_replicated and not sources:
         return Change.CLEANUP
-    own, recent = await server.name(), await server.recent_primaries()
-    if set(recent) == {own}:
+    if await has_all_recent_writes(server):
         return Change.CLEANUP
-    has_last_commit |= recent[:1] == [own]
+    recent = await server.recent_primaries()
+    has_last_commit |= recent[:1] == [await server.name()]
     if is_oracle and sources is None:  # Its replication may be running.
-        has_no_history = not (writers or recent)  # Without GTIDs, no log can differ.
+        has_no_history = not (executed or recent)  # Without GTIDs, no log can differ.
         return Change.CHECKPOINT if has_last_commit or has_no_history else 0
     # A promoted replica may keep its settings.
     return Change.RELEASE if has_last_commit else 0
@@ -124,8 +146,11 @@ async def _sources(server: SqlServer, facts: Mapping[str, str]) -> Rows | None:
     return await server.ask("SHOW SLAVE STATUS") if sources is None else sources
 
 
-async def _show(server: SqlServer, what: str, wanted: tuple[str, ...]) -> dict[str, str]:
-    rows = await server.run(f"SHOW GLOBAL {what} WHERE Variable_name IN {wanted!r}")
+async def _facts(run: Run) -> dict[str, str]:
+    rows = [
+        *await run(f"SHOW GLOBAL STATUS WHERE Variable_name IN {_STATUS!r}"),
+        *await run(f"SHOW GLOBAL VARIABLES WHERE Variable_name IN {_VARIABLES!r}"),
+    ]
     return {name: str(value) for name, value in rows}
 
 

@@ -24,6 +24,7 @@ from rendezvous_raft.protocol import call_limits as limits
 from rendezvous_raft.protocol import horizon
 
 Rows = Sequence[Sequence[Any]]
+Run = Callable[[str], Awaitable[Rows]]
 NAMES_MAX = 256
 """How many names a process caches, because each write needs one."""
 RECENT_MARKERS = 100
@@ -54,7 +55,7 @@ def name_in_mysql(identity: str, schema: str, stored_id: str) -> str:
 class SqlServer:
     """A connection to a server with a marker table. The queries need no further privilege."""
 
-    run: Callable[[str], Awaitable[Rows]]
+    run: Run
     """Runs a statement, and returns its rows."""
     ask: Callable[[str], Awaitable[Rows | None]]
     """Does the same, but returns None if the server refuses the statement."""

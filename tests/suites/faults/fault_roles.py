@@ -141,7 +141,7 @@ class _SqlRoles(Roles):
         return set(self.admin(region, "SELECT branch_id FROM rendezvous_branches"))
 
     def _run(self, url, *statements):
-        with closing(self._connect(url)) as connection, connection.cursor() as cursor:
+        with closing(self.connect(url)) as connection, connection.cursor() as cursor:
             for one in statements:
                 cursor.execute(one)
             return list(cursor.fetchall()) if cursor.description else []
@@ -153,7 +153,7 @@ class PostgresRoles(_SqlRoles):
     def promote(self):
         self.admin(NEW, "SELECT pg_promote()")
 
-    def _connect(self, url):
+    def connect(self, url):
         return psycopg.connect(url, autocommit=True)
 
 
@@ -182,7 +182,7 @@ class MysqlRoles(_SqlRoles):
         place = f"{role}_host='127.0.0.1', {role}_port={port}, {role}_user='root'"
         self.admin(region, f"{change} {place}", f"START REPLICA {name and repr(name)}")
 
-    def _connect(self, url):
+    def connect(self, url):
         at = urlsplit(url)
         place = {"host": at.hostname, "port": at.port, "user": at.username, "database": "app"}
         return pymysql.connect(**place, autocommit=True)

@@ -8,15 +8,19 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
+import pymysql
 import pytest
 import redis
 from fault_roles import NEW, OLD, ROLES
 from support import ordinary_stores
 from support.generated_rules import Costs
+from support.waiting import until_sync
 
 from rendezvous_raft import RendezvousContext
+from rendezvous_raft.context import use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import suppress
+from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.shims.redis import RedisShim
 from rendezvous_raft.tracking import checkpoints
@@ -196,6 +200,38 @@ def test_a_writable_replica_keeps_its_rows_and_its_replication(
     roles.admin(NEW, f"START REPLICA {connection}")
     roles.await_key(NEW, roles.write(OLD)[0])
     assert (OLD_MARKER,) not in roles.markers(NEW), "the primary's cleanup has arrived"
+
+
+@on("mariadb")
+def test_a_writers_retry_leaves_a_restarted_former_primary_alone(roles, costs):
+    """The transaction dies with its server, and a reader may wait for its marker."""
+    roles.replicated_write()
+    with use_session(session := new_request()):
+        connection = roles.connect(roles.store.url(OLD))
+        connection.begin()
+        connection.cursor().execute("INSERT INTO posts VALUES ('open', '')")
+        assert session.context.lineage.markers
+        roles.call(roles.store.kill(OLD))
+        roles.call(roles.store.restart(OLD))
+        before = roles.markers(OLD)
+        with pytest.raises(pymysql.OperationalError):
+            connection.cursor().execute("SELECT 1")
+    asked = "SHOW GLOBAL STATUS LIKE 'Com_show_variables'"  # Each attempt asks for them.
+    until_sync(lambda: int(roles.admin(OLD, asked)[0][1]) >= 6 or roles.markers(OLD) != before)
+    assert roles.markers(OLD) == before
+    roles.admin(OLD, "INSERT INTO posts VALUES ('by any client', '')")
+    until_sync(lambda: roles.markers(OLD) > before)
+
+
+@on("mariadb")
+def test_the_active_one_of_two_servers_that_replicate_each_other_deletes_old_markers(roles, costs):
+    for _ in range(10):
+        roles.replicated_write()
+    roles.follow(OLD, NEW)
+    roles.admin(OLD, f"INSERT INTO rendezvous_branches VALUES ('{OLD_MARKER}', '2026-01-01')")
+    roles.start_application()
+    roles.write(OLD)
+    assert (OLD_MARKER,) not in roles.markers(OLD)
 
 
 @on("redis")

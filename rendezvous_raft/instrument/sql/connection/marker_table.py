@@ -33,7 +33,12 @@ from rendezvous_raft.instrument.sql.connection.internal_statements import Intern
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
 from rendezvous_raft.instrument.sql.language.catalog import Catalog
 from rendezvous_raft.instrument.sql.language.dialects import batches, is_plain
-from rendezvous_raft.proofs.sql_primary import Change, NotPrimary, require_primary
+from rendezvous_raft.proofs.sql_primary import (
+    Change,
+    NotPrimary,
+    has_all_recent_writes,
+    require_primary,
+)
 from rendezvous_raft.proofs.sql_server import SqlServer
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import Logger
@@ -192,9 +197,18 @@ async def _delete_some(
 
 
 async def _require_primary(internal: InternalStatements, rule: Rule) -> None:
-    # A write has just succeeded, so PostgreSQL can only be a logical replica.
-    if internal.dialect.is_mysql or (await internal.facts()).is_subscriber:
-        await require_primary(await as_server(internal, rule), Change.CLEANUP)
+    """Raises `NotPrimary` if the server that has just taken a write may be a replica."""
+    # PostgreSQL can only be a logical replica, and a proxy that splits reads has chosen its
+    # primary.
+    is_subscriber = (await internal.facts()).is_subscriber
+    if not (internal.dialect.is_mysql or is_subscriber) or internal.catalog.is_split:
+        return
+    server = await as_server(internal, rule)
+    try:
+        await require_primary(server, Change.CLEANUP)
+    except NotPrimary:
+        if not await has_all_recent_writes(server):
+            raise
 
 
 async def _read_notes(internal: InternalStatements, schema: str) -> list[str]:
