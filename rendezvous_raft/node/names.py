@@ -14,6 +14,7 @@ from itertools import chain, islice
 from rendezvous_raft import errors
 from rendezvous_raft.core import queries
 from rendezvous_raft.core.commands import (
+    BACKLOGS_VERSION,
     COVERAGE_VERSION,
     AnnounceNames,
     Command,
@@ -82,7 +83,10 @@ class Names:
     def _lacking(self) -> tuple[tuple[Service, Region], ...]:
         machine = self._replicator.machine
         state = machine.state
-        if state.announced_count >= machine.limits.announced_max:
+        # A new cluster activates its version in a moment. A name that it listed before that would
+        # look protected although no coverage could begin.
+        is_new = state.version < BACKLOGS_VERSION and any(self._covered())
+        if is_new or state.announced_count >= machine.limits.announced_max:
             return ()
         lacking = (name for name in self._watched() if not state.is_announced(*name))
         return tuple(islice(lacking, NAMES_PER_COMMAND))

@@ -8,7 +8,13 @@ import pytest
 from node_bench import LOCAL, R1, Reader, branch, key, scope, timed
 
 from chaos.benches.virtual_time import advance, settle
-from rendezvous_raft.core.commands import AnnounceNames, CoverRegions, Pulse
+from rendezvous_raft.core.commands import (
+    COVERAGE_VERSION,
+    ActivateVersion,
+    AnnounceNames,
+    CoverRegions,
+    Pulse,
+)
 from rendezvous_raft.core.past import ANY_TAG
 from rendezvous_raft.node import names
 from rendezvous_raft.node.calls import SubscriptionKey
@@ -100,6 +106,17 @@ async def test_a_node_renews_its_coverage_four_times_a_minute(bench):
         ("us", "a"),
         ("us", "b"),
     ]
+
+
+async def test_a_new_cluster_lists_a_monitor_only_together_with_its_coverage(bench):
+    # semantics: A1
+    state = bench.engine.machine.state
+    state.version = 1
+    await subscribe(bench, key(covers=True))
+    assert await announced(bench) == []
+    bench.elsewhere(ActivateVersion(bench.ids.command_id(), COVERAGE_VERSION))
+    assert await announced(bench) == [("post", "eu")]
+    assert [*state.coverages["post"]] == [("eu", ANY_TAG)]
 
 
 async def test_a_node_that_drains_announces_nothing_more(bench):
