@@ -58,7 +58,7 @@ class DynamoDbShim:
         rendezvous: The client that registers the branches.
         table: The table of boto3, in the region of the writer.
         service: The name of the service, which readers wait for.
-        regions: The regions in which the global table has replicas.
+        regions: Regions that get the data, besides those of the service's monitors.
         tag: Name of the operation within the service.
         layout: With `compat-main` or `compat-words23`, monitors of the original Rendezvous also
             find the writes. The table needs their index. An item cannot be overwritten before its
@@ -79,7 +79,7 @@ class DynamoDbShim:
         table: Any,
         service: str,
         *,
-        regions: Sequence[str],
+        regions: Sequence[str] = (),
         tag: str = "",
         layout: str = Layout.DEFAULT,
     ) -> None:

@@ -110,7 +110,7 @@ class MongoDbShim:
         rendezvous: The client that registers the branches.
         collection: The collection of pymongo.
         service: The name of the service, which readers wait for.
-        regions: The regions in which the replica set has members that serve reads.
+        regions: Regions that get the data, besides those of the service's monitors.
         tag: Name of the operation within the service.
 
     Example:
@@ -128,7 +128,7 @@ class MongoDbShim:
         collection: Collection[Any],
         service: str,
         *,
-        regions: Sequence[str],
+        regions: Sequence[str] = (),
         tag: str = "",
     ) -> None:
         self._make_room = partial(make_room, rendezvous)
@@ -209,7 +209,7 @@ class AsyncMongoDbShim:
         collection: AsyncCollection[Any],
         service: str,
         *,
-        regions: Sequence[str],
+        regions: Sequence[str] = (),
         tag: str = "",
     ) -> None:
         self._make_room = partial(make_room_async, rendezvous)

@@ -247,7 +247,7 @@ class RedisShim:
         rendezvous: The client that registers the branches.
         store: The connection to the primary.
         service: The name of the service, which readers wait for.
-        regions: The regions whose replicas will have the data.
+        regions: Regions that get the data, besides those of the service's monitors.
         tag: Name of the operation within the service.
         layout: With `compat-main` or `compat-words23`, monitors of the original Rendezvous also
             find the writes.
@@ -268,7 +268,7 @@ class RedisShim:
         store: redis.Redis,
         service: str,
         *,
-        regions: Sequence[str],
+        regions: Sequence[str] = (),
         tag: str = "",
         layout: str = Layout.DEFAULT,
         prefix: str = MARKER_PREFIX,
@@ -332,7 +332,7 @@ class AsyncRedisShim:
         store: redis.asyncio.Redis,
         service: str,
         *,
-        regions: Sequence[str],
+        regions: Sequence[str] = (),
         tag: str = "",
         layout: str = Layout.DEFAULT,
         prefix: str = MARKER_PREFIX,

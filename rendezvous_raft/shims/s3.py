@@ -92,7 +92,7 @@ class S3Shim:
         store: The S3 client of boto3, for the region of the writer.
         bucket: The bucket whose objects are replicated to the other regions.
         service: The name of the service, which readers wait for.
-        regions: The regions whose buckets will have the data.
+        regions: Regions that get the data, besides those of the service's monitors.
         tag: Name of the operation within the service.
         layout: With `compat-main` or `compat-words23`, monitors of the original Rendezvous also
             find the writes. Objects cannot be overwritten.
@@ -113,7 +113,7 @@ class S3Shim:
         bucket: str,
         service: str,
         *,
-        regions: Sequence[str],
+        regions: Sequence[str] = (),
         tag: str = "",
         layout: str = Layout.DEFAULT,
         prefix: str = S3_MARKER_PREFIX,

@@ -58,7 +58,7 @@ class SqlShim:
     Args:
         rendezvous: The client that registers the branches.
         service: The name of the service, which readers wait for.
-        regions: The regions whose replicas will have the data.
+        regions: Regions that get the data, besides those of the service's monitors.
         tag: Name of the operation within the service.
         layout: With `compat-main` or `compat-words23`, monitors of the original Rendezvous can also
             find the writes, in MySQL and MariaDB. Store the branch id, which `tagged` yields, in
@@ -77,7 +77,7 @@ class SqlShim:
         rendezvous: Client,
         service: str,
         *,
-        regions: Sequence[str],
+        regions: Sequence[str] = (),
         tag: str = "",
         layout: str = Layout.DEFAULT,
     ) -> None:
@@ -151,7 +151,7 @@ class AsyncSqlShim:
         rendezvous: AsyncClient,
         service: str,
         *,
-        regions: Sequence[str],
+        regions: Sequence[str] = (),
         tag: str = "",
         layout: str = Layout.DEFAULT,
     ) -> None:

@@ -394,14 +394,14 @@ def test_a_block_may_end_in_another_thread(rendezvous_server: TestServer) -> Non
     assert rendezvous_server.open_branches() == [branch_id]
 
 
-@pytest.mark.parametrize("regions", [[], "eu"])
-def test_a_tracker_needs_regions(regions: list[str], rendezvous_server: TestServer) -> None:
+@pytest.mark.parametrize(("regions", "layout"), [([], "compat-main"), ("eu", "default")])
+def test_a_tracker_refuses_unusable_regions(regions, layout, rendezvous_server) -> None:
     for kind, client in (
         (WriteTracker, rendezvous_server.client()),
         (AsyncWriteTracker, rendezvous_server.async_client()),
     ):
         with pytest.raises(InvalidArgument, match="regions"):
-            kind(client, "posts", regions=regions)  # type: ignore[arg-type]
+            kind(client, "posts", regions=regions, layout=layout)
 
 
 def test_nothing_is_written_outside_of_a_request(rendezvous_server: TestServer) -> None:
