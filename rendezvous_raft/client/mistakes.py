@@ -17,8 +17,7 @@ from rendezvous_raft.client.results import (
 )
 from rendezvous_raft.errors import UnknownName
 from rendezvous_raft.protocol.call_limits import CLOCK_SKEW_MS_MAX
-from rendezvous_raft.system import Logger, clock, once, process
-from rendezvous_raft.system.counters import optional_counter
+from rendezvous_raft.system import Logger, clock, once, optional_counter, process
 
 NAMES_MAX = 1_000
 """How many names get their own warning and count. All further names are counted as `OTHERS`."""

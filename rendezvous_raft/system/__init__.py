@@ -1,6 +1,7 @@
 """Small services of the operating system and of the Python installation.
 
-`Logger` is defined here, because a separate module would add an import to every start of the SDK.
+`Logger` and `optional_counter` are defined here, because separate modules would add imports to
+every start of the SDK.
 """
 
 from __future__ import annotations
@@ -8,7 +9,8 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Hashable
-from typing import Any
+from functools import cache
+from typing import Any, Protocol
 
 from rendezvous_raft.system.manual import locate_in_record
 from rendezvous_raft.system.once import is_first
@@ -50,3 +52,34 @@ class Logger(logging.LoggerAdapter[logging.Logger]):
         """Logs a warning, unless this process has logged it with the same arguments."""
         if is_first(message, *arguments):
             self.warning(message, *arguments, stacklevel=2)
+
+
+class Counter(Protocol):
+    """A counter of `prometheus_client`."""
+
+    def labels(self, value: str, /) -> Counter:
+        """Returns the series with this label."""
+        ...
+
+    def inc(self, amount: float = 1) -> None:
+        """Adds to the count."""
+
+
+def optional_counter(name: str, description: str, label: str) -> Counter | None:
+    """Returns a counter in the default registry, and the same one in every call.
+
+    The SDK does not require `prometheus_client`. So this returns None while the application has not
+    imported that library, and also if the name is taken.
+    """
+    if not hasattr(sys.modules.get("prometheus_client"), "Counter"):
+        return None
+    return _create_counter(name, description, label)
+
+
+@cache
+def _create_counter(name: str, description: str, label: str) -> Counter | None:
+    try:
+        counter: Counter = sys.modules["prometheus_client"].Counter(name, description, [label])
+    except ValueError:
+        return None
+    return counter

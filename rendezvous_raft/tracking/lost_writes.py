@@ -23,8 +23,7 @@ from rendezvous_raft.proofs.lost_writes import (
     Report,
     reporting_once,
 )
-from rendezvous_raft.system import Logger, clock, once
-from rendezvous_raft.system.counters import optional_counter
+from rendezvous_raft.system import Logger, clock, once, optional_counter
 from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress

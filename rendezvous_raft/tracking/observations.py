@@ -22,9 +22,8 @@ from enum import StrEnum
 
 from rendezvous_raft.context import current_session
 from rendezvous_raft.settings import inputs
-from rendezvous_raft.system import Logger, process
+from rendezvous_raft.system import Logger, optional_counter, process
 from rendezvous_raft.system.callers import place_in_application
-from rendezvous_raft.system.counters import optional_counter
 
 VARIABLE = "RENDEZVOUS_OBSERVE"
 PIPE_VARIABLE = "RENDEZVOUS_OBSERVE_PIPE"
