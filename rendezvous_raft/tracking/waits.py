@@ -137,9 +137,8 @@ def _accepting_absence() -> Generator[None]:
     try:
         yield
     except (RequestNotFound, RequestExpired) as error:
-        # An older node says "not found" also for a request that it dropped with open branches.
-        # So a request counts as unused only if it has seen no state of the cluster
-        # (`min_revision`).
+        # A request that has seen a state of the cluster (`min_revision`) may have written, so
+        # "not found" alone does not prove that its writes are visible.
         is_unused = isinstance(error, RequestNotFound) and not (
             session and session.writes.min_revision
         )
