@@ -138,7 +138,7 @@ def test_the_grpc_page_prints_what_it_shows() -> None:
                 released = waiting.communicate()[0].decode()
             finally:
                 waiting.kill()
-            identity = client.wait_request("r1").cluster_identity
+            identity = client.wait_request("r1", region="us").cluster_identity
         (flags,) = re.findall(r"`(-import-path .*?)`", page)
         output_of("bash", text=f"cd '{ROOT}'; " + wait.replace("grpcurl", f"grpcurl {flags}"))
     outputs = registered, released, output_of("bash", text=to_hex)
