@@ -257,6 +257,7 @@ class _Events:
             CallDetails({} if context is None else context.to_headers()),
             on_dropped=None,
             start_request=self.client.request if self.start_request or faults else None,
+            is_message=True,
         )
         if context is not None:
             return call, True

@@ -16,13 +16,21 @@ from rendezvous_raft.protocol.call_limits import CONTEXT_BYTES_MAX
 
 _FIELD = ";h="
 _TEXT_BYTES_MAX = CONTEXT_BYTES_MAX - len(_FIELD) - 32
-_secret = ""
+_secret, _has_visitors = "", False
 
 
-def sign_with(secret: str) -> None:
-    """Sets the secret for the calls that this process sends. Empty: they are not signed."""
-    global _secret  # noqa: PLW0603 - a setting of the whole process
-    _secret = secret
+def sign_with(secret: str, *, has_visitors: bool = False) -> None:
+    """Sets the secret for the calls that this process sends. Empty: they are not signed.
+
+    `has_visitors` says that users call this process directly.
+    """
+    global _secret, _has_visitors
+    _secret, _has_visitors = secret, has_visitors
+
+
+def may_be_invented(headers: Headers) -> bool:
+    """Returns whether the rules of this process distrust a call that the SDK's middleware gets."""
+    return _has_visitors and not are_signed(_secret, headers)
 
 
 def signed(context: RendezvousContext) -> str:

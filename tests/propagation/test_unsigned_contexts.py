@@ -54,6 +54,18 @@ def test_a_signed_header_does_not_vouch_for_a_second_one():
     assert call(pairs).session.writes.markers == {}
 
 
+@pytest.mark.parametrize("is_signed", [True, False])
+def test_the_sdks_middleware_follows_the_rules_of_its_process(is_signed):
+    """It is outermost, so the instrumentation's own middleware never sees the call."""
+    headers = sent_by(SECRET if is_signed else "")
+    rule = Reception(libraries=[], start_requests=True, cookie_fallback_secret=SECRET)
+    rules = ReceiverInstrumentor([rule]).instrument()
+    try:
+        assert (list(call(headers, None).session.writes.markers) == [MARKER]) == is_signed
+    finally:
+        rules.uninstrument()
+
+
 def test_an_internal_service_needs_no_signature():
     assert list(call({CONTEXT_HEADER: TEXT}, IncomingPolicy()).session.writes.markers) == [MARKER]
 
