@@ -9,8 +9,6 @@ Only calls are signed. A visitor cannot reach a queue, and a response may go to 
 
 from __future__ import annotations
 
-import hmac
-
 from rendezvous_raft.context.value import Headers, RendezvousContext, context_texts
 from rendezvous_raft.protocol.call_limits import CONTEXT_BYTES_MAX
 
@@ -52,11 +50,15 @@ def are_signed(secret: str, headers: Headers) -> bool:
 
 
 def _is_signed(secret: str, value: object) -> bool:
+    import hmac  # noqa: PLC0415 - it loads OpenSSL, which a process without a secret never needs
+
     text = value.decode("latin-1") if isinstance(value, bytes) else str(value)
     text, _, given = text.rpartition(_FIELD)
     return given.isascii() and hmac.compare_digest(given, _signature(secret, text))
 
 
 def _signature(secret: str, text: str) -> str:
+    import hmac  # noqa: PLC0415 - as above
+
     message = f"rendezvous-context-1:{text}".encode(errors="replace")
     return hmac.digest(secret.encode(), message, "sha256")[:16].hex()
