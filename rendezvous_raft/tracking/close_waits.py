@@ -151,7 +151,7 @@ class CloseWaiter:
         self, session: Session, required: list[str], timeout_s: float
     ) -> tuple[list[BranchDescription], list[str]]:
         """Returns the request's open branches, and the required ids that are not registered."""
-        from rendezvous_raft.client.descriptions import ScopeDescription  # noqa: PLC0415 - loads slowly
+        from rendezvous_raft.client.descriptions import ScopeDescription  # noqa: PLC0415 - slow
 
         branches: list[BranchDescription] = []
         missing: list[str] = []
