@@ -13,7 +13,8 @@ import msgpack
 from chaos.benches.fake_clock import LoopClock
 from chaos.benches.virtual_time import advance
 from rendezvous_raft.core import invariants, snapshot
-from rendezvous_raft.core.commands import EVIDENCE_VERSION, BeginPast
+from rendezvous_raft.core.commands import EVIDENCE_VERSION, AnnounceNames, BeginPast
+from rendezvous_raft.errors import Unavailable
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.ports import SilentObserver
 from rendezvous_raft.node.system import RandomIds
@@ -84,6 +85,8 @@ class _Engine(LocalReplicator):
     async def propose(self, command, **options):
         if isinstance(command, BeginPast) and self.version < EVIDENCE_VERSION:
             return None
+        if isinstance(command, AnnounceNames) and self.version < EVIDENCE_VERSION:
+            raise Unavailable("that release announces no names")
         return await super().propose(command, **options)
 
 

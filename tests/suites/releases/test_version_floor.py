@@ -106,7 +106,8 @@ def test_an_upgrade_ends_the_first_rules_although_a_member_has_never_joined(stac
     third = nodes[2]
     stack.enter_context(third.run(released(PREVIOUS)))
     if STORE.command_version_min < COMMAND_VERSION:
-        until_sync(lambda: f"upgrade n3 to {RELEASE}" in page(third), "n3 learns what to do")
+        until_sync(lambda: f"upgrade n3 to {RELEASE}" in page(nodes[0]), "n1 names the step")
+        assert third.get("/readyz") is None
         third.stop()
         stack.enter_context(third.run(CURRENT))
     third.wait_until_ready()
