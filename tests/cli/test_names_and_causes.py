@@ -39,7 +39,7 @@ def test_services_are_listed_and_forgotten(server):
 
 def test_a_mistyped_name_is_explained(server, caplog):
     server.client().register_branch("shop", regions=["us"], request_id="r")
-    explained = run(server, "request wait r --service shops --explain").stderr
+    explained = run(server, "request wait r --service shops --explain --timeout 100ms").stderr
     assert "the service 'shops' (nearest known name: 'shop')" in explained
     assert "shops" not in caplog.text  # With `-o json`, each line of standard error must be JSON.
 

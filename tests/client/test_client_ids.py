@@ -50,8 +50,8 @@ def test_time_in_ids_never_goes_back() -> None:
 
 
 def test_the_encoding_is_that_of_ulids() -> None:
-    ids = IdFactory(now_ms=lambda: 1_469_918_176_385, chance=lambda size: b"\xff" * size)
-    assert ids.request_id() == "01ARYZ6S41" + "Z" * 16
+    ids = IdFactory(now_ms=lambda: 1_469_918_176_385, chance=lambda size: b"\x1d" * size)
+    assert ids.request_id() == "01ARYZ6S41" + "X" * 16
 
 
 @pytest.mark.parametrize("is_fork", [True, False], ids=["fork", "restored image"])

@@ -24,8 +24,8 @@ COPIES: list[Callable[[Any], Any]] = [pickled, copy.copy, copy.deepcopy]
 VALUES = [
     cls(**{field.name: f"a {field.name}" for field in dataclasses.fields(cls)})
     for module in (results, arguments)
-    for name in module.__all__
-    if inspect.isclass(cls := getattr(module, name)) and dataclasses.is_dataclass(cls)
+    for _, cls in inspect.getmembers(module, inspect.isclass)
+    if cls.__module__ == module.__name__ and dataclasses.is_dataclass(cls)
 ]
 
 
