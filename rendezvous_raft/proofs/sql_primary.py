@@ -29,10 +29,15 @@ _MAY_BE_FORMER = (
     "it has committed nothing since it started, so it may be a former primary, which a write would"
     " keep from rejoining. Rendezvous writes there after any other client has"
 )
+_MAY_BE_ABANDONED = (
+    "its replicas have left, so it may be a former primary, which a write would keep from"
+    " rejoining. Rendezvous writes there while a replica is connected, or the application writes"
+)
+_IS_NEW_MARKER = "written_at BETWEEN NOW() - INTERVAL 2 SECOND AND NOW() + INTERVAL 1 SECOND"
 _COMMITS = ("Binlog_cache_use", "Binlog_stmt_cache_use")
 _STOPS = ("Com_stop_slave", "Com_stop_all_slaves", "Com_slave_stop", "Com_replica_stop")
 """Count the statements that stop the replication, under the names of MariaDB and of MySQL."""
-_STATUS = (*_COMMITS, *_STOPS, "Slaves_running", "Slaves_connected")
+_STATUS = (*_COMMITS, *_STOPS, "Slaves_running", "Slaves_connected", "Slave_connections")
 _OF_GROUPS = ("wsrep_on", "group_replication_group_name")
 _VARIABLES = (
     *("read_only", "innodb_read_only", "log_bin", "server_id", "server_uuid"),
@@ -52,9 +57,9 @@ class Change(IntEnum):
     """What Rendezvous wants to write. Each kind needs more certainty than the one before."""
 
     CHECKPOINT = auto()
-    """A row with a new key. It only harms a server that nobody else has written to."""
+    """A row whose key no source will send. It only harms a server that nobody else writes to."""
     RELEASE = auto()
-    """A row with a write's key. It stops a replica that later gets the write."""
+    """The marker of another server's write. It stops a replica that later gets the write."""
     CLEANUP = auto()
     """A deletion of old markers. It stops a replica even if the replication resumes much later."""
 
@@ -63,6 +68,8 @@ class Change(IntEnum):
 class Primary:
     """What else the proof has found out about a primary."""
 
+    safe_change: Change = Change.CLEANUP
+    """The greatest change that cannot stop a replication there."""
     was_promoted: bool = False
     """MySQL: whether it has been a replica since it started, and has no source any more."""
     has_peers: bool = False
@@ -70,6 +77,8 @@ class Primary:
     or may still hold commits for it."""
     feeds_nobody: bool = False
     """Whether no replica is connected. Only MariaDB shows that to every user."""
+    was_left: bool = False
+    """Whether it has had replicas since it started, and feeds none any more."""
 
 
 async def require_primary(server: SqlServer, change: Change) -> Primary:
@@ -87,12 +96,23 @@ async def require_primary(server: SqlServer, change: Change) -> Primary:
         return Primary(has_peers=True)
     _refuse_idle_restart(facts)
     has_no_source = sources is not None and not sources
-    if not has_no_source and change > await _safe_change(server, facts, sources):
+    safe_change = Change.CLEANUP if has_no_source else await _safe_change(server, facts, sources)
+    if safe_change is None or change > safe_change:
         raise NotPrimary(_MAY_BE_REPLICA)
+    feeds_nobody = facts.get("Slaves_connected") == "0"
     return Primary(
+        safe_change,
         was_promoted=has_no_source and _is_set(facts, *_STOPS),
-        feeds_nobody=facts.get("Slaves_connected") == "0",
+        feeds_nobody=feeds_nobody,
+        was_left=feeds_nobody and _is_set(facts, "Slave_connections"),
     )
+
+
+async def refuse_abandoned(server: SqlServer, primary: Primary) -> None:
+    """Raises `NotPrimary` if both the replicas and the writers have left a running primary."""
+    query = f"SELECT '' FROM {server.table} WHERE {_IS_NEW_MARKER} LIMIT 1"  # noqa: S608
+    if primary.was_left and not await server.run(query):
+        raise NotPrimary(_MAY_BE_ABANDONED)
 
 
 async def refuse_former_primary(run: Run) -> None:
@@ -111,31 +131,39 @@ async def has_all_recent_writes(server: SqlServer) -> bool:
 
 
 def _refuse_idle_restart(facts: Mapping[str, str]) -> None:
-    if _is_set(facts, "log_bin") and not _is_set(facts, *_COMMITS, *_STOPS, *_OF_GROUPS):
+    # A replica of MariaDB need not log what it applies, so its promotion shows no commit either.
+    was_replica = _is_set(facts, "gtid_slave_pos") and not _has_last_gtid(facts)
+    is_used = _is_set(facts, *_COMMITS, *_OF_GROUPS) or (was_replica and _is_set(facts, *_STOPS))
+    if _is_set(facts, "log_bin") and not is_used:
         raise NotPrimary(_MAY_BE_FORMER)
 
 
-async def _safe_change(server: SqlServer, facts: Mapping[str, str], sources: Rows | None) -> int:
-    """Returns the greatest safe `Change`, or 0, for a server with a stopped or hidden source."""
-    executed = ""
-    if is_oracle := "server_uuid" in facts:
+def _has_last_gtid(facts: Mapping[str, str]) -> bool:
+    """Returns whether the last commit of a MariaDB server is its own, be it only an ANALYZE."""
+    return f"-{facts['server_id']}-" in facts.get("gtid_current_pos", "")
+
+
+async def _safe_change(
+    server: SqlServer, facts: Mapping[str, str], sources: Rows | None
+) -> Change | None:
+    """Returns the greatest safe change for a server with a stopped or hidden source."""
+    executed, may_be_running = "", "server_uuid" in facts and sources is None
+    if "server_uuid" in facts:
         executed = (await server.run("SELECT @@global.gtid_executed"))[0][0]
-        writers = {one.partition(":")[0].strip() for one in executed.split(",")} - {""}
-        has_never_replicated, has_last_commit = writers == {facts["server_uuid"]}, False
+        writers = {one.partition(":")[0].strip() for one in executed.split(",")}
+        has_never_replicated = writers == {facts["server_uuid"]}
     else:
         has_never_replicated = not facts.get("gtid_slave_pos")
-        has_last_commit = f"-{facts['server_id']}-" in facts.get("gtid_current_pos", "")
-    if has_never_replicated and not sources:
+    if (has_never_replicated and not sources) or await has_all_recent_writes(server):
         return Change.CLEANUP
-    if await has_all_recent_writes(server):
-        return Change.CLEANUP
-    recent = await server.recent_primaries()
-    has_last_commit |= recent[:1] == [await server.name()]
-    if is_oracle and sources is None:  # Its replication may be running.
-        has_no_history = not (executed or recent)  # Without GTIDs, no log can differ.
-        return Change.CHECKPOINT if has_last_commit or has_no_history else 0
-    # A promoted replica may keep its settings.
-    return Change.RELEASE if has_last_commit else 0
+    # A promoted replica may keep its settings. The writers then show that it is the primary.
+    own, recent = await server.name(), await server.recent_primaries()
+    needed = OWN_WRITES_MIN if may_be_running else 1
+    if recent[:needed] == [own] * needed:
+        return Change.RELEASE
+    has_no_history = may_be_running and not (executed or recent)  # so no log can differ
+    has_last_commit = recent[:1] == [own] or _has_last_gtid(facts)
+    return Change.CHECKPOINT if has_last_commit or has_no_history else None
 
 
 async def _sources(server: SqlServer, facts: Mapping[str, str]) -> Rows | None:

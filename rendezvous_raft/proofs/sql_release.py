@@ -27,8 +27,9 @@ from rendezvous_raft.proofs.lost_writes import (
     judge,
 )
 from rendezvous_raft.proofs.names import checksum, writer_of
-from rendezvous_raft.proofs.sql_primary import Change, Primary, require_primary
+from rendezvous_raft.proofs.sql_primary import Change, Primary, refuse_abandoned, require_primary
 from rendezvous_raft.proofs.sql_server import SqlServer
+from rendezvous_raft.protocol.horizon import time_ms
 
 _UNKNOWN_SESSION, _SYNTAX_ERROR = 1094, 1064
 _SESSIONS_IN_POSTGRES = """SELECT pid::text FROM pg_catalog.pg_stat_activity
@@ -41,9 +42,10 @@ _OPEN_IN_POSTGRES = """SELECT pid::text FROM pg_catalog.pg_locks
 _OPEN_IN_MYSQL = (
     "SELECT trx_state FROM information_schema.innodb_trx WHERE trx_mysql_thread_id = {session}"
 )
-_PREPARED = (
-    "SELECT gid FROM pg_catalog.pg_prepared_xacts WHERE database = current_database() LIMIT 1"
-)
+_PREPARED = """SELECT gid FROM pg_catalog.pg_prepared_xacts
+  WHERE database = current_database() AND prepared > to_timestamp({since_s}) LIMIT 1"""
+_CLOCK_ERROR_S = 120
+"""Twice as much as the time in an id may differ from its server's clock."""
 # The origins of built-in subscriptions are left out, because all databases share this catalog.
 # `require_primary` has checked that no subscription feeds the marker table.
 _PHYSICAL_ORIGIN = """SELECT system_identifier::text, current_database()::text
@@ -61,7 +63,8 @@ async def examine(
     lacking = await server.lacking(one.branch_id for one in writes)
     if not (writes := [one for one in writes if one.branch_id in lacking]):
         return {}
-    primary = await require_primary(server, Change.RELEASE)
+    primary = await require_primary(server, Change.CHECKPOINT)
+    await refuse_abandoned(server, primary)
     relations = await _relations(server, primary, writes)
     transactions = await _transactions(server, relations, is_direct=is_direct)
     return {
@@ -81,7 +84,7 @@ async def release(
     verdicts = await examine(server, writes, is_direct=is_direct)
     lost = sorted(one for one in verdicts if verdicts[one] is Verdict.PROVEN)
     missing = lost
-    while missing and not await _insert_all(server, missing, report):
+    while missing and not await insert_all(server, missing, report):
         # Another process was first for some of them, so each round has fewer.
         missing = [] if (rest := await server.lacking(missing)) == missing else rest
     return lost
@@ -89,7 +92,7 @@ async def release(
 
 async def objection(server: SqlServer, branch_id: str) -> str:
     """Returns what speaks against an operator's word that a write is lost. Raises `NotPrimary`."""
-    await require_primary(server, Change.RELEASE)
+    await refuse_abandoned(server, await require_primary(server, Change.RELEASE))
     if Verdict.OTHER_SERVER in (await examine(server, [MissingWrite(branch_id)])).values():
         return (
             "another server took that write while this one was a primary. Give the address of that"
@@ -106,13 +109,33 @@ async def objection(server: SqlServer, branch_id: str) -> str:
     return ""
 
 
+async def insert_all(server: SqlServer, branch_ids: Sequence[str], report: Report) -> bool:
+    """Reports and commits these markers. Does neither if one of them exists, and returns False."""
+    rows = f"INTO {server.table} (branch_id) VALUES " + ", ".join(f"('{x}')" for x in branch_ids)
+    if server.is_mysql:
+        await server.run("START TRANSACTION READ WRITE")
+        await server.run(f"INSERT IGNORE {rows}")
+        count = "SELECT CONCAT(ROW_COUNT())"
+    else:
+        await server.run("BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE")
+        # A new primary may have no synchronous standby yet.
+        await server.run("SET LOCAL synchronous_commit = local")
+        await server.run("SET LOCAL lock_timeout = '2s'")  # A prepared write holds its marker.
+        added = f"INSERT {rows} ON CONFLICT DO NOTHING RETURNING 1"
+        count = f"WITH added AS ({added}) SELECT count(*)::text FROM added"
+    if is_first := int((await server.run(count))[0][0]) == len(branch_ids):
+        report(branch_ids)
+    await server.run("COMMIT" if is_first else "ROLLBACK")
+    return is_first
+
+
 async def _relations(
     server: SqlServer, primary: Primary, writes: Sequence[MissingWrite]
 ) -> dict[str, Relation]:
     own, named = await server.name(), {x.branch_id: writer_of(x.branch_id).server for x in writes}
     found = {one: Relation.SAME if own and named[one] == own else Relation.UNKNOWN for one in named}
     foreign = [one for one in writes if named[one.branch_id] not in {"", own}]
-    if not foreign or primary.has_peers:
+    if not foreign or primary.has_peers or primary.safe_change < Change.RELEASE:
         return found
     around = await server.primaries_around([one.branch_id for one in foreign])
     origins = () if server.is_mysql else await _physical_origins(server)
@@ -153,7 +176,8 @@ async def _transactions(
     # This query comes last, so a session that prepares a transaction and ends fails one test. In
     # MySQL, the id of an XA transaction names no server.
     is_asked = not server.is_mysql and set(found.values()) != {Transaction.UNKNOWN}
-    if is_asked and await server.run(_PREPARED):
+    since_s = min(map(time_ms, relations)) // 1_000 - _CLOCK_ERROR_S
+    if is_asked and await server.run(_PREPARED.format(since_s=since_s)):
         return dict.fromkeys(relations, Transaction.UNKNOWN)
     return found
 
@@ -186,22 +210,3 @@ async def _is_unknown(server: SqlServer, session: int) -> bool:
             return _UNKNOWN_SESSION in codes
         break
     return False
-
-
-async def _insert_all(server: SqlServer, branch_ids: Sequence[str], report: Report) -> bool:
-    """Reports and commits these markers. Does neither if one of them exists, and returns False."""
-    rows = f"INTO {server.table} (branch_id) VALUES " + ", ".join(f"('{x}')" for x in branch_ids)
-    if server.is_mysql:
-        await server.run("START TRANSACTION READ WRITE")
-        await server.run(f"INSERT IGNORE {rows}")
-        count = "SELECT CONCAT(ROW_COUNT())"
-    else:
-        await server.run("BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE")
-        # A new primary may have no synchronous standby yet.
-        await server.run("SET LOCAL synchronous_commit = local")
-        added = f"INSERT {rows} ON CONFLICT DO NOTHING RETURNING 1"
-        count = f"WITH added AS ({added}) SELECT count(*)::text FROM added"
-    if is_first := int((await server.run(count))[0][0]) == len(branch_ids):
-        report(branch_ids)
-    await server.run("COMMIT" if is_first else "ROLLBACK")
-    return is_first

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from fake_node import one_of_each_error
 
+import rendezvous_raft
 from rendezvous_raft import RendezvousContext, RendezvousError
-from rendezvous_raft.client import arguments, results
 
 
 def pickled(value: Any) -> Any:
@@ -23,9 +23,9 @@ def pickled(value: Any) -> Any:
 COPIES: list[Callable[[Any], Any]] = [pickled, copy.copy, copy.deepcopy]
 VALUES = [
     cls(**{field.name: f"a {field.name}" for field in dataclasses.fields(cls)})
-    for module in (results, arguments)
-    for _, cls in inspect.getmembers(module, inspect.isclass)
-    if cls.__module__ == module.__name__ and dataclasses.is_dataclass(cls)
+    for name in rendezvous_raft.__all__
+    if inspect.isclass(cls := getattr(rendezvous_raft, name)) and dataclasses.is_dataclass(cls)
+    if cls.__module__.rpartition(".")[2] in {"results", "arguments", "descriptions"}
 ]
 
 

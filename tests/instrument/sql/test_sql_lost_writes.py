@@ -200,6 +200,18 @@ def test_the_command_refuses_an_open_transaction(rig, costs):
 
 
 @using(["psycopg"])
+def test_the_command_does_not_hang_on_a_prepared_transaction(rig, costs):
+    writer = Writer(rig)
+    with use_session(writer.session):
+        writer.connection.execute("PREPARE TRANSACTION 'x'")
+    rig.callback(rig.sql, "ROLLBACK PREPARED 'x'")
+    writer.kill()
+    with suppress():
+        command = f"monitor release {writer.marker} --datastore postgres --endpoint"
+        assert invoke(command, rig.servers.urls["eu"]).exit_code == 1
+
+
+@using(["psycopg"])
 def test_a_subscription_to_other_tables_stops_no_release(rig, costs):
     source = "CONNECTION 'host=127.0.0.1' PUBLICATION old WITH (connect = false, slot_name = NONE)"
     rig.sql(f"CREATE SUBSCRIPTION old {source}")

@@ -107,6 +107,8 @@ def test_a_former_primary_gets_no_row_and_can_rejoin(roles, costs):
     lose(roles, 0)
     key, context = roles.write(NEW)
     roles.call(roles.store.restart(OLD))
+    if is_mysql:  # Rejoining begins with this statement, which must not pass for a promotion.
+        roles.admin(OLD, "STOP REPLICA")
     roles.start_application()
     before = roles.markers(OLD)
     # An empty Redis counts as another database, so its reader does not wait.
@@ -184,13 +186,16 @@ def test_a_writable_replica_keeps_its_rows_and_its_replication(
     connection = "'eu'" * (state == "named")
     stop = f"STOP REPLICA {connection}" + " IO_THREAD" * (state != "stopped")
     roles.admin(NEW, stop, "SET GLOBAL read_only = 0")
+    if state == "stopped":  # A commit of the administrator is no promotion.
+        roles.admin(NEW, "ANALYZE TABLE posts")
     (key, context), before = roles.write(OLD), roles.markers(NEW)
     ((marker, _),) = context.lineage.markers
     roles.start_application()
     assert roles.read(NEW, key, context) == "raised"
-    assert roles.read(NEW, key) == "raised"
     assert roles.monitor(NEW, context) == []
-    roles.monitor_checkpoint(NEW)
+    if state != "stopped":  # That server has an extra commit anyway, so a checkpoint does no harm.
+        assert roles.read(NEW, key) == "raised"
+        roles.monitor_checkpoint(NEW)
     for words in ["release", marker], ["clean"]:
         assert "replica" in roles.command(NEW, *words).output
     assert (roles.markers(NEW), losses(roles, costs)) == (before, 0)
@@ -200,6 +205,25 @@ def test_a_writable_replica_keeps_its_rows_and_its_replication(
     roles.admin(NEW, f"START REPLICA {connection}")
     roles.await_key(NEW, roles.write(OLD)[0])
     assert (OLD_MARKER,) not in roles.markers(NEW), "the primary's cleanup has arrived"
+
+
+@on("mariadb")
+def test_a_former_primary_that_keeps_running_can_rejoin(roles, costs):
+    roles.show_replication()
+    roles.replicated_write()
+    assert roles.read(NEW, "none") == "missed"
+    roles.promote()
+    before = roles.markers(OLD)
+    roles.read(NEW, "none")
+    dumps = "SELECT id FROM information_schema.processlist WHERE command = 'Binlog Dump'"
+    for (number,) in roles.admin(OLD, dumps):  # as the next heartbeat does
+        roles.admin(OLD, f"KILL {number}")
+    until_sync(lambda: not roles.admin(OLD, dumps))
+    roles.admin(
+        OLD, "SET sql_log_bin = 0", "UPDATE rendezvous_branches SET written_at = '2026-01-01'"
+    )
+    assert "its replicas have left" in roles.command(OLD, "clean").output
+    assert roles.markers(OLD) == before
 
 
 @on("mariadb")
