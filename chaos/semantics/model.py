@@ -659,6 +659,9 @@ class Model:
             if not is_named and not self.may_mean(scope, branch.service, self.of(request)):
                 continue
             region = self._region_meant(request, scope, branch)
+            is_misfiled = not is_named and not self.memory.regions_of(branch.service)
+            if is_misfiled and scope.region not in branch.regions:
+                region = EVERYWHERE
             is_selected = is_named and self.is_open_in(branch, scope.region)
             if self.unconfirmed(branch, region) or (
                 self.is_open_in(branch, region) and not is_selected
@@ -683,6 +686,12 @@ class Model:
         announced = memory.regions_of(branch.service)
         if region in {*branch.regions, *memory.covering(branch.service, branch.tag)}:
             return region
+        if region not in {one for _, one in memory.announced}:
+            covered = memory.covering(branch.service, branch.tag)
+            away = covered - memory.covering(branch.service, branch.tag, self.time_ms)
+            for one in sorted(away - {*branch.regions}):
+                if resembles(region, one):
+                    return one
         strange = {*branch.regions} - {*announced}
         if not self.listed[branch.name] or any(resembles(region, one) for one in strange):
             return EVERYWHERE

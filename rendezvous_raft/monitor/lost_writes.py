@@ -61,6 +61,8 @@ class LostWrites:
         if not (batch := self._absent_for(ROUND_S, self._next, RELEASED_AT_ONCE_MAX)):
             self._next, batch = 0, self._absent_for(ROUND_S, 0, RELEASED_AT_ONCE_MAX)
         self._next += RELEASED_AT_ONCE_MAX
+        # A branch without a locator may be a look-up, whose id a visitor may have invented.
+        batch = [one for one in batch if one.locator]
         try:
             released, self._failure = await self._release(batch, self._report), ""
         except Exception as error:  # noqa: BLE001 - each driver has its own errors

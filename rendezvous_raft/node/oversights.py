@@ -47,7 +47,10 @@ def overlooked(
         is_named = not services or template.service in services
         if not is_named and not _may_mean(state, scope.services, template.service, templates):
             continue
-        region = _region_of(state, template, scope, templates)
+        # No monitor adds its region to a write whose service the writer has mistyped.
+        is_misfiled = not is_named and template.service not in state.announced
+        is_everywhere = is_misfiled and scope.region not in template.regions
+        region = ALL_REGIONS if is_everywhere else _region_of(state, template, scope, templates)
         if not is_named or region != scope.region or coverage.lacking(state, template, region):
             regions[template] = region
     for branch in (request.branches if among is None else among) if regions else ():
@@ -109,6 +112,11 @@ def _region_of(
     if coverage.of_region(state, service, template.tag, region):
         return region
     announced = state.announced.get(service, ())
+    if region not in state.announced_regions:
+        # A wait for all regions would leave out one whose monitor is away.
+        for one in coverage.lacking(state, template):
+            if resembles(region, one) and not coverage.is_live(state, service, template.tag, one):
+                return one
     if template.lists_no_region or any(
         one not in announced and resembles(region, one) for one in template.regions
     ):

@@ -50,10 +50,10 @@ async def test_a_stuck_replica_costs_one_question_in_each_round_and_hides_no_los
 
 
 @in_virtual_time
-async def test_a_write_that_nobody_has_registered_is_released_too():
+async def test_an_id_that_nobody_has_registered_may_be_invented_and_is_not_released():
     async with running(1, ended=[0], locator=b"") as seen:
         await advance(6)
-    assert len(seen.counted) == 1
+    assert (seen.questions, seen.counted) == (0, [])
 
 
 @in_virtual_time

@@ -6,6 +6,7 @@ and the seconds that the read took (see `tracking_bench.py`).
 
 from __future__ import annotations
 
+from dataclasses import replace
 from math import inf
 
 import pytest
@@ -16,6 +17,7 @@ from tracking_bench import (
     STRICT,
     Server,
     answering,
+    begin_write,
     context,
     new_id,
     sync_and_async,
@@ -68,6 +70,14 @@ def test_the_cluster_never_hears_of_an_invented_write(world, node, invention):
     assert server.read(call(INVENTIONS[invention]())) == ("read", 0)
     assert node.calls
     assert not any(getattr(one, "required", ()) for one in node.calls)
+
+
+def test_a_visitors_short_timeout_fires_no_alert(server):
+    session = call("1;r=r;m=", **{"rendezvous-timeout": "1"})
+    write, marker = begin_write(session)
+    write.committed()
+    server.arrivals_s[marker] = server.world.now_s + 0.8
+    assert server.read(session, replace(LENIENT, timeout=3))[0] == "context_lost"
 
 
 def test_a_claim_that_the_replica_has_costs_no_checkpoint(server):

@@ -28,9 +28,9 @@ from rendezvous_raft.shims.tracking import (
     AsyncWriteTracker,
     WriteTracker,
     confirm_writes,
-    is_tracked,
 )
 from rendezvous_raft.testing import TestServer
+from rendezvous_raft.tracking.blocks import is_tracked
 
 Write = Callable[..., RendezvousContext]
 

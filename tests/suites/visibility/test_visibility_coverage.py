@@ -282,9 +282,19 @@ async def test_a_mistyped_wait_does_not_succeed_before_the_data(world, scope, is
         assert await holds_until_the_data_is_there(world, message, **scope)
 
 
-async def test_a_mistyped_write_holds_the_reader_of_the_right_name(world):
-    # semantics: N4
-    assert await world.waits(await world.post(service="Shop"), "eu") == "deadline"
+@pytest.mark.parametrize("region", ["eu", "ap"], ids=["listed", "omitted"])
+async def test_a_mistyped_write_holds_the_reader_of_the_right_name(world, region):
+    # semantics: N4, N5
+    await world.watch("ap")
+    assert await world.waits(await world.post(service="Shop"), region) == "deadline"
+
+
+async def test_a_mistyped_region_does_not_succeed_while_its_monitor_is_away(world):
+    # semantics: N5
+    await world.watch("ap")
+    await world.stop("ap")
+    await advance(LAPSED_S)
+    assert await world.waits(await world.post(), "AP") == "deadline"
 
 
 async def test_a_wait_for_a_service_that_the_request_did_not_write_is_immediate(world):
