@@ -247,7 +247,7 @@ def test_a_wait_that_proves_nothing_does_not_call_the_writes_visible(rendezvous_
     client.wait_request(service="posts", on_missing="proceed")
     with client.request(), closing(client.subscribe("posts", "us")) as monitor:
         next(monitor)
-        client.register_branch("posts", regions=["us"])
+        client.register_branch("posts", regions=["us"], monitored=False)
         client.wait_request(service="post", timeout=60)
     assert summary(page) == [
         "rendezvous.wait unproven no_context",
