@@ -76,8 +76,8 @@ class Parser(argparse.ArgumentParser):
         typed, unknown = parse(arguments)
         if unknown:
             known = (flag for one in self._parameters.values() for flag in one.flags.split())
-            advice = inputs.suggestion(unknown[0].partition("=")[0], known)
-            self.error(f"no such option: {unknown[0]}{advice}")
+            flag = unknown[0].partition("=")[0]
+            self.error(f"no such option: {flag}{inputs.suggestion(flag, known)}")
         self._warn_of_unknown_variables()
         given = {}
         for field, one in self._parameters.items():
@@ -90,7 +90,8 @@ class Parser(argparse.ArgumentParser):
             except ValueError as error:
                 if words or not one.flags:
                     self.error(f"invalid {(one.flags or str(one.metavar)).split()[-1]} ({error})")
-                if field not in OUTPUT_OPTIONS:  # these must not stop an application
+                # The form of the output must not stop an application.
+                if not (has_rest and field in OUTPUT_OPTIONS):
                     self.error(f"invalid {variable} ({error})")
         return self._kind(given, frozenset(one for one in given if getattr(typed, one)), base)
 
@@ -145,7 +146,7 @@ def _value(field: str, parameter: Parameter, typed: Any, variable: str) -> objec
         return tuple(typed) if parameter.repeats else typed
     text = os.environ.get(variable, "")
     if parameter.kind == "switch":
-        return typed or inputs.is_switched_on(variable, os.environ)
+        return typed or inputs.parse_bool(text.strip() or "false")
     if parameter.repeats:
         lists = (items_of(one, parameter.metavar) for one in typed or text.split())
         return tuple(item for items in lists for item in items)
