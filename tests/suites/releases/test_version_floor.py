@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -12,6 +13,8 @@ from support.waiting import until_sync
 from versions import Node, free_address
 
 from rendezvous_raft import Client
+from rendezvous_raft.admin.health import check_health
+from rendezvous_raft.admin.target import Target
 from rendezvous_raft.errors import RequestExpired
 from rendezvous_raft.protocol.compatibility import PREVIOUS_RELEASE, RELEASE
 from rendezvous_raft.replication.codec import COMMAND_VERSION
@@ -126,6 +129,7 @@ def test_members_that_are_too_old_are_refused_and_their_data_opens(stack, nodes,
         for node in nodes:
             until_sync(lambda node=node: STEP in page(node), f"{node.name} names the upgrade step")
         assert first.get("/readyz") is None
+        assert STEP in asyncio.run(check_health(Target(first.grpc))).answers[0].problem
         with Client([node.grpc for node in others], timeout=PATIENCE_S) as majority:
             majority.register_branch("posts", request_id="meanwhile", regions=["eu"])
         for node in others:
