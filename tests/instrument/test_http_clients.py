@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import threading
 from contextlib import closing, suppress
@@ -156,6 +157,57 @@ async def test_the_host_of_each_hop_decides(client, proxy, server):
     assert (server.got(), revision) == ([None, SENT, None], 20)
     with_context = CONTEXT.to_headers(baggage="a=b")["baggage"]
     assert server.got("baggage") == [["a=b"], [with_context], ["a=b"]]
+
+
+@pytest.fixture
+def url_of(server, monkeypatch):
+    """Returns the URL of the server under a name. Every name resolves to loopback."""
+    resolve = socket.getaddrinfo
+    monkeypatch.setattr(
+        socket, "getaddrinfo", lambda _, *rest, **named: resolve("127.0.0.1", *rest, **named)
+    )
+    for name in [one for one in os.environ if one.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    return lambda host: f"http://{host}:{server.server_port}"
+
+
+async def test_a_short_name_gets_the_context_and_its_redirect_to_a_public_name_does_not(
+    client, server, url_of
+):
+    instrument(private_hosts=True, baggage=True)
+    revision = await get(client, f"{url_of('orders')}/302?{url_of('shop.test')}/200")
+    assert (server.got(), server.got("baggage"), revision) == ([SENT, None], [None, None], 10)
+
+
+@pytest.mark.parametrize(("proxy", "sent"), [("squid", SENT), ("proxy.test", None)])
+async def test_a_short_name_gets_no_context_through_a_public_proxy(
+    client, proxy, sent, server, url_of
+):
+    instrument(private_hosts=True)
+    await get(client, f"{url_of('orders')}/200", proxy=url_of(proxy))
+    assert server.got() == [sent]
+
+
+@pytest.mark.parametrize("library", ["httpx", "requests", "urllib"])
+@pytest.mark.parametrize(("bypassed", "sent"), [("orders", SENT), ("other", None)])
+def test_a_proxy_of_the_environment_counts_only_if_the_call_uses_it(
+    library, bypassed, sent, server, url_of, monkeypatch
+):
+    monkeypatch.setenv("http_proxy", url_of("proxy.test"))
+    monkeypatch.setenv("no_proxy", bypassed)
+    instrument(private_hosts=True)
+    with use_context(CONTEXT):
+        WITH_TIMEOUT[library](f"{url_of('orders')}/200", 60)
+    assert server.got() == [sent]
+
+
+async def test_a_host_that_is_only_private_is_still_held(client, server, url_of, monkeypatch):
+    held = []
+    monkeypatch.setattr(Hold, "wait", lambda _: held.append(len(server.calls)))
+    monkeypatch.setattr(Hold, "wait_async", AsyncMock(side_effect=lambda: held.append(0)))
+    instrument(private_hosts=True, hold=True)
+    await get(client, f"{url_of('orders')}/200")
+    assert (held, server.got()) == ([0], [SENT])
 
 
 async def test_the_request_for_a_tunnel_has_no_context(client, server):

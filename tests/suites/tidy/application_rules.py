@@ -27,6 +27,7 @@ GUARDED_IN_PLACE = {
     f"{PACKAGE}/client/background.py": {"grpc._channel"},
     f"{PACKAGE}/instrument/mongodb/checkpoint_writer.py": {"_loop"},
     f"{PACKAGE}/instrument/patching/patcher.py": {"_self_wrapper"},
+    f"{PACKAGE}/instrument/transports/http_clients.py": {"_pool", "_proxy_url"},
     f"{ADAPTERS}/mysqldb.py": {"_mysql"},  # Without it, the adapter does not load.
     f"{ADAPTERS}/sqlalchemy_engines.py": {"_proxied"},
     f"{PACKAGE}/shims/sql_django.py": {"_commit"},
