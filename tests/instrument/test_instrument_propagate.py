@@ -8,6 +8,7 @@ is an untrusted host. In the text of a context, `r` is the request's id and `v` 
 from __future__ import annotations
 
 import threading
+import tomllib
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from inspect import isawaitable
@@ -18,14 +19,20 @@ import boto3
 import httpx
 import pytest
 import requests
+from botocore.exceptions import ClientError, ParamValidationError
+from botocore.stub import Stubber
 from moto import mock_aws
+from moto.sqs.exceptions import InvalidParameterValue
+from moto.sqs.models import SQSBackend
 
 from rendezvous_raft import InvalidArgument, RendezvousContext, current_context, use_context
+from rendezvous_raft.admin.rules import plan_rules
+from rendezvous_raft.admin.servers import parse_server
 from rendezvous_raft.context import CONTEXT_HEADER
 from rendezvous_raft.instrument import suppress
 from rendezvous_raft.instrument.propagate import CLIENTS, ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor
-from rendezvous_raft.propagation import calls, find_context
+from rendezvous_raft.propagation import calls, dropped_contexts, find_context
 
 pytestmark = pytest.mark.slow
 
@@ -194,6 +201,105 @@ def test_messages_of_sqs_arrive_with_their_context(
             assert receive("All") == ({"kind", CONTEXT_HEADER}, CONTEXT)
         finally:
             receiver.uninstrument()
+
+
+@pytest.fixture
+def aws(tmp_path, monkeypatch):
+    """The rules of `init`, and moto as a stand-in for AWS. The queue takes 1,024 bytes."""
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.setenv(name, "test")
+    server = parse_server("postgresql://127.0.0.1/shop")
+    text = plan_rules(tmp_path / "rules.toml", [server], standalone=True).addition
+    instrumentor = ContextInstrumentor([Propagation(**tomllib.loads(text)["propagate"][0])])
+    with mock_aws():
+        sqs, sns = (boto3.client(name, region_name="us-east-1") for name in ("sqs", "sns"))
+        url = sqs.create_queue(QueueName="posts")["QueueUrl"]
+        drops = []
+        monkeypatch.setattr(dropped_contexts, "count_drop", lambda _, count=1: drops.append(count))
+
+        def received():
+            answer = sqs.receive_message(
+                QueueUrl=url, MessageAttributeNames=["All"], MaxNumberOfMessages=10
+            )
+            return [(one["Body"][0], find_context(one)) for one in answer.get("Messages", ())]
+
+        # moto leaves the attributes out of a message's size, which AWS does not.
+        def send_message(backend, queue, body, message_attributes=None, *rest, **named):
+            if len(body) + 50 * len(message_attributes or ()) > 1_024:
+                raise InvalidParameterValue("Message must be shorter than 1024 bytes.")
+            return send(backend, queue, body, message_attributes, *rest, **named)
+
+        send = SQSBackend.send_message
+        monkeypatch.setattr(SQSBackend, "send_message", send_message)
+        instrumentor.instrument()
+        yield SimpleNamespace(sqs=sqs, sns=sns, url=url, received=received, drops=drops)
+        instrumentor.uninstrument()
+
+
+def test_the_generated_rules_send_the_context_to_sqs_if_the_message_has_room(aws):
+    ten = {f"a{n}": {"DataType": "String", "StringValue": "a"} for n in range(10)}
+    with use_context(CONTEXT):
+        aws.sqs.send_message(QueueUrl=aws.url, MessageBody="1")
+        aws.sqs.send_message(QueueUrl=aws.url, MessageBody="2", MessageAttributes=ten)
+        aws.sqs.send_message(QueueUrl=aws.url, MessageBody="3" * 1_024)
+        with pytest.raises(ClientError, match="must be shorter") as caught:
+            aws.sqs.send_message(QueueUrl=aws.url, MessageBody="4" * 1_025)
+    assert caught.value.__context__ is None
+    assert aws.received() == [("1", CONTEXT), ("2", None), ("3", None)]
+    assert sum(aws.drops) == 2
+
+
+ENTRIES = [{"Id": one, "MessageBody": one} for one in "123"]
+
+
+def answer_to_batch(sent, **failed):
+    return {
+        "Successful": [{"Id": one, "MessageId": one, "MD5OfMessageBody": ""} for one in sent],
+        "Failed": [{"Id": one, "SenderFault": True, "Code": code} for code, one in failed.items()],
+    }
+
+
+def test_only_the_refused_messages_of_a_batch_are_sent_again(aws):
+    with Stubber(aws.sqs) as stub, use_context(CONTEXT):
+        first = answer_to_batch("1", InvalidParameterValue="2", InternalError="3")
+        stub.add_response("send_message_batch", first)
+        again = {"QueueUrl": aws.url, "Entries": ENTRIES[1:2]}
+        stub.add_response("send_message_batch", answer_to_batch("2"), again)
+        answer = aws.sqs.send_message_batch(QueueUrl=aws.url, Entries=ENTRIES)
+    assert answer == answer_to_batch("12", InternalError="3")
+
+
+def test_a_batch_that_is_too_long_with_the_context_is_sent_without_it(aws):
+    given = {"QueueUrl": aws.url, "Entries": ENTRIES}
+    with Stubber(aws.sqs) as stub, use_context(CONTEXT):
+        stub.add_client_error("send_message_batch", "AWS.SimpleQueueService.BatchRequestTooLong")
+        stub.add_response("send_message_batch", answer_to_batch("123"), given)
+        assert aws.sqs.send_message_batch(**given) == answer_to_batch("123")
+    assert sum(aws.drops) == 1
+
+
+@pytest.mark.parametrize(
+    "receiver",
+    [{"PhoneNumber": "+15550100"}, {"TargetArn": "arn:aws:sns:us-east-1:1:endpoint/GCM/shop/1"}],
+)
+def test_a_message_to_a_device_gets_no_context(aws, receiver):
+    with Stubber(aws.sns) as stub, use_context(CONTEXT):
+        stub.add_response("publish", {}, expected_params={"Message": "1", **receiver})
+        aws.sns.publish(Message="1", **receiver)
+        stub.assert_no_pending_responses()
+
+
+def test_another_error_of_aws_is_not_retried(aws):
+    with Stubber(aws.sqs) as stub, use_context(CONTEXT):
+        stub.add_client_error("send_message", "InternalError", http_status_code=500)
+        with pytest.raises(ClientError, match="InternalError"):
+            aws.sqs.send_message(QueueUrl=aws.url, MessageBody="1")
+
+
+@pytest.mark.parametrize("given", [{}, {"Entries": 1}, {"Entries": [1]}])
+def test_a_malformed_batch_gets_the_error_of_botocore(aws, given):
+    with use_context(CONTEXT), pytest.raises(ParamValidationError, match="Entries"):
+        aws.sqs.send_message_batch(QueueUrl=aws.url, **given)
 
 
 @pytest.mark.parametrize(
