@@ -17,7 +17,13 @@ from rendezvous_raft import AsyncClient, BranchNotFound, Status
 from rendezvous_raft.admin.findings import Finding, explain, not_arrived
 from rendezvous_raft.admin.rehearsal.report import UNTRIED, rehearse
 from rendezvous_raft.admin.servers import is_multi_host
-from rendezvous_raft.admin.trial import POLL_INTERVAL_S, Trial, creation_command, is_read_only
+from rendezvous_raft.admin.trial import (
+    POLL_INTERVAL_S,
+    Trial,
+    covers,
+    creation_command,
+    is_read_only,
+)
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.monitor.inspection import find_branch
 from rendezvous_raft.monitor.ports import Probe, ProbeError
@@ -144,7 +150,7 @@ class Diagnosis:
         watched = [one for one in route.servers_of(self._reached) if one.name != primary.name]
         if is_multi_host(primary):  # Any of its hosts may be the primary.
             watched = list(filter(is_read_only, route.servers_of(self._reached)))
-        readers = [one for one in route.readers or watched if rule.serves(one.name)]
+        readers = [one for one in route.readers or watched if covers(rule, one)]
         if not rule.trust_connection:  # Its reads rely on the monitors alone.
             rule, readers = replace(rule, trust_connection=True), []
         elif Trial(route.service, primary).splits_reads():

@@ -15,6 +15,7 @@ from rendezvous_raft.admin.servers import Server
 from rendezvous_raft.admin.standalone import read_rules
 from rendezvous_raft.instrument.automatic import RULES_FILE
 from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.rule_types.redis import covers_related
 from rendezvous_raft.monitor.primaries import DATABASES
 from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig
 from rendezvous_raft.settings.datastores import DATASTORES
@@ -175,7 +176,9 @@ def _compare(route: Route, region: str | None) -> Iterator[Finding]:
         if not route.rule.serves(route.primary.name):
             detail = f"its rule does not cover {route.primary.name}, so writes are not tracked"
             yield Finding("failed", service, detail, "correct `servers` in the rule")
-        for name in dict.fromkeys(one.name for one in (*route.readers, *route.replicas)):
+        is_recognised = route.kind == "redis" and covers_related(route.rule)
+        replicas = () if is_recognised else (*route.readers, *route.replicas)
+        for name in dict.fromkeys(one.name for one in replicas):
             if name != route.primary.name and not route.rule.serves(name):
                 detail = f"its rule does not cover {name}, so reads at that address do not wait"
                 yield Finding("warning", service, detail, "add it to `servers` in the rule")

@@ -87,7 +87,8 @@ class OrderedInstrumentor(Instrumentor):
         self._unmatched_servers = UnmatchedPatterns(self.rules, "servers")
         self.real_names: dict[str, str] = {}
         """Maps each `host:port/database` to the same text with the database's real name. The two
-        differ if a pooler offers the database under an alias."""
+        differ if a pooler offers the database under an alias. In Redis, it maps a server that no
+        rule lists to a listed server with the same data."""
 
     def instrument(self) -> Self:
         """Replaces the driver's functions, and lets `checkpoint()` find this instrumentor."""
@@ -140,10 +141,10 @@ class OrderedInstrumentor(Instrumentor):
 
     def _note_server(self, server: str, served: list[Rule]) -> None:
         """Notes a call to a server with these rules, for the warning of misspelled `servers`."""
-        spellings = [self.real_names.get(server, server)]
+        spellings = [real := self.real_names.get(server, server)]
         # `rendezvous init` lists both names of this machine, so a call to one counts for both.
         if served:
-            spellings += (_LOOPBACK.sub(name, server) for name in ("localhost:", "127.0.0.1:"))
+            spellings += (_LOOPBACK.sub(name, real) for name in ("localhost:", "127.0.0.1:"))
         spellings += [one.rpartition("/")[0] for one in spellings]
         is_covered = len(served) == len(self.rules) or any(one.is_whole for one in served)
         self._unmatched_servers.note(spellings, is_covered=is_covered)

@@ -1,7 +1,8 @@
 """Reports the servers that Redis Sentinel chooses and that no rule covers.
 
-A rule can list addresses, but under Sentinel the application does not choose them. After a failover
-or a replaced machine, a write can get no marker, and a read can skip its marker check.
+A rule can list addresses, but under Sentinel the application does not choose them. The group's
+other servers are recognised (`related_servers.py`), but not once all listed servers are gone. A
+write can then get no marker, and a read can skip its marker check.
 
 An application may also use Sentinel for data that it leaves unprotected on purpose, such as a task
 queue on a primary. The instrumentor passes each call to `check`, but only these calls to an

@@ -19,6 +19,8 @@ from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnect
 from rendezvous_raft.instrument.redis.commands import text
 from rendezvous_raft.tracking.backoff import Backoff
 
+_find_replication = re.compile(r"role:slave|connected_slaves:[1-9]|repl_backlog_active:1").search
+
 
 class Role(NamedTuple):
     """What a server has said about its replication."""
@@ -32,6 +34,8 @@ class Role(NamedTuple):
     """`host:port` of the server that a replica follows."""
     has_info: bool = False
     """Whether the server answers INFO. A proxy may do that without naming a replication id."""
+    is_replicated: bool = False
+    """Whether the server is a replica, or has had one lately."""
 
     @classmethod
     async def ask(cls, borrowed: BorrowedConnection) -> Role:
@@ -52,6 +56,7 @@ class Role(NamedTuple):
             is_cut_off="master_link_status:down" in facts,
             primary=":".join(re.findall(r"master_(?:host|port):(\S+)", facts)),
             has_info="role:" in facts,
+            is_replicated=bool(ids and _find_replication(facts)),
         )
 
     @property

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.rule import Rule, check_switches
 from rendezvous_raft.protocol.markers import MARKER_PREFIX, MARKER_TTL_S, check_marker_ttl
 
 
@@ -20,10 +20,14 @@ class RedisRule(Rule):
     """The database for the markers, which the monitors watch. None: that of the client."""
     marker_ttl: float = MARKER_TTL_S
     """Seconds after its last write at which a counter expires. Writers may delete it earlier."""
+    related_servers: bool = True
+    """Whether the rule also covers the servers that share their replication with one of `servers`,
+    such as a new replica."""
     _place: MarkerPlace = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         Rule.__post_init__(self)
+        check_switches(self, "related_servers")
         prefix: object = self.prefix
         if not isinstance(prefix, str) or not prefix:
             raise InvalidArgument.for_field("prefix", "must be text, as in the monitor's settings")
@@ -32,6 +36,11 @@ class RedisRule(Rule):
             raise InvalidArgument.for_field("marker_database", "must be the number of a database")
         check_marker_ttl(self.marker_ttl)
         object.__setattr__(self, "_place", MarkerPlace(prefix, database, int(self.marker_ttl)))
+
+
+def covers_related(rule: object) -> bool:
+    """Returns `related_servers` of a `RedisRule`, or the default for another rule."""
+    return getattr(rule, "related_servers", True)
 
 
 class MarkerPlace(NamedTuple):

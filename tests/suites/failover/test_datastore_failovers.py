@@ -132,7 +132,7 @@ def fail_over(change, shops):
 @pytest.mark.long(reason="waits for two real failovers of Sentinel")
 def test_protection_returns_after_each_failover_of_sentinel(processes):
     group = SentinelGroup(processes)
-    init(*group.urls[:2], "--server", "*/0")
+    init(*group.urls[:2])
     assert "warning" not in doctor(*group.urls[:2])
     shops = [Shop(processes, one, *group.sentinels) for one in ("redis", "redis.asyncio")]
     for shop in shops:
@@ -145,9 +145,21 @@ def test_protection_returns_after_each_failover_of_sentinel(processes):
             shop.assert_protected(group)
 
 
-def test_a_replica_that_sentinel_chooses_and_the_rule_omits_is_reported(processes):
+def test_the_primary_alone_covers_each_replica_that_sentinel_chooses(processes):
+    group = SentinelGroup(processes)
+    init(group.urls[0])
+    assert "warning" not in doctor(*group.urls)
+    shop = Shop(processes, "redis", *group.sentinels)
+    for _ in range(2):  # The client takes turns between the two replicas.
+        shop.visit("reconnect")
+        shop.assert_protected(group)
+    assert not shop.log
+
+
+def test_a_replica_that_sentinel_chooses_and_an_exact_rule_omits_is_reported(processes):
     group = SentinelGroup(processes)
     init(*group.urls[:2])
+    RULES.write_text(RULES.read_text() + "related_servers = false\n")
     omitted, remedy = group.urls[2].removeprefix("redis://"), 'servers = ["*/0"]'
     assert f"Sentinel can choose {omitted}, which" in doctor(*group.urls[:2])
     for library in ("redis", "redis.asyncio"):
