@@ -1,4 +1,4 @@
-"""The rules of `init` carry the context over gRPC, and harm no other user of gRPC."""
+"""The rules of `init` carry the context between services, and harm no other user of gRPC."""
 
 from __future__ import annotations
 
@@ -63,6 +63,35 @@ async def main():
 
 asyncio.run(main())
 """
+BY_NAME = """
+import json, socket, sys, threading, flask, requests
+from wsgiref.simple_server import WSGIRequestHandler, make_server
+from rendezvous_raft.context import current_session, use_session
+from rendezvous_raft.context.claims import is_unverified
+from rendezvous_raft.instrument.request.incoming import new_request
+from rendezvous_raft.protocol.ids import IdFactory
+
+def write():  # a stand-in for a driver's hook
+    current_session().writes.name_marker(IdFactory().branch_id("shop"), "", is_registered=False)
+
+app, resolve = flask.Flask("orders"), socket.getaddrinfo
+socket.getaddrinfo = lambda _, *rest, **named: resolve("127.0.0.1", *rest, **named)
+WSGIRequestHandler.log_message = lambda *_: None
+
+@app.get("/")
+def handle():
+    known = [len(current_session().writes.markers), is_unverified(current_session())]
+    write()
+    return known
+
+server, http = make_server("127.0.0.1", 0, app), requests.Session()
+threading.Thread(target=server.serve_forever, daemon=True).start()
+http.trust_env = False
+with use_session(request := new_request()):
+    write()
+    known = http.get(f"http://{sys.argv[1]}:{server.server_port}/").json()
+print(json.dumps([*known, len(request.writes.markers)]))
+"""
 TRACED = """
 import json, sys, flask, prometheus_client
 from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
@@ -119,6 +148,10 @@ def run(rules, program, *arguments):
 
 def test_callers_and_services_of_both_kinds_learn_of_each_others_writes(rules):
     assert run(rules, SERVICES) == [[1, 2]] * 4
+
+
+def test_a_service_with_a_short_name_gets_a_signed_context_and_returns_its_writes(rules):
+    assert run(rules, BY_NAME, "orders") == [1, False, 2]
 
 
 def test_rules_that_omit_grpcio_send_no_context(rules):
