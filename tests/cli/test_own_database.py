@@ -174,7 +174,7 @@ async def test_from_one_url_to_a_standalone_application(store):
     said = await command("doctor", primary, replica)
     last = "ok" if store.name == "redis" else "warning"  # MongoDB could with another URL.
     assert [line.split()[0] for line in said.splitlines()[1:]] == ["ok"] * 4 + [last]
-    assert "a read cannot fall back to the primary" in said
+    assert ("a read falls back to the primary" in said) == (store.name == "redis")
     application = (sys.executable, "-c", APPLICATION.format(driver=DRIVERS[store.name]))
     store.link.one_way_s = 0.4
     assert await output_of(*PROGRAM, "run", *application, primary, replica) == "found"

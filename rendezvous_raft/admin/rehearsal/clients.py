@@ -110,6 +110,8 @@ class _Redis:
     def __init__(self, redis: Any, server: Server, rule: Rule, stack: ExitStack) -> None:
         self._client = stack.enter_context(redis_client(redis, server, TIMEOUT_S))
         self._key = getattr(rule, "prefix", MARKER_PREFIX) + _OWN_ID
+        self._answerer: object = None
+        self._client.parse_response = partial(self._parse, self._client.parse_response)
 
     def write(self) -> None:
         self._client.time()  # Writers need this privilege, but do not report its lack.
@@ -121,7 +123,12 @@ class _Redis:
 
     def answerer(self) -> object:
         self.shows("")
-        return self  # Redis has no primary fallback.
+        return self._answerer
+
+    def _parse(self, parse: Any, connection: Any, *arguments: Any, **options: Any) -> Any:
+        """Notes the connection of each answer, because no read of Redis names its server."""
+        self._answerer = [getattr(connection, name, "") for name in ("host", "port", "path")]
+        return parse(connection, *arguments, **options)
 
 
 class _MongoDb:

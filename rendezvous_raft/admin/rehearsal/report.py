@@ -174,6 +174,8 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
     why = explain(service, cause, rights=rights, create=create)
     if step in {Step.CHECKPOINT, Step.FALLBACK}:  # These steps use the primary connections.
         page = "docs/fresh-reads.md" if step is Step.CHECKPOINT else "docs/datastores/sql.md"
+        if step is Step.FALLBACK and server.kind == "redis":
+            page = "docs/datastores/redis.md"
         why = Finding("failed", service, cause, f"see {page}")
     effect = {
         Step.CONNECT: "a library was not tried, which matters only if the application uses it",
@@ -197,8 +199,6 @@ def _without_fallback(rule: Rule, kind: str, name: str, waits: str) -> Finding:
     detail = f"if {name} lags, a read cannot fall back to the primary"
     if rule.when_late != "primary":
         return Finding("ok", rule.service, f'{detail} with when_late = "wait", so it {waits}')
-    if kind == "redis":
-        return Finding("ok", rule.service, f"{detail}, as always with Redis, so it {waits}")
     cause = "over a connection to one member"
     advice = "connect with the URL of the replica set, and choose secondaries with readPreference"
     if DATABASES[kind].has_tables:

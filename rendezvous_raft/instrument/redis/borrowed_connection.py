@@ -34,7 +34,7 @@ _OCCUPYING = frozenset(
     {"MONITOR", "MULTI", "PSUBSCRIBE", "PSYNC", "QUIT", "SSUBSCRIBE", "SUBSCRIBE", "SYNC"}
 )
 """The commands after which the server no longer answers an added command normally."""
-_MODAL = _OCCUPYING | {"CLIENT", "DISCARD", "EXEC", "RESET", "SELECT"}
+_MODAL = _OCCUPYING | {"AUTH", "CLIENT", "DISCARD", "EXEC", "HELLO", "RESET", "SELECT"}
 """The commands that can change a `ConnectionMode`."""
 
 
@@ -53,6 +53,9 @@ class ConnectionMode:
     """Whether the connection may use another database than the one in its settings."""
     is_occupied: bool = False
     """Whether the server would queue an added command, or not answer it."""
+    is_customized: bool = False
+    """Whether the connection may have another user or protocol than its settings say, or the server
+    tracks its reads for a cache. A read on another connection would then differ."""
 
 
 DEFAULT_MODE = ConnectionMode()
@@ -74,16 +77,20 @@ def track_mode(
     for command in commands:
         if (name := name_of(command)) not in _MODAL:
             continue
-        is_occupied = after.is_occupied
-        if name == "CLIENT":
+        is_occupied, is_customized = after.is_occupied, after.is_customized
+        if name in {"AUTH", "HELLO"}:
+            is_customized = True
+        elif name == "CLIENT":
             # CLIENT REPLY OFF or SKIP suppresses answers, and CLIENT REPLY ON restores them.
             options = [text(word).upper() for word in words_of(command)[1:3]]
             is_occupied = options[1:] != ["ON"] if options[:1] == ["REPLY"] else is_occupied
+            is_customized |= options[:1] == ["TRACKING"]
         elif name != "SELECT":
             # After RESET, the server speaks RESP2, whatever the parser of the connection expects.
             protocol = str(getattr(_without_cache(connection), "protocol", 2))
             is_occupied = name in _OCCUPYING or (name == "RESET" and protocol == "3")
-        after = ConnectionMode(after.has_selected or name in {"RESET", "SELECT"}, is_occupied)
+        has_selected = after.has_selected or name in {"RESET", "SELECT"}
+        after = ConnectionMode(has_selected, is_occupied, is_customized)
     if after is not DEFAULT_MODE:
         _modes[connection] = _socket(connection), after
     return before, after

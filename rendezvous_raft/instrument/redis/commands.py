@@ -94,6 +94,9 @@ _ANY_KEY = frozenset(_READING_ANY_KEY.split())
 _REPEATABLE = READS - _ANY_KEY - {"MEMORY", "OBJECT", "TOUCH", "WATCH", "XREAD"}
 """The reads that are safe to send twice. Such a read can be sent along with its marker check, and
 sent again if the check shows that the result may be stale."""
+_PORTABLE = _REPEATABLE - {"HSCAN", "SSCAN", "ZSCAN"}
+"""The reads that mean the same on a replica and on its primary. A cursor is valid only on the
+server that has returned it."""
 _ANYWHERE = frozenset(_WITH_KEYS_ANYWHERE.split())
 """The commands whose keys are not located exactly. Every argument counts as a possible key."""
 
@@ -124,6 +127,11 @@ def effects_of(commands: Sequence[Command]) -> CommandEffects:
         return _effects_of(commands[0])
     # The call has each effect that any of its commands has.
     return CommandEffects(*map(any, zip(*set(map(_effects_of, commands)), strict=True)))
+
+
+def can_fall_back(commands: Iterable[Command]) -> bool:
+    """Returns whether the primary can answer all these commands in place of a replica."""
+    return all(name_of(one) in _PORTABLE for one in commands)
 
 
 def keys_of(commands: Iterable[Command], *, written: bool) -> Iterator[str]:

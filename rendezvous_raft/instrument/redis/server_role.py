@@ -36,6 +36,8 @@ class Role(NamedTuple):
     """Whether the server answers INFO. A proxy may do that without naming a replication id."""
     is_replicated: bool = False
     """Whether the server is a replica, or has had one lately."""
+    is_writable: bool = False
+    """Whether the server is a replica that takes writes too."""
 
     @classmethod
     async def ask(cls, borrowed: BorrowedConnection) -> Role:
@@ -57,6 +59,7 @@ class Role(NamedTuple):
             primary=":".join(re.findall(r"master_(?:host|port):(\S+)", facts)),
             has_info="role:" in facts,
             is_replicated=bool(ids and _find_replication(facts)),
+            is_writable="slave_read_only:0" in facts,
         )
 
     @property

@@ -66,7 +66,6 @@ class Redis(ExitStack):
     instrumentor, name_of = RedisInstrumentor, staticmethod(name_of_text)
     drop_errors = (redis.ConnectionError,)
     stall_errors = (redis.TimeoutError,)  # redis-py has a timeout by default
-    read_or_fall_back = None
 
     def __init__(self, *urls, pool_timeout_s=None):
         super().__init__()
@@ -83,6 +82,9 @@ class Redis(ExitStack):
         self._primary.set(key, key)
 
     def read(self, key):
+        return self._replica.scan(match=key, count=10**6)[1]  # A cursor stays on its server.
+
+    def read_or_fall_back(self, key):
         return [] if (body := self._replica.get(key)) is None else [body]
 
 

@@ -161,17 +161,22 @@ class Reads(_Scenario):
                     return key, session.context
 
     def _read_fresh(self, step):
+        permitted, point = self._permitted, self._point
+        # A stall that a fallback has met stops the whole primary, and so this write too.
+        is_stalled = point and point.fault == STALL and not self._has_recovered
+        if is_stalled and (point.trip.step, point.trip.server) == ("fallback", "primary"):
+            self._permitted = self._application.stall_errors
         with suppress():  # as by a client without Rendezvous
             key, _ = self._write("")
+        self._permitted = self._permitted and permitted
         self._read(step, fresh()(self._application.read), key, None)
 
     def _fall_back(self, step):
-        if read := self._application.read_or_fall_back:
-            before = moved_reads()
-            self._read(step, read, *self._write(f"write for {step}"))
-            if self._has_recovered and moved_reads() == before:
-                polls = max(n for trip, n in list(self.proxies.trips.items()) if trip.step == step)
-                self._expect(polls < POLLS_MIN, "the read waits, and does not fall back")
+        before = moved_reads()
+        self._read(step, self._application.read_or_fall_back, *self._write(f"write for {step}"))
+        if self._has_recovered and moved_reads() == before:
+            polls = max(n for trip, n in list(self.proxies.trips.items()) if trip.step == step)
+            self._expect(polls < POLLS_MIN, "the read waits, and does not fall back")
 
     def _read(self, step, read, key, context):
         self.proxies.step, before = step, reads_without_evidence()
