@@ -500,7 +500,7 @@ FAULTS = {
     "a read that gives up is not counted": (
         STALE, read_wait.ReadWait, "_give_up", "self.problems.append(", "list("),
     "an open transaction is released": (
-        STALE, required_writes.RequiredWrites, "has_ended", "is_closed or", "True or"),
+        STALE, required_writes.RequiredWrites, "has_ended", "return self", "return True or self"),
     "a statement counts as ended when its writer gives up": (
         STALE, writes.Write, "in_doubt", "is_sure=False", "is_sure=True"),
     "a response is ignored": (
