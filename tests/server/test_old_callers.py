@@ -49,7 +49,8 @@ async def test_the_refusal_names_the_upgrade_step_and_changes_nothing(front):
         calls = (
             stub.RegisterRequest(pb.RegisterRequestRequest(request_id="r")),
             stub.Subscribe(pb.SubscribeRequest(service="s", region="eu")).read(),
-            stub.Execute(iter([pb.ExecuteRequest()])).read(),
+            # grpc.aio loses the status if a write races with the end of its call.
+            stub.Execute().read(),
         )
         for call in calls:
             failure = await failure_of(call)
