@@ -27,7 +27,7 @@ WORKERS = 3
 
 
 def add_redis_pages(app: flask.Flask, primary_url: str, replica_url: str) -> None:
-    """Adds pages whose reads wait, because Redis has no fallback."""
+    """Adds pages whose reads wait, because a script cannot fall back to the primary."""
     primary, replica = redis.Redis.from_url(primary_url), redis.Redis.from_url(replica_url)
 
     def place_order(key: str) -> ResponseReturnValue:
@@ -35,7 +35,8 @@ def add_redis_pages(app: flask.Flask, primary_url: str, replica_url: str) -> Non
         return flask.redirect(f"/orders/{key}", 303)
 
     def show_order(key: str) -> ResponseReturnValue:
-        return ("found", 200) if replica.get(key) else ("no such order", 404)
+        found = replica.eval("return redis.call('GET', KEYS[1])", 1, key)
+        return ("found", 200) if found else ("no such order", 404)
 
     def announce_order(key: str) -> ResponseReturnValue:
         primary.set(key, 1)
