@@ -73,7 +73,8 @@ class Shop:
 
     def rule(self, *names, **changes):
         text = plan_rules(self._file, [*map(self.server, names)], standalone=True).addition
-        fields = tomllib.loads(text)["redis"][0] | {"timeout": 0.05, "on_timeout": "raise"}
+        strict = {"timeout": 0.05, "on_timeout": "raise", "when_late": "wait"}
+        fields = tomllib.loads(text)["redis"][0] | strict
         return RedisRule(**fields | changes)
 
     def start(self, *names, **changes):
@@ -119,6 +120,13 @@ def test_a_read_of_an_unlisted_replica_waits_for_the_write(shop, is_other_proces
     assert_waits(shop)
     shop.follow("replica", "primary")
     shop.start("primary", timeout=60)
+    assert shop.call("replica", "GET", "order") == b"1"
+
+
+def test_a_read_of_an_unlisted_replica_falls_back_to_the_primary(shop):
+    shop.start("primary", when_late="primary", timeout=60)
+    shop.follow("replica", "nowhere")
+    shop.call("primary", "SET", "order", 1)
     assert shop.call("replica", "GET", "order") == b"1"
 
 
