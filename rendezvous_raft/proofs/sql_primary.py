@@ -26,8 +26,8 @@ _MAY_BE_REPLICA = (
     " the user REPLICATION CLIENT, or SLAVE MONITOR in MariaDB"
 )
 _MAY_BE_FORMER = (
-    "it has committed nothing since it started, so it may be a former primary, which a write would"
-    " keep from rejoining. Rendezvous writes there after any other client has"
+    "it has committed nothing since it started, so it may be a former primary or a stopped replica,"
+    " which a write would keep from rejoining. Rendezvous writes there after any other client has"
 )
 _MAY_BE_ABANDONED = (
     "its replicas have left, so it may be a former primary, which a write would keep from"
