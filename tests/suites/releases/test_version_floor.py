@@ -159,3 +159,10 @@ def test_an_application_with_a_refused_sdk_fails_open(tmp_path, redis_server, mo
         done = rendezvous("run", "--", sys.executable, "-c", APPLICATION, *urls)
     assert done.stdout == "written\n"
     assert f"Upgrade the application or monitor to {RELEASE}" in done.stderr
+
+
+def test_applications_of_both_releases_can_share_newly_generated_rules(released, tmp_path):
+    init = sys.executable, "-m", "rendezvous_raft", "init", "--standalone", "redis://127.0.0.1:1"
+    subprocess.run(init, cwd=tmp_path, check=True)
+    rules, program = tmp_path / "rendezvous-rules.toml", (sys.executable, "-c", "print(1)")
+    assert released(PREVIOUS).answer("-m", "rendezvous_raft", "run", "--rules", rules, *program)
