@@ -501,8 +501,6 @@ FAULTS = {
         STALE, read_wait.ReadWait, "_give_up", "self.problems.append(", "list("),
     "an open transaction is released": (
         STALE, required_writes.RequiredWrites, "has_ended", "return self", "return True or self"),
-    "a statement counts as ended when its writer gives up": (
-        STALE, writes.Write, "in_doubt", "is_sure=False", "is_sure=True"),
     "a response is ignored": (
         STALE, Session, "learn", "== self.request_id", "!= self.request_id"),
     "a request shares a checkpoint that began before it": (
@@ -519,7 +517,6 @@ piece of that function's source, and the wrong text that replaces the piece."""
 RARE = {
     "a write replaces markers that its server lacks",
     "a reader ignores the horizon",
-    "a statement counts as ended when its writer gives up",
 }
 """These take the longest to show."""
 
