@@ -35,7 +35,7 @@ from typing import Any, Self, cast
 from weakref import ref
 
 from rendezvous_raft import context
-from rendezvous_raft.context import Session, current_session, use_session
+from rendezvous_raft.context import Session, current_session, use_session, workload
 from rendezvous_raft.context.claims import claims_of
 from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library, LibraryPatcher
@@ -99,13 +99,13 @@ class OutsideInstrumentor(LibraryPatcher):
 
 def _listen(original: Hook, /, *arguments: Any, **options: Any) -> Any:
     """Records that this process is a server, when it starts to listen on a socket."""
-    incoming.note_server()
+    workload.note_server()
     return original(*arguments, **options)
 
 
 def _serves_others() -> bool:
     """Returns whether this process is a server or a worker, and not a script."""
-    return incoming.has_received() or unsupported_libraries.has_server()
+    return workload.is_server() or unsupported_libraries.has_server()
 
 
 def _requests_behind(session: Session | None) -> tuple[Session, ...]:
@@ -217,7 +217,7 @@ def _decoded(text: str, *, is_in_pool: bool = False) -> ScriptSession:
         if isinstance(of_process := context.outside_session(), ScriptSession):
             session.budgets = of_process.budgets
     else:
-        session = ScriptSession(new_id, markers, _serves_others, incoming.has_received)
+        session = ScriptSession(new_id, markers, _serves_others, workload.is_server)
     if lineage.uncommitted is not None:
         session.writes.received_open = True
     if CUT_OFF in lineage.unnamed:

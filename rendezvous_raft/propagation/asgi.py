@@ -15,6 +15,7 @@ from typing import Any
 
 from rendezvous_raft.context import serving, workload
 from rendezvous_raft.context.deadline import end_deadline, note_part
+from rendezvous_raft.propagation.browsers import is_browser
 from rendezvous_raft.propagation.calls import CallDetails
 from rendezvous_raft.propagation.cookie import TOKEN_HEADER
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
@@ -78,12 +79,13 @@ class ContextMiddleware(NestableMiddleware[Application]):
                 end_deadline(call.session)
             if message["type"] in _RESPONSE_STARTS:
                 workload.open_calls.discard(key)
-            if message["type"] == "http.response.start":
+            if message["type"] in {"http.response.start", "websocket.accept"}:
                 headers = list(message.get("headers", ()))
-                is_secure, method = scope.get("scheme") == "https", scope.get("method", "GET")
-                new = http_headers(call, is_secure=is_secure, method=method, own=_decoded(headers))
+                is_secure, method = scope.get("scheme") in {"https", "wss"}, scope.get("method", "")
+                own, status = list(_decoded(headers)), message.get("status", 101)
+                new = http_headers(call, is_secure=is_secure, method=method, own=own, status=status)
                 if new:
-                    both = combined(list(_decoded(headers)), new)
+                    both = combined(own, new)
                     headers = [(name.encode("latin-1"), v.encode("latin-1")) for name, v in both]
                 message = {**message, "headers": headers}
             await send(message)
@@ -102,7 +104,11 @@ def _describe(scope: Scope) -> CallDetails:
     # A rule may name the path with or without the application's prefix.
     paths = path, path.removeprefix(scope.get("root_path", ""))
     size = _size_of(scope, cookies)
-    return CallDetails(scope["headers"], paths, _addresses(scope), cookies, tokens, size)
+    method = scope.get("method", "")
+    from_browser = is_browser(lambda name: _joined(scope, name.encode(), b","))
+    return CallDetails(
+        scope["headers"], paths, _addresses(scope), cookies, tokens, size, method, from_browser
+    )
 
 
 def _size_of(scope: Scope, cookies: str) -> RequestSize:
