@@ -13,11 +13,16 @@ from rendezvous_raft.system import clock, once
 from rendezvous_raft.tracking import backoff, read_wait
 
 
-def generated():
-    """Returns the fields of a new rule that decide its reads."""
+def generated_file():
+    """Returns the tables of a new rules file for the database `shop`."""
     server = parse_server("postgresql://127.0.0.1/shop")
     text = plan_rules(Path(__file__).with_name("absent.toml"), [server], standalone=True).addition
-    (rule,) = tomllib.loads(text)["postgres"]
+    return tomllib.loads(text)
+
+
+def generated():
+    """Returns the fields of a new rule that decide its reads."""
+    (rule,) = generated_file()["postgres"]
     return {name: rule[name] for name in ("when_late", "primary_after", "timeout", "on_timeout")}
 
 

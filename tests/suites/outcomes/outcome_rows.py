@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from outcome_application import SetUp
 from outcome_servers import ANSWER_S, Incident
-from outcome_work import RARE_WORK, WORK
+from outcome_work import RARE_WORK, UNNAMED_WORK, WORK
 
 from rendezvous_raft.errors import UnknownName
 from rendezvous_raft.proofs.lost_writes import Relation
@@ -124,6 +124,13 @@ RARE_INCIDENTS = [
     (Incident("the replica lags by 1.8 s", lag(1.8)), [RAISE], ["page that writes again"]),
     (Incident("a login to the primary takes 4 s", login_s=4), [GENERATED], ["fresh read"]),
     (Incident("a login to the primary hangs for 30 s", login_s=30), [GENERATED], ["fresh read"]),
+    (
+        Incident(
+            "no node answers, and the replica lags by 1.2 s", lag(1.2), node_s=NO_CLUSTER.node_s
+        ),
+        [FALLBACK, RAISE],
+        ["read of a parallel write"],
+    ),
     (Incident("the nodes restart", refuses_connections=True), [RAISE], [CALL]),
     (Incident("the replica lags by 20 s", lag(20)), [GENERATED], WAITING),
     (Incident("the replica lags by 80 s", lag(80)), [GENERATED], WAITING),
@@ -183,7 +190,7 @@ RARE_INCIDENTS = [
     (
         Incident("the user may not write checkpoints", refuses_checkpoints=True),
         [GENERATED, FALLBACK],
-        ["fresh read", "script"],
+        ["fresh read", "script", "API client without a cookie"],
     ),
     (
         Incident("the replica has no marker table", check_error=failing(MissingTable)),
@@ -243,6 +250,14 @@ TABLES = {
         name: rows(one, [FALLBACK, RAISE] if one is NO_CLUSTER else SET_UPS, WORK)
         for name, one in INCIDENTS.items()
     },
+    "unnamed_writes": [
+        *rows(NONE, [GENERATED], UNNAMED_WORK),
+        *rows(SHORT_LAG, [GENERATED, FALLBACK], UNNAMED_WORK),
+    ],
+    "unnamed_writes_in_trouble": [
+        *rows(STUCK, [GENERATED, FALLBACK], UNNAMED_WORK),
+        *rows(SILENT, [FALLBACK], UNNAMED_WORK),
+    ],
     "rare_work": [row for row in RARE_ROWS if row.incident not in (STEADY_LAG, STUCK)],
     "rare_work_in_steady_lag": [row for row in RARE_ROWS if row.incident is STEADY_LAG],
     "rare_work_on_a_stuck_replica": [row for row in RARE_ROWS if row.incident is STUCK],

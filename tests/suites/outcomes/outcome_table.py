@@ -10,7 +10,7 @@ import pytest
 from outcome_application import Application
 from outcome_rows import Row
 from outcome_spans import API
-from outcome_work import RARE_WORK, WORK
+from outcome_work import RARE_WORK, UNNAMED_WORK, WORK
 
 from chaos.benches.virtual_time import advance, run_virtual
 from rendezvous_raft.system import clock
@@ -28,7 +28,7 @@ def run(row):
             _follow(asyncio.get_running_loop(), patch)
             patch.setitem(sys.modules, "opentelemetry.trace", API)
             application = Application(row.incident, row.set_up)
-            await (WORK | RARE_WORK)[row.work](application)
+            await (WORK | UNNAMED_WORK | RARE_WORK)[row.work](application)
             return application
 
     return run_virtual(steps())

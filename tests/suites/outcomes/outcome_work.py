@@ -6,16 +6,25 @@ A stream has 20 pieces: two a second for 7 s, and then one every 20 s for two mi
 from __future__ import annotations
 
 import asyncio
+import ssl
+from contextlib import suppress
+from contextvars import Context
 from functools import partial
 
+import httpx
+import pytest
 from outcome_servers import ANSWER_S, elapsed_s
+from support.browsers import PAGE_HEADERS
+from support.generated_rules import generated_file
 
 from chaos.benches.virtual_time import advance
 from rendezvous_raft.context import CONTEXT_HEADER, Session, current_session, use_session
 from rendezvous_raft.context.deadline import timeout_headers
+from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.request.incoming import new_request, new_request_id
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation import context_headers, signatures, update_context
+from rendezvous_raft.propagation.cookie import TOKEN_HEADER
 from rendezvous_raft.tracking.read_source import Snapshot
 from rendezvous_raft.tracking.script_session import ScriptSession
 
@@ -25,6 +34,7 @@ RUSH_S = tuple(n / 3 for n in range(24))
 """The times of the work that competes with bystanders."""
 VISITS_S = tuple(n * 0.55 for n in range(20))
 OLD_ROW = "an old row"
+API_HEADERS = {"accept": "application/json", "authorization": "Bearer 1234"}
 
 
 async def stream(piece, times_s=TIMES_S):
@@ -56,16 +66,26 @@ def worst(outcomes):
 # Pages
 
 
-async def page(app, steps, cookies=None, headers=()):
-    """Serves a page. Returns the result of its steps, and when its response began."""
+async def page(app, steps, cookies=None, headers=PAGE_HEADERS, method="GET"):
+    """Serves a page, by default to a browser. Returns the result of its steps, and the response."""
     results = []
 
     async def handler(respond):
         results.append(await steps())
         await respond()
 
-    began_s = await app.serve(handler, headers, cookies)
-    return results[0], began_s
+    response = await app.serve(handler, headers, cookies, method)
+    return results[0], response
+
+
+async def save(app):
+    return app.write()
+
+
+def write_of_another(app):
+    """Returns a new row, which the context of the current request does not name."""
+    with use_session(new_request()):
+        return app.write()
 
 
 async def write_and_read(app):
@@ -75,15 +95,12 @@ async def write_and_read(app):
 async def next_pages(app, *, after_s, pages=1, reads=1, writes=False):
     """A user saves something, and then opens pages. The cookie names the write."""
 
-    async def save():
-        return app.write()
-
     async def show(row):
         outcomes = [await app.read(row) for _ in range(reads)]
         return worst([*outcomes, await write_and_read(app)] if writes else outcomes)
 
     async def piece():
-        row, _ = await page(app, save, cookies := {})
+        row, _ = await page(app, partial(save, app), cookies := {}, method="POST")
         for _ in range(pages):
             await advance(after_s)
             due_s = elapsed_s()
@@ -96,16 +113,13 @@ async def bystander(app, *, threads=None):
     """Visitors who have written nothing share the process with the pages of writers."""
     free, app.is_async = asyncio.Semaphore(threads or 1_000), not threads
 
-    async def save():
-        return app.write()
-
     async def writer():
-        row, _ = await page(app, save, cookies := {})
+        row, _ = await page(app, partial(save, app), cookies := {}, method="POST")
         await advance(2.5)
         async with free:
             await page(app, partial(app.read, row), cookies)
         async with free:
-            await page(app, partial(write_and_read, app))
+            await page(app, partial(write_and_read, app), method="POST")
 
     async def visitor():
         due_s = elapsed_s()
@@ -123,20 +137,18 @@ async def fresh_read(app):
             return await app.read(row)
 
     async def piece():
-        due_s = elapsed_s()
-        with use_session(new_request()):
-            row = app.write()
+        due_s, row = elapsed_s(), write_of_another(app)
         app.note((await page(app, partial(steps, row)))[0], due_s)
 
     await stream(piece)
 
 
-async def steps_of_page(app, steps, headers=()):
+async def steps_of_page(app, steps, **request):
     """Serves pages that run `steps(app)`."""
 
     async def piece():
         due_s = elapsed_s()
-        app.note((await page(app, partial(steps, app), headers=headers))[0], due_s)
+        app.note((await page(app, partial(steps, app), **request))[0], due_s)
 
     await stream(piece)
 
@@ -162,14 +174,12 @@ async def read_in_snapshot(app, *, writes_between):
 
 async def read_unnamed_write(app, *, queries=1):
     """Reads a write that the request's context does not name."""
-    with use_session(new_request()):
-        row = app.write()
+    row = write_of_another(app)
     return worst([await app.read(row) for _ in range(queries)])
 
 
 async def read_freshly(app, **options):
-    with use_session(new_request()):
-        row = app.write()
+    row = write_of_another(app)
     with use_session(current_session().fresh_from_now()):
         await advance(ANSWER_S)  # A checkpoint serves only the blocks that began before it.
         return worst([await app.read(row, **options) for _ in range(3)])
@@ -183,6 +193,96 @@ async def after_lost_response(app):
     """A called service has written, and a proxy has damaged the context in its response."""
     update_context({CONTEXT_HEADER: "damaged"})
     return await read_unnamed_write(app, queries=3)
+
+
+async def form_after_another_write(app):
+    """A form reads a row that another user has just changed, and would save what it has read."""
+
+    async def piece():
+        due_s, row = elapsed_s(), write_of_another(app)
+        app.note((await page(app, partial(app.read, row), method="POST"))[0], due_s)
+
+    await stream(piece)
+
+
+async def read_under_lock(app):
+    """A request reads, and waits for a lock. It then reads what the lock's last holder wrote."""
+
+    async def steps():
+        first, row = await app.read(OLD_ROW), write_of_another(app)
+        await advance(ANSWER_S)
+        app.note_lock()
+        return worst([first, await app.read(row)])
+
+    async def piece():
+        due_s = elapsed_s()
+        app.note((await page(app, steps, headers=API_HEADERS, method="POST"))[0], due_s)
+
+    await stream(piece)
+
+
+async def after_late_write(app, **response):
+    """A request saves after its response's headers, and the user then opens a page."""
+
+    async def piece():
+        rows, cookies = [], {}
+
+        async def handler(respond):
+            await respond(**response)
+            rows.append(app.write())
+
+        await app.serve(handler, PAGE_HEADERS, cookies, "POST")
+        await advance(0.005)
+        due_s = elapsed_s()
+        app.note((await page(app, partial(app.read, *rows), cookies))[0], due_s)
+
+    await stream(piece)
+
+
+async def after_task(app):
+    """A request sends a task. The user learns that the task has ended, and opens its result."""
+
+    async def send():
+        return jobs.fields_to_send()
+
+    async def piece():
+        fields, _ = await page(app, send, cookies := {}, method="POST")
+        with jobs.running(app.incoming, fields, name="export"):
+            row = app.write()
+        await advance(0.005)
+        due_s = elapsed_s()
+        app.note((await page(app, partial(app.read, row), cookies))[0], due_s)
+
+    await stream(piece)
+
+
+async def read_news(app):
+    """Hears of other users' rows, one after the other, and reads each."""
+
+    async def run(row, due_s):
+        await advance(ANSWER_S)
+        app.note(await app.read(row), due_s)
+
+    await in_turn(lambda: run(write_of_another(app), elapsed_s()))
+
+
+async def subscription(app):
+    """One response streams events for two minutes, as a subscription of GraphQL does."""
+
+    async def handler(respond):
+        await respond(is_complete=False, content_type="text/event-stream")
+        await read_news(app)
+
+    await app.serve(handler, PAGE_HEADERS | {"accept": "text/event-stream"})
+
+
+async def shared_loader(app):
+    """The first request starts an asyncio task, which then reads for all later requests."""
+
+    async def start():
+        return asyncio.ensure_future(read_news(app))
+
+    await (await page(app, start))[0]
 
 
 async def websocket(app):
@@ -210,6 +310,39 @@ async def scheduler(app):
     await stream(piece, range(0, 1_200, 60))
 
 
+# API clients
+
+
+async def create_and_fetch(app, *, returns_token=False):
+    """A client without cookies creates a row, and fetches it. Returns the outcome and its time."""
+    row, response = await page(app, partial(save, app), headers=API_HEADERS, method="POST")
+    await advance(0.005)
+    token = {TOKEN_HEADER: response.headers[TOKEN_HEADER]} if returns_token else {}
+    due_s = elapsed_s()
+    return (await page(app, partial(app.read, row), headers=API_HEADERS | token))[0], due_s
+
+
+async def api_client(app, **options):
+    async def piece():
+        app.note(*await create_and_fetch(app, **options))
+
+    await stream(piece)
+
+
+async def bystander_of_api_clients(app):
+    """Browsers that have written nothing share the pool with API clients that only read."""
+
+    async def client():
+        await page(app, partial(app.read, OLD_ROW), headers=API_HEADERS)
+
+    await asyncio.gather(stream(client, RUSH_S), stream(partial(visit, app), VISITS_S))
+
+
+async def visit(app):
+    due_s = elapsed_s()
+    app.note((await page(app, partial(app.read, OLD_ROW)))[0], due_s)
+
+
 # Calls between services
 
 
@@ -232,8 +365,8 @@ async def call(app, *, timeout_s, queries=1, is_fresh=False, **options):
 
     async def piece():
         due_s, (row, headers) = elapsed_s(), call_after_write(app, timeout_s)
-        outcome, began_s = await page(app, partial(steps, row), headers=headers)
-        app.note("failed" if began_s - due_s > timeout_s else outcome, due_s)
+        outcome, response = await page(app, partial(steps, row), headers=headers)
+        app.note("failed" if response.began_s - due_s > timeout_s else outcome, due_s)
 
     await stream(piece)
 
@@ -287,6 +420,75 @@ async def parallel_write(app):
     await stream(piece)
 
 
+async def call_without_context(app):
+    """A service writes and calls another, through a gateway that drops unknown headers."""
+
+    async def piece():
+        due_s, (row, _) = elapsed_s(), call_after_write(app, timeout_s=5)
+        app.note((await page(app, partial(app.read, row), headers={"accept": "*/*"}))[0], due_s)
+
+    await stream(piece)
+
+
+async def after_call(app, *, service):
+    """A page calls `http://orders:8000` with httpx, and reads what that service has written."""
+    rows = {}
+
+    async def send(_transport, request):
+        def write():
+            rows[request.url.path] = app.write()
+
+        headers = await asyncio.create_task(service(app, request, write), context=Context())
+        return httpx.Response(200, headers=headers)
+
+    async def steps():
+        path = f"/{elapsed_s()}"
+        with suppress(httpx.ReadTimeout):
+            await client.post(path)
+        return await app.read(rows[path])
+
+    async def piece():
+        due_s = elapsed_s()
+        app.note((await page(app, steps))[0], due_s)
+
+    (rule,) = generated_file()["propagate"]
+    instrumentor = ContextInstrumentor([Propagation(**rule | {"clients": ["httpx"]})])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(httpx.AsyncHTTPTransport, "handle_async_request", send)
+        no_cas = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # They load slowly.
+        client = httpx.AsyncClient(base_url="http://orders:8000", trust_env=False, verify=no_cas)
+        instrumentor.instrument()
+        signatures.sign_with(app.incoming.secret)
+        try:
+            await stream(piece)
+        finally:
+            signatures.sign_with("")
+            instrumentor.uninstrument()
+
+
+async def own_service(app, request, write):
+    """A service under Rendezvous. Returns the headers of its response."""
+
+    async def steps():
+        write()
+
+    return (await page(app, steps, headers=request.headers, method="POST"))[1].headers
+
+
+async def plain_service(_app, _request, write):
+    """A service without Rendezvous, or behind a gateway that drops unknown headers."""
+    with use_session(new_request()):
+        write()
+    await advance(ANSWER_S)
+    return {}
+
+
+async def service_without_answer(app, request, write):
+    await own_service(app, request, write)
+    await advance(ANSWER_S)
+    raise httpx.ReadTimeout("the response is lost")
+
+
 # Queues and scripts
 
 
@@ -310,6 +512,17 @@ async def queue(app, *, attempts=1, forks=False, is_fresh=False, transaction_s=0
             return run(app.write(transaction_s), jobs.fields_to_send(), elapsed_s())
 
     await in_turn(send, **queueing)
+
+
+async def task_without_context(app):
+    """A scheduler, or a program without Rendezvous, sends a task about a new row."""
+
+    async def run(row, due_s):
+        await advance(ANSWER_S)
+        with jobs.running(app.incoming, {}, name="index"):
+            app.note(await app.read(row), due_s)
+
+    await in_turn(lambda: run(write_of_another(app), elapsed_s()))
 
 
 async def task_before_commit(app):
@@ -341,11 +554,7 @@ async def bystander_of_tasks(app):
         with jobs.running(app.incoming, fields):
             await app.read(row)
 
-    async def visitor():
-        due_s = elapsed_s()
-        app.note((await page(app, partial(app.read, OLD_ROW)))[0], due_s)
-
-    await asyncio.gather(stream(task, RUSH_S), stream(visitor, VISITS_S))
+    await asyncio.gather(stream(task, RUSH_S), stream(partial(visit, app), VISITS_S))
 
 
 async def script(app, *, is_server=False, times_s=TIMES_S):
@@ -357,18 +566,17 @@ async def script(app, *, is_server=False, times_s=TIMES_S):
             app.note(await app.read(row), due_s)
 
     def send():
-        with use_session(new_request()):
-            return run(app.write(), elapsed_s())
+        return run(write_of_another(app), elapsed_s())
 
     await in_turn(send, times_s)
 
 
-def _page(steps, **options):
-    return partial(steps_of_page, steps=partial(steps, **options))
+def _page(steps, method="GET", **options):
+    return partial(steps_of_page, steps=partial(steps, **options), method=method)
 
 
 WORK = {
-    "page that reads its write": _page(write_and_read),
+    "page that reads its write": _page(write_and_read, "POST"),
     "page after a redirect": partial(next_pages, after_s=0.05),
     "page 2.5 s after the write": partial(next_pages, after_s=2.5),
     "bystander, shares the pool": bystander,
@@ -379,8 +587,29 @@ WORK = {
     "task, up to 3 deliveries": partial(queue, attempts=3),
     "script": script,
     "fresh read": fresh_read,
+    "API client without a cookie": api_client,
+    "bystander of API clients": bystander_of_api_clients,
+    "task without a context": task_without_context,
 }
 """The kinds of work that meet every incident."""
+
+UNNAMED_WORK = {
+    "API client with the token": partial(api_client, returns_token=True),
+    "form after another's write": form_after_another_write,
+    "read under a lock": read_under_lock,
+    "page after a stream's write": partial(
+        after_late_write, is_complete=False, content_type="text/event-stream"
+    ),
+    "page after a late commit": after_late_write,
+    "page after a task's write": after_task,
+    "subscription to events": subscription,
+    "loader after its request": shared_loader,
+    "call that lost its context": call_without_context,
+    "page after a call": partial(after_call, service=own_service),
+    "page after a plain service": partial(after_call, service=plain_service),
+    "page after a failed call": partial(after_call, service=service_without_answer),
+}
+"""The kinds whose write no cookie or received context names, and two relatives that have one."""
 
 RARE_WORK = {
     "page with 10 queries": partial(next_pages, after_s=0.05, reads=10),

@@ -23,6 +23,7 @@ from pathlib import Path
 import psycopg
 import pytest
 from anyio.from_thread import start_blocking_portal
+from support.browsers import PAGE_HEADERS
 from support.generated_rules import generated
 from support.ordinary_stores import PostgresStore
 from support.waiting import until_sync
@@ -118,7 +119,7 @@ class Shop:
 
     def _get(self, path):
         with closing(http.client.HTTPConnection(HOST, self._port, timeout=150)) as connection:
-            connection.request("GET", path)
+            connection.request("GET", path, headers=PAGE_HEADERS)
             assert connection.getresponse().status == 200
 
     def _sql(self, region, statement, *values):

@@ -1,0 +1,11 @@
+"""The headers by which Rendezvous tells a browser from an API client, for tests that play one."""
+
+from __future__ import annotations
+
+PAGE_HEADERS = {
+    "accept": "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8",
+    "sec-fetch-dest": "document",
+    "sec-fetch-mode": "navigate",
+    "sec-fetch-site": "same-origin",
+}
+"""What a browser sends when its user follows a link or submits a form."""
