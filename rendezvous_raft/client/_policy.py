@@ -19,6 +19,7 @@ returns the next one, which begins after `pause_s`, or raises the error for the 
 6. After an attempt of a write with an unknown outcome, the call can only succeed or end with an
    unknown outcome, because the first attempt may have changed something.
 7. Reads and calls that block avoid a node that is cut off from its cluster; see `_rerouting.py`.
+   All calls leave such a node if its address leads to a ready one too; see `_replacement.py`.
 8. A wait whose node is silent moves to an endpoint that has answered a ping; see `_standby.py`.
 9. If a node sheds the call, the first pause is the one that the node asks for, and each further one
    is twice as long. These retries are free, because `_throttle.py` limits them and lengthens their
@@ -35,9 +36,12 @@ from typing import TYPE_CHECKING
 
 from rendezvous_raft.errors import (
     Disconnected,
+    Draining,
     InternalError,
     NoLeader,
+    NotReady,
     Overloaded,
+    ReadOnly,
     RendezvousError,
     Unavailable,
     Unreachable,
@@ -337,9 +341,10 @@ class Retries:
                 self.failed_at = now
         if now + pause_s >= deadline:
             raise final
-        # Leave time for another endpoint, if there is one and the call can be repeated there.
+        # Leave time for another node, if there may be one and the call can be repeated there.
         # Shed calls then have equal timeouts too, so that they can share a command again.
-        if (len(endpoints.names) > 1 or error.retry_after) and kind is not _NON_IDEMPOTENT:
+        may_move = len(endpoints.names) > 1 or is_node_unready(error)
+        if (may_move or error.retry_after) and kind is not _NON_IDEMPOTENT:
             deadline = self._attempt_deadline(now + pause_s, deadline, blocked_until)
         return Attempt(endpoint, deadline, pause_s, failed.number + 1, final, tried, pauses)
 
@@ -412,6 +417,11 @@ def _final(error: RendezvousError, indefinite: RendezvousError | None) -> Rendez
         return indefinite
     error.definite = False
     return error
+
+
+def is_node_unready(error: RendezvousError) -> bool:
+    """Returns whether a node has answered that it cannot serve, although another node may."""
+    return isinstance(error, NoLeader | NotReady | Draining | ReadOnly)
 
 
 def sends_back(error: RendezvousError) -> bool:

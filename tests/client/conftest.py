@@ -5,9 +5,9 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
-from balancer import Balancer
 from either_client import EitherClient, OpenClient, close, sharing
 from fake_node import FakeNode
+from support.balancer import Balancer
 
 from rendezvous_raft.client import AsyncClient, Client, RetryPolicy
 
@@ -65,7 +65,7 @@ async def open_client(
 
 @pytest.fixture
 async def balancer(node: FakeNode) -> AsyncIterator[Balancer]:
-    balancer = Balancer(node)
+    balancer = Balancer(node.address)
     await balancer.start()
     yield balancer
     await balancer.stop()

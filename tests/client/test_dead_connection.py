@@ -11,9 +11,9 @@ from unittest.mock import Mock
 
 import grpc
 import pytest
-from balancer import Balancer
 from either_client import OpenClient, call, collect
 from fake_node import ChannelFault, FakeNode, Hang
+from support.balancer import Balancer
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client import AsyncClient, RetryPolicy, _connections, transport

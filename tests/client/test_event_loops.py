@@ -7,7 +7,7 @@ import subprocess
 import sys
 import textwrap
 
-from balancer import Balancer
+from support.balancer import Balancer
 
 PREAMBLE = """
 import asyncio, sys, threading

@@ -9,14 +9,16 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 import pytest
 from routing_world import id_in, waits_at
+from support.balancer import Balancer
 from support.waiting import until
 
 from rendezvous_raft import (
     AsyncClient,
+    Client,
     Consistency,
     Hooks,
     Status,
@@ -24,8 +26,8 @@ from rendezvous_raft import (
     WaitOutcome,
 )
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client import _pipeline, transport
-from rendezvous_raft.errors import NoLeader
+from rendezvous_raft.client import _pipeline, _replacement, transport
+from rendezvous_raft.errors import Draining, NoLeader, NotReady, ReadOnly
 from rendezvous_raft.server.api import convert
 
 pytestmark = pytest.mark.slow
@@ -198,6 +200,99 @@ async def test_a_watch_leaves_also_while_it_waits_for_a_revision(world, way):
             await asyncio.wait_for(anext(watch), 60)
     async with aclosing(client.watch_request("r")) as watch:
         assert (await anext(watch)).status is Status.CLOSED
+
+
+async def balancer_of(world, *nodes):
+    """Returns a plain TCP balancer, which knows nothing about the health of its nodes."""
+    balancer = Balancer(*(node.grpc_address for node in nodes))
+    await balancer.start()
+    world.stack.push_async_callback(balancer.stop)
+    balancer.grpc_address = balancer.address
+    return balancer
+
+
+def refuse_writes(server, error=NoLeader):
+    def refuse(*_, **__):
+        raise error("not here")
+
+    cut(server).node.replicator.submit = refuse
+    return server
+
+
+@pytest.mark.parametrize("way", ["stream", "unary", "one gateway"])
+async def test_a_parked_wait_finds_the_ready_node_behind_one_address(world, way):
+    near, second = await member(world), cut(await member(world))
+    balancer = await balancer_of(world, near)
+    client = await route(world, way, [balancer])
+    parked = wait(client)
+    await until(lambda: waits_at(near))
+    far = await member(world, is_closed=True)
+    balancer.targets = [one.grpc_address for one in (near, second, far)]
+    await cut(near).node.keep_house()
+    assert await granted(parked)
+
+
+@pytest.mark.parametrize("error", [NoLeader, NotReady, Draining, ReadOnly])
+@pytest.mark.parametrize("is_blocking", [False, True])
+async def test_a_write_finds_the_ready_node_behind_one_address(world, error, is_blocking):
+    *unready, far = [await world.node() for _ in range(3)]
+    balancer = await balancer_of(world, *(refuse_writes(one, error) for one in unready), far)
+    if is_blocking:
+        client = world.stack.enter_context(Client(balancer.address, timeout=60))
+        await asyncio.to_thread(client.register_request, "r")
+    else:
+        await client_of(world, balancer, timeout=60).register_request("r")
+    assert far.node.statistics().requests == 1
+
+
+@pytest.mark.parametrize("way", ["stream", "one gateway"])
+async def test_a_subscriber_finds_the_ready_node_behind_one_address(world, way):
+    near, far = cut(await member(world)), await member(world)
+    balancer = await balancer_of(world, near)
+    client = await route(world, way, [balancer])
+
+    async def is_synced():
+        with suppress(NoLeader):
+            async with aclosing(client.subscribe("posts", group="monitors")) as events:
+                async for event in events:
+                    if event.kind is SubscriptionEventKind.SYNCED:
+                        return True
+        return False
+
+    assert not await is_synced()
+    balancer.targets = near.grpc_address, far.grpc_address
+    async with asyncio.timeout(60):
+        while not await is_synced():
+            pass
+
+
+@pytest.mark.parametrize("accepts", [True, False])
+async def test_without_a_ready_node_a_client_keeps_its_connection_and_opens_few(
+    world, monkeypatch, accepts
+):
+    """A Service of Kubernetes accepts no connection while none of its pods is ready."""
+    monkeypatch.setattr(_replacement, "PAUSE_S_MIN", 1_000)
+    near = await member(world, is_closed=True)
+    balancer = await balancer_of(world, near)
+    client = client_of(world, balancer)
+    assert await granted(wait(client))
+    refuse_writes(near)
+    balancer.targets = balancer.targets if accepts else ()
+    writes = [client.register_request(f"r{number}", timeout=0.5) for number in range(200)]
+    errors = await asyncio.gather(*writes, return_exceptions=True)
+    assert any(isinstance(one, NoLeader) for one in errors)
+    await until(lambda: balancer.opened > 1)
+    assert await granted(wait(client)), "the node still answers what it can"
+    assert balancer.opened == 2
+
+
+def test_an_outage_of_ten_minutes_costs_one_connection_in_several_seconds():
+    pace = _replacement.Pace()
+    admitted = [tick / 100 for tick in range(60_000) if pace.admits(tick / 100)]
+    assert admitted[2] < 0.5, "the first nodes are tried quickly"
+    assert 60 < len(admitted) < 130
+    assert pace.admits(700)
+    assert pace.admits(700.1), "the next outage begins with short pauses"
 
 
 async def test_thousands_of_waits_that_expire_together_all_time_out(world, monkeypatch):

@@ -1,26 +1,25 @@
-"""A load balancer between a client and a node."""
+"""A load balancer between a client and its nodes."""
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
 
-from fake_node import FakeNode
-
 from rendezvous_raft.system.listening import close_server
 
 
 class Balancer:
-    """Forwards TCP connections to a node until it forgets them, as a load balancer or NAT does."""
+    """Forwards TCP connections to its targets in turn, and can forget them as a NAT does."""
 
-    def __init__(self, node: FakeNode) -> None:
+    def __init__(self, *targets: str) -> None:
         self.address = ""
         self.opened = 0
         self.forwarding: set[asyncio.StreamWriter] = set()
         """Both ends of each connection that still works."""
         self.closed = asyncio.Event()
         """Set when a client has closed a connection."""
-        self._node = node
+        self.targets = targets
+        """Where new connections go. Without any, they are closed."""
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._writers: set[asyncio.StreamWriter] = set()
@@ -45,7 +44,10 @@ class Balancer:
 
     async def _accept(self, near: asyncio.StreamReader, back: asyncio.StreamWriter) -> None:
         self.opened += 1
-        host, _, port = self._node.address.rpartition(":")
+        if not self.targets:
+            back.close()
+            return
+        host, _, port = self.targets[(self.opened - 1) % len(self.targets)].rpartition(":")
         far, forth = await asyncio.open_connection(host, int(port))
         self._writers |= {back, forth}
         self.forwarding |= {back, forth}
