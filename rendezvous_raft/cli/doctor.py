@@ -23,7 +23,8 @@ class Doctor(Command):
 
     In standalone mode, give the URLs of the primary and its replicas, with the application's
     database user. The command checks the rules, the marker table and the user's privileges. With
-    each installed driver, it then tests a write, a read, a fresh read, and primary fallback.
+    each installed driver, it then tests a write, a read and primary fallback, and times a
+    checkpoint.
 
     With a cluster, the URLs default to those in the monitors' settings. For each service, the
     command also registers a branch, writes its marker on the primary, finds the marker on every

@@ -487,7 +487,7 @@ async def test_doctor_says_what_follows_from_refused_functions(store, monkeypatc
     RULES.write_text(RULES.read_text().replace("timeout = 3", "timeout = 0.2"))
     lines = (await command("doctor", *urls, status=1)).splitlines()[2:]
     assert [line.split()[0] for line in lines] == ["ok", "ok", "failed", "warning"], lines
-    assert "gets no checkpoint; without primary fallback, it may be stale" in lines[2]
+    assert "API client, gets none; without primary fallback, it may be stale" in lines[2]
     assert "cannot fall back to the primary, so it waits for up to 0.2 s" in lines[3]
 
 
@@ -563,6 +563,19 @@ async def test_doctor_logs_in_to_the_primary_once_and_three_times_for_a_library(
         before = link.statistics().connections_total
         assert "warning" not in await command("doctor", primary, replica)
         assert 0 < link.statistics().connections_total - before <= 4
+
+
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+async def test_doctor_shows_the_round_trip_of_a_checkpoint_and_how_to_avoid_it(store):
+    primary, replica = urls_of(store)
+    host, _, port = (address := re.search(r"@([^/]+)", primary)[1]).partition(":")
+    async with DelayLink(target_host=host, target_port=int(port), one_way_s=0) as link:
+        await command(*STANDALONE, primary := primary.replace(address, link.address))
+        link.one_way_s = 0.005
+        said = await command("doctor", "--timeout", "60", primary, replica)
+    shown = re.search(r"ok\t.*checkpoint, which takes (\S+) ms.*rendezvous-token", said)
+    assert shown, said
+    assert float(shown[1]) >= 10
 
 
 def multi_host_urls(store):

@@ -39,12 +39,18 @@ _DJANGO_DRIVERS = ("psycopg", "psycopg2", "MySQLdb", "pymysql")
 _SUCCESSES = {
     Step.WRITE: "wrote a marker on {}",
     Step.MARKER_CHECK: "the marker is on {}, and reads there wait for a missing one",
-    Step.CHECKPOINT: "a fresh read of {} gets its checkpoint",
+    Step.CHECKPOINT: "a read of {} gets its checkpoint",
     Step.FALLBACK: "if {} lags, a read falls back to the primary",
 }
 _MAPPED = (
     "if {} lags, a read through the bare driver waits, and one through Django or SQLAlchemy falls"
     " back to the primary"
+)
+_PRICE = (
+    "a request pays that once if no context lists the writes that it needs, as for a form or an API"
+    " client; a page view pays nothing. Nor does a GET of an API client that returns the"
+    " rendezvous-token header. To opt out, use suppress(), or set `fresh = false` in the rule;"
+    " see docs/production.md#added-latency"
 )
 
 
@@ -62,15 +68,16 @@ def rehearse(table: str, rule: Rule, servers: Sequence[Server], timeout_s: float
     fields = {one.name: getattr(rule, one.name) for one in dataclasses.fields(rule) if one.init}
     urls = [one.url for one in servers]
     script = Script(INSTRUMENTORS[table][0], fields, servers[0].kind, urls, "", "", timeout_s)
-    libraries: dict[Outcome, list[str]] = {}
+    libraries: dict[Outcome, dict[str, float]] = {}
     for name, outcomes in _with_each_library(table, script):
         for outcome in outcomes:
-            libraries.setdefault(outcome, []).append(name)
+            libraries.setdefault(outcome._replace(seconds=0.0), {})[name] = outcome.seconds
         if any(one.verdict is Verdict.LAGGING for one in outcomes):
             break  # Each further library would wait as long.
     findings = []
     for outcome in sorted(libraries, key=lambda one: (one.server, list(Step).index(one.step))):
-        finding = _finding(outcome, rule, servers, timeout_s)
+        slowest = outcome._replace(seconds=max(libraries[outcome].values()))
+        finding = _finding(slowest, rule, servers, timeout_s)
         detail = f"{finding.detail} [{', '.join(libraries[outcome])}]"
         findings.append(dataclasses.replace(finding, detail=detail))
     if all(one.step is Step.CONNECT for one in libraries):
@@ -124,8 +131,8 @@ def _run(script: Script) -> list[Outcome]:
     outcomes = []
     for line in output.splitlines():
         with suppress(ValueError, TypeError):  # A library may print something too.
-            step, server, verdict, why = json.loads(line)
-            outcomes.append(Outcome(Step(step), server, Verdict(verdict), why))
+            step, server, verdict, why, seconds = json.loads(line)
+            outcomes.append(Outcome(Step(step), server, Verdict(verdict), why, seconds))
     if not (has_ended and outcomes):
         outcomes.append(Outcome(Step.FINISH, len(script.urls) - 1, Verdict.FAILS, cause))
     return outcomes
@@ -133,7 +140,7 @@ def _run(script: Script) -> list[Outcome]:
 
 def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s: float) -> Finding:
     """Says what the outcome of one step means for an application, and what the user can do."""
-    step, number, verdict, cause = outcome
+    step, number, verdict, cause, _ = outcome
     server, service = servers[number], rule.service
     has_other_user = any(one.name == server.name and one.user != server.user for one in servers)
     name = display_name(server) + (f" as {server.user}" if has_other_user else "")
@@ -142,14 +149,13 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
         ending = "raises, unless [[receive]] lets it proceed"
     waits = f"waits for up to {rule.timeout:g} s, and then {ending}"
     if verdict is Verdict.WORKS:
-        needs_mapper = step is Step.FALLBACK and DATABASES[server.kind].has_tables
-        return Finding("ok", service, (_MAPPED if needs_mapper else _SUCCESSES[step]).format(name))
+        return _success(outcome, rule, server.kind, name)
     if verdict is Verdict.WAITS:
         return _without_fallback(rule, server.kind, name, waits)
     if verdict is Verdict.LAGGING:
         return not_arrived(service, name, timeout_s)
     if verdict is Verdict.SKIPPED:
-        detail = f"a fresh read of {name} takes no checkpoint, and may be stale: {cause}"
+        detail = f"a read of {name} takes no checkpoint, and may be stale: {cause}"
         advice = "make that server read-only, or list it in the rule's `pairs`"
         return Finding("warning", service, detail, advice)
     if verdict is Verdict.ONLY_WRITERS:
@@ -182,7 +188,8 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
         Step.WRITE: f"writes to {name} are not protected, so later reads can miss them",
         Step.MARKER_CHECK: f"reads of {name} are not protected",
         Step.CHECKPOINT: (
-            f"a fresh read of {name} gets no checkpoint; without primary fallback, it {ending}"
+            f"a read of {name} that needs a checkpoint, as for a form or an API client, gets none;"
+            f" without primary fallback, it {ending}"
         ),
         Step.FALLBACK: f"if {name} lags, a read cannot fall back to the primary, so it {waits}",
         Step.FINISH: "the remaining steps were not tried",
@@ -192,6 +199,17 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
     )
     detail = f"{effect}: {why.detail}"
     return Finding("warning" if is_optional else "failed", service, detail, why.next)
+
+
+def _success(outcome: Outcome, rule: Rule, kind: str, name: str) -> Finding:
+    """Says that a step works. For a checkpoint, it also says who pays for it, and how much."""
+    needs_mapper = outcome.step is Step.FALLBACK and DATABASES[kind].has_tables
+    detail = (_MAPPED if needs_mapper else _SUCCESSES[outcome.step]).format(name)
+    if not outcome.seconds:
+        return Finding("ok", rule.service, detail)
+    detail += f", which takes {1000 * outcome.seconds:.1f} ms on the primary, plus the lag"
+    is_default = not rule.fresh and outcome.server == 1
+    return Finding("ok", rule.service, detail, _PRICE if is_default else "")
 
 
 def _without_fallback(rule: Rule, kind: str, name: str, waits: str) -> Finding:
