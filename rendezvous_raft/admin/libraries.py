@@ -55,12 +55,9 @@ def check_queues(clients: set[str]) -> Iterator[Finding]:
         for one in unsupported_queues.installed(unsupported_queues.COVERED)
         if one not in clients
     ]:
-        detail = f"tasks of {', '.join(names)} get no context, so their reads do not wait"
+        detail = f"tasks of {', '.join(names)} get no context, so each of them takes a checkpoint"
         advice = "add each queue that the application uses to `clients` in [[propagate]]"
         yield Finding("warning", "queues", detail, advice)
-    if names := unsupported_queues.installed(unsupported_queues.NOT_COVERED):
-        detail = f"tasks of {', '.join(names)} are not covered, so their reads do not wait"
-        yield Finding("warning", "queues", detail, "pass the context yourself; see docs/workers.md")
 
 
 def alembic_notes(kind: str | None) -> list[str]:

@@ -20,7 +20,7 @@ from rendezvous_raft.propagation.calls import CallDetails
 from rendezvous_raft.propagation.cookie import TOKEN_HEADER
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
 from rendezvous_raft.propagation.header_limits import RequestSize, combined, uwsgi_buffer_bytes
-from rendezvous_raft.propagation.nested_applications import CallOwner, NestableMiddleware, is_marked
+from rendezvous_raft.propagation.nested_applications import NestableMiddleware, is_secure
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -43,6 +43,9 @@ class ContextMiddleware(NestableMiddleware[Application]):
     to background tasks. A response header tells the caller about the application's writes. That
     header cannot include writes that happen after the headers were sent.
 
+    Under `rendezvous run`, the middleware follows `[[receive]]` in the rules file. If those rules
+    start requests, they replace `start_request`.
+
     Args:
         app: The application.
         on_dropped: Called with the reason when a received context is ignored, for example
@@ -61,11 +64,12 @@ class ContextMiddleware(NestableMiddleware[Application]):
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serves one request, websocket or lifespan."""
-        is_new_call = scope["type"] in {"http", "websocket"} and not is_marked(scope)
-        if not is_new_call or (call := self._receive(scope, _describe(scope))) is None:
+        is_call = scope["type"] in {"http", "websocket"}
+        if not is_call or (owner := self._own(scope, scope.get("path", ""), _describe)) is None:
             await self._app(scope, receive, send)
             return
-        owner, key = CallOwner(call, scope), workload.begin_call(call.session, on_event_loop=True)
+        call = owner.call
+        key = workload.begin_call(call.session, on_event_loop=True)
 
         async def send_with_context(message: Message) -> None:
             if message["type"] in _RESPONSE_STARTS:
@@ -81,9 +85,9 @@ class ContextMiddleware(NestableMiddleware[Application]):
                 workload.open_calls.discard(key)
             if message["type"] in {"http.response.start", "websocket.accept"}:
                 headers = list(message.get("headers", ()))
-                is_secure, method = scope.get("scheme") in {"https", "wss"}, scope.get("method", "")
+                has_tls, method = owner.is_secure or is_secure(scope), scope.get("method", "")
                 own, status = list(_decoded(headers)), message.get("status", 101)
-                new = http_headers(call, is_secure=is_secure, method=method, own=own, status=status)
+                new = http_headers(call, is_secure=has_tls, method=method, own=own, status=status)
                 if new:
                     both = combined(own, new)
                     headers = [(name.encode("latin-1"), v.encode("latin-1")) for name, v in both]

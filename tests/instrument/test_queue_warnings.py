@@ -15,11 +15,10 @@ from rendezvous_raft.instrument.warnings import unsupported_queues
 RULES = "standalone = true\n[[receive]]\nstart_requests = true\n"
 
 
-def install(folder, name, module, *, is_package=True):
+def install(folder, name, module):
     (folder / f"{module}.py").touch()
-    if is_package:
-        (description := folder / f"{name.replace('-', '_')}-1.0.dist-info").mkdir()
-        (description / "METADATA").write_text(f"Name: {name}\nVersion: 1.0\n")
+    (description := folder / f"{name.replace('-', '_')}-1.0.dist-info").mkdir()
+    (description / "METADATA").write_text(f"Name: {name}\nVersion: 1.0\n")
 
 
 def warnings(folder, program, rules=RULES):
@@ -36,14 +35,6 @@ def findings(file, subject):
     return [one for one in read_rules(file)[0] if one.subject == subject]
 
 
-def test_the_import_of_another_queue_warns_once(tmp_path):
-    install(tmp_path, "django-q2", "django_q")
-    install(tmp_path, "taskiq", "taskiq")  # is not imported
-    install(tmp_path, "pydocket", "docket", is_package=False)  # belongs to the application
-    (line,) = warnings(tmp_path, "import django_q, django_q, docket")
-    assert line.startswith("Rendezvous does not cover django-q2,")
-
-
 @pytest.mark.parametrize(
     ("clients", "count"), [('["threads"]', 1), ('["huey"]', 0), ('"rq, huey"', 0)]
 )
@@ -56,12 +47,11 @@ def test_a_queue_that_the_rules_lack_warns(clients, count, tmp_path):
 
 def test_doctor_names_installed_queues_without_a_context(tmp_path, monkeypatch):
     install(tmp_path, "huey", "huey")
-    install(tmp_path, "saq", "saq")
     monkeypatch.syspath_prepend(tmp_path)
     others = [name for name in unsupported_queues.COVERED if name != "huey"]
     (file := tmp_path / "rules.toml").write_text(f"{RULES}[[propagate]]\nclients = {others}\n")
     details = [one.detail.partition(",")[0] for one in findings(file, "queues")]
-    assert details == ["tasks of huey get no context", "tasks of saq are not covered"]
+    assert details == ["tasks of huey get no context"]
 
 
 @pytest.mark.parametrize(("client", "count"), [("httpx", 1), ("grpcio", 0)])
@@ -99,12 +89,12 @@ def test_the_light_tables_match_the_hooks():
     assert hooked - {"redis.client"} == set(unsupported_queues.MODULES)
 
 
-def test_other_drivers_and_frameworks_warn_too(tmp_path):
-    for name in ("valkey", "bottle", "aiopg"):  # No table is for the last one.
+def test_other_drivers_warn_too(tmp_path):
+    for name in ("valkey", "aiopg"):  # No table is for the last one.
         install(tmp_path, name, name)
     rules = f'{RULES}[[redis]]\nservice = "shop"\n'
-    lines = warnings(tmp_path, "import valkey, bottle, aiopg, valkey", rules)
-    expected = ["[[redis]] does not cover valkey", "Rendezvous does not cover bottle"]
+    lines = warnings(tmp_path, "import valkey, aiopg, valkey", rules)
+    expected = ["[[redis]] does not cover valkey"]
     assert [line.partition(",")[0] for line in lines] == expected
 
 

@@ -395,7 +395,7 @@ def test_a_python_without_rendezvous_says_that_nothing_is_instrumented(tmp_path:
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"libraries": ["tornado"]}, "libraries: must be a list with any of flask, django"),
+        ({"libraries": ["tornado"]}, "libraries: must be a list with any of http, flask"),
         ({"libraries": "flask"}, "libraries: must be a list"),
         ({"start_requests": "yes"}, "start_requests: must be true or false"),
     ],

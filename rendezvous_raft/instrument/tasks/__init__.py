@@ -5,7 +5,7 @@ depends on the task learns of its writes: the caller, the callback of a chord, o
 
 `jobs.py` has the steps that all queues share. Each other module says where one queue keeps the
 context, and at which of its functions the steps happen. The context always travels where a process
-without Rendezvous ignores it. `warnings/unsupported_queues.py` warns of other queues.
+without Rendezvous ignores it. `transports/servers.py` notices other queues.
 """
 
 from __future__ import annotations

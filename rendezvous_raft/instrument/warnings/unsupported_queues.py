@@ -1,8 +1,9 @@
 """Names the task queues that Rendezvous knows, and warns of those that carry no context.
 
-A task without a context may read stale data, and its sender cannot notice that. So a process logs a
-warning when it imports such a queue. `automatic.py` loads this module at the start of every
-process. The names are kept apart from `tasks/`, which loads only when a process needs it.
+A task without a context costs a checkpoint, and may read stale data from DynamoDB or S3. So a
+process logs a warning when it imports a queue that the rules leave out. `automatic.py` loads this
+module at the start of every process. The names are kept apart from `tasks/`, which loads only when
+a process needs it.
 """
 
 from __future__ import annotations
@@ -48,23 +49,6 @@ Listing only their packages is not enough. If one of these modules imports a dri
 starts while the module is half imported. `after_import` waits for the rest of that import only if
 it knew the module's name beforehand.
 """
-NOT_COVERED = {
-    "apscheduler": "apscheduler",
-    "dbos": "dbos",
-    "django-background-tasks": "background_task",
-    "django-q": "django_q",
-    "django-q2": "django_q",
-    "hatchet-sdk": "hatchet_sdk",
-    "pgqueuer": "pgqueuer",
-    "procrastinate": "procrastinate",
-    "pydocket": "docket",
-    "saq": "saq",
-    "streaq": "streaq",
-    "taskiq": "taskiq",
-    "tasktiger": "tasktiger",
-    "temporalio": "temporalio",
-}
-"""Other queues and schedulers by their names on PyPI, each with its module."""
 
 _log = Logger(__name__)
 
@@ -77,8 +61,6 @@ def warn_after_import(tables: Mapping[str, object]) -> None:
     for name, modules in COVERED.items():
         for module in () if name in sending else modules:
             after_import(module, partial(_warn_of_missing_rule, name))
-    for name, module in NOT_COVERED.items():
-        after_import(module, partial(_warn_if_installed, name))
 
 
 def installed(names: Iterable[str]) -> list[str]:
@@ -89,8 +71,8 @@ def installed(names: Iterable[str]) -> list[str]:
 def warn_not_covered(what: str) -> None:
     """Says once that the tasks of a queue, or of one of its settings, get no context."""
     _log.warn_once(
-        "Rendezvous does not cover %s, so its tasks do not wait for the writes of their senders."
-        " Pass the context yourself; see docs/workers.md",
+        "Rendezvous does not cover %s, so its tasks get no context, and each takes a checkpoint."
+        " To avoid that, pass the context yourself; see docs/workers.md",
         what,
     )
 
@@ -105,13 +87,8 @@ def _clients(entry: object) -> Iterable[object]:
 
 def _warn_of_missing_rule(name: str) -> None:
     _log.warn_once(
-        "Rendezvous sends no context with the tasks of %s, so they do not wait for the writes of"
-        ' their senders. Add "%s" to `clients` in [[propagate]]',
+        "Rendezvous sends no context with the tasks of %s, so each of them takes a checkpoint."
+        ' Add "%s" to `clients` in [[propagate]]',
         name,
         name,
     )
-
-
-def _warn_if_installed(name: str) -> None:
-    if installed([name]):  # Otherwise the application has a module of that name.
-        warn_not_covered(name)

@@ -1,0 +1,156 @@
+"""Every web application reads its writes under the generated rules, whatever serves it.
+
+The replica receives nothing, so only a protected read, which falls back, finds a write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import uuid
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import aiohttp
+import httpx
+import pytest
+import redis
+from support.waiting import until_sync
+
+from rendezvous_raft.admin.rules import plan_rules
+from rendezvous_raft.admin.servers import parse_server
+from rendezvous_raft.devcluster.topology import free_ports
+from rendezvous_raft.lab.stores.redis import RedisServer
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.xdist_group("any_server")]
+
+HOST = "127.0.0.1"
+FURTHER = Path(sys.prefix) / "web_servers"
+PATH = os.pathsep.join([f"{sys.prefix}/agents/bin", os.environ["PATH"]])
+PAGE = {"Sec-Fetch-Site": "same-origin", "Sec-Fetch-Dest": "document", "Connection": "close"}
+GUNICORN = "-m gunicorn --no-control-socket --bind {address}"
+UVICORN = "-m uvicorn --port {port}"
+GRANIAN = "-m granian --port {port} --interface"
+UWSGI = "uwsgi --need-app --home {prefix} --http-socket {address} --module"
+IN_CI = [f"{GUNICORN} any_framework:wsgi", f"{UVICORN} any_framework:asgi"]
+OTHERS = [
+    f"{GUNICORN} --threads 2 any_framework:falcon",
+    f"{GUNICORN} -k gevent any_framework:bottle",
+    f"{GUNICORN} -k asgi any_framework:asgi",
+    f"{GUNICORN} -k uvicorn.workers.UvicornWorker any_framework:quart",
+    f"{GUNICORN} -k tornado any_framework:wsgi",
+    f"{GUNICORN} any_framework:wrapped",
+    f"{UVICORN} --workers 2 any_framework:litestar",
+    f"{UVICORN} --interface wsgi any_framework:falcon",
+    "-m hypercorn --bind {address} any_framework:make_quart()",
+    "-m hypercorn --bind {address} any_framework:wsgi",
+    "-m daphne --bind 127.0.0.1 --port {port} any_framework:channels",
+    f"{GRANIAN} asgi any_framework:litestar",
+    f"{GRANIAN} wsgi any_framework:wsgi",
+    "-m waitress --listen {address} any_framework:bottle",
+    "-m cheroot --bind {address} any_framework:wsgi",
+    *(f"-m any_framework {one} {{port}}" for one in ("wsgiref", "werkzeug", "gevent", "eventlet")),
+    *(f"{UWSGI} any_framework:make_{one}()" for one in ("bottle", "falcon", "wrapped")),
+]
+
+
+def long(commands):
+    return [pytest.param(one, marks=pytest.mark.long) for one in commands]
+
+
+@pytest.fixture(scope="module")
+def stores(tmp_path_factory):
+    """The ports of a primary, and of a replica that has stopped to follow it."""
+    both = [RedisServer(tmp_path_factory.mktemp("redis")) for _ in range(2)]
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner, ExitStack() as stack:
+        for server in both:
+            runner.run(server.start())
+            stack.callback(lambda server=server: runner.run(server.stop()))
+        primary, replica = (stack.enter_context(redis.Redis(HOST, one.port)) for one in both)
+        primary.config_set("repl-diskless-sync-delay", 0)
+        primary.set("replicates", "yes")
+        replica.replicaof(HOST, both[0].port)
+        until_sync(lambda: replica.get("replicates"))
+        replica.config_set("masterauth", "wrong")
+        primary.client_kill_filter(_type="replica")
+        yield [one.port for one in both]
+
+
+@pytest.fixture
+def serve(stores, tmp_path):
+    servers = [parse_server(f"redis://{HOST}:{port}/0") for port in stores]
+    file = tmp_path / "rendezvous-rules.toml"
+    file.write_text(plan_rules(file, servers, standalone=True).addition)
+
+    @contextmanager
+    def start(command):
+        """Yields a browser that visits the server."""
+        is_missing = command.startswith("uwsgi") and not shutil.which("uwsgi", path=PATH)
+        if is_missing or (command not in IN_CI and not FURTHER.exists()):
+            pytest.skip("the server is not installed; `scripts/test --slow` installs it")
+        (port,) = free_ports(1)
+        words = command.format(address=f"{HOST}:{port}", port=port, prefix=sys.prefix).split()
+        paths = [Path(__file__).with_name("matrix"), *[FURTHER] * (command not in IN_CI)]
+        variables = {"PYTHONPATH": os.pathsep.join(map(str, paths)), "PATH": PATH}
+        run = [sys.executable, "-m", "rendezvous_raft", "run", "--"]
+        with (tmp_path / "log").open("w") as log:
+            process = subprocess.Popen(
+                [*run, *[sys.executable] * (words[0] == "-m"), *words],
+                cwd=tmp_path,
+                env=os.environ | variables | {"PORTS": " ".join(map(str, stores))},
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+        try:
+            with httpx.Client(base_url=f"http://{HOST}:{port}", headers=PAGE, timeout=90) as user:
+                until_sync(lambda: process.poll() is not None or answers(user))
+                yield user
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+            sys.stdout.write(text := (tmp_path / "log").read_text())
+        assert not [one for one in ("Traceback", "does not instrument") if one in text]
+
+    return start
+
+
+def answers(user):
+    with suppress(httpx.ConnectError):
+        return user.get("/nothing").text == "missed"
+
+
+@pytest.mark.parametrize("command", [*IN_CI, *long(OTHERS)])
+def test_a_browser_reads_its_write_and_a_stranger_pays_nothing(command, serve):
+    with serve(command) as user:
+        saved = user.post(path := f"/{uuid.uuid4().hex}")
+        assert len(saved.headers.get_list("rendezvous-token")) == 1
+        assert user.get(path).text == "found"
+        user.cookies.clear()
+        assert user.get(path).text == "missed"
+
+
+@pytest.mark.long(reason="needs further web servers")
+@pytest.mark.parametrize(
+    "command",
+    [
+        f"{GUNICORN} -k asgi any_framework:asgi",
+        "-m hypercorn --bind {address} any_framework:asgi",
+        "-m daphne --bind 127.0.0.1 --port {port} any_framework:channels",
+        f"{GRANIAN} asgi any_framework:asgi",
+    ],
+)
+def test_a_websocket_reads_the_write_of_its_browser(command, serve):
+    async def listen(url, cookies):
+        async with aiohttp.ClientSession(cookies=cookies) as client, client.ws_connect(url) as link:
+            return await link.receive_bytes()
+
+    with serve(command) as user:
+        user.post(path := f"/{uuid.uuid4().hex}")
+        assert asyncio.run(listen(str(user.base_url.join(path)), dict(user.cookies))) == b"found"
