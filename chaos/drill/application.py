@@ -14,6 +14,7 @@ import aiohttp
 from redis.asyncio import Redis
 
 from chaos.drill.prometheus import ENDS_WITH_DRILL
+from chaos.running.browsers import PAGE_HEADERS
 from chaos.running.nodes import READY_TIMEOUT_S
 from chaos.running.stage import Void, evidence
 from rendezvous_raft.devcluster.child_process import ChildProcess
@@ -81,6 +82,7 @@ class Application:
         """Returns a new user's session, which keeps cookies and follows redirects."""
         return aiohttp.ClientSession(
             f"http://{self.address}",
+            headers=PAGE_HEADERS,
             cookie_jar=aiohttp.CookieJar(unsafe=True),  # accepts cookies of IP addresses
             timeout=aiohttp.ClientTimeout(total=30),
             raise_for_status=True,

@@ -10,6 +10,11 @@ import requests
 
 POSTS = 200
 MAIL_S_MAX = 60
+BROWSER_HEADERS = {
+    "Accept": "text/html",
+    "Sec-Fetch-Dest": "document",
+    "Sec-Fetch-Site": "same-origin",
+}
 
 
 def visit(number: int) -> tuple[bool, bool]:
@@ -17,6 +22,7 @@ def visit(number: int) -> tuple[bool, bool]:
     text = f"post {number}"
     with requests.Session() as browser:
         browser.trust_env = False  # no proxy for this machine
+        browser.headers.update(BROWSER_HEADERS)
         page = browser.post(f"http://{os.environ['BLOG_ADDRESS']}/posts", {"text": text})
         if page.status_code != 404:
             page.raise_for_status()

@@ -27,6 +27,7 @@ from chaos.faults.processes import kill
 from chaos.metering.costs import ADDED_STATEMENTS_MAX, GROWTH_MB_MAX
 from chaos.metering.counting_postgres import ROLE, CountingPostgres
 from chaos.metering.meter import RETURN_FREE_MEMORY, Site
+from chaos.running.browsers import PAGE_HEADERS
 from chaos.running.history import WEBSITE, Failed, Outcome, Read, Written
 from chaos.running.nodes import READY_TIMEOUT_S, NotRecovered
 from chaos.running.stage import NODES, Fault, Stage, Turn, evidence
@@ -118,6 +119,7 @@ class WebsiteWorkload:
         self._http = await stack.enter_async_context(
             aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(force_close=True),
+                headers=PAGE_HEADERS,
                 cookie_jar=aiohttp.DummyCookieJar(),
                 timeout=aiohttp.ClientTimeout(RESPONSE_TIMEOUT_S),
                 raise_for_status=True,

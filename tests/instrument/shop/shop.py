@@ -63,7 +63,8 @@ def browser():
     site = flask.Flask("shop")
     site.post("/", endpoint="place")(lambda: flask.redirect(f"/{write()}", 303))
     site.get("/<key>")(lambda key: {"redirect": read(key)})
-    return site.test_client().post("/", follow_redirects=True).json
+    headers = {"Sec-Fetch-Dest": "document", "Sec-Fetch-Site": "same-origin"}
+    return site.test_client().post("/", headers=headers, follow_redirects=True).json
 
 
 def threads():

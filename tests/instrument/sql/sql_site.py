@@ -73,6 +73,7 @@ urlpatterns = [path("", page)]
 
 def visit(method, cookies):
     environ = {"REQUEST_METHOD": method, "HTTP_COOKIE": "; ".join(cookies)}
+    environ |= {"HTTP_SEC_FETCH_DEST": "document", "HTTP_SEC_FETCH_SITE": "same-origin"}
     setup_testing_defaults(environ)
 
     def start(_, headers):

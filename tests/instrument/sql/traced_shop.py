@@ -15,6 +15,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import requests
+from support.browsers import PAGE_HEADERS
 from support.waiting import until_sync
 
 from rendezvous_raft.admin.rules import plan_rules
@@ -97,6 +98,7 @@ class TracedShop(ExitStack):
         self.callback(process.wait)
         self.callback(process.terminate)
         self.enter_context(self._browser)
+        self._browser.headers.update(PAGE_HEADERS)
 
     def trace_of(self, method, path):
         """Returns whether a page has found its order, and the spans of its trace."""

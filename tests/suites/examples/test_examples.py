@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 
 import httpx
 import pytest
+from support.browsers import PAGE_HEADERS
 from support.ordinary_stores import MysqlStore, PostgresStore
 from support.waiting import until_sync
 
@@ -179,7 +180,7 @@ def test_the_search_finds_the_post_of_a_browser_and_of_an_api_client(
     with running(worker, EXAMPLES) as jobs, running(site, EXAMPLES) as lines:
         line_with("[queues]", jobs)
         line_with("Running on", lines)
-        with httpx.Client(timeout=30) as browser:
+        with httpx.Client(headers=PAGE_HEADERS, timeout=30) as browser:
             page = browser.post(url, data={"text": "hello"}, follow_redirects=True)
         assert page.json() == {"posts": ["hello"], "is_current": True}
         answer = httpx.post(url, data={"text": "again"}, timeout=30)

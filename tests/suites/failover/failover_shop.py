@@ -33,6 +33,8 @@ from rendezvous_raft.instrument import fresh, suppress
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import checkpoints, startup_reads
 
+BROWSER_HEADERS = {"Sec-Fetch-Dest": "document", "Sec-Fetch-Site": "same-origin"}
+
 
 class SqlOrders:
     def __init__(self, *urls):
@@ -101,7 +103,7 @@ def main(library, *servers):
     app = flask.Flask(__name__)
     app.testing = True
 
-    @app.post("/<action>/<int:number>")
+    @app.route("/<action>/<int:number>", methods=["GET", "POST"])
     def page(action, number):
         if block := {"fresh": fresh, "plain": suppress}.get(action):
             with block():
@@ -119,7 +121,8 @@ def main(library, *servers):
             elif path.startswith("/new-browser/"):
                 browser, result = app.test_client(), {"found": None}
             else:
-                result = browser.post(path).json
+                method = "POST" if path.startswith(("/add/", "/stranger/")) else "GET"
+                result = browser.open(path, method=method, headers=BROWSER_HEADERS).json
         except (redis.RedisError, sqlalchemy.exc.DBAPIError) as error:  # Others end the process.
             result = {"found": repr(error)}
         print(json.dumps(result | {"counted": reads_without_evidence()}), flush=True)
