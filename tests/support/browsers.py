@@ -9,3 +9,9 @@ PAGE_HEADERS = {
     "sec-fetch-site": "same-origin",
 }
 """What a browser sends when its user follows a link or submits a form."""
+SCRIPT_HEADERS = PAGE_HEADERS | {
+    "accept": "*/*",
+    "sec-fetch-dest": "empty",
+    "sec-fetch-mode": "cors",
+}
+"""What a browser sends when the script of a page calls its own site."""

@@ -6,11 +6,11 @@ import asyncio
 import itertools
 import random
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from dataclasses import replace
 
-import httpx
 from installations import (
     PATIENCE_S,
     PRIMARY,
@@ -47,6 +47,8 @@ class Crowd:
         self._workers = workers or -(-users // THREADS)
         self.stale_pages = []
         """Their URLs. Without `counts_stale`, the first one fails its edit."""
+        self.latencies_s = []
+        """How long each GET of the last `edit` has waited for its response's headers."""
         self._numbers = itertools.count()
         self._own_per_request = 0
         self._counting = threading.Lock()
@@ -59,13 +61,17 @@ class Crowd:
     async def without_replica(self, **load):
         """Sets the application up, and returns the cost of `edit` without Rendezvous."""
         await asyncio.to_thread(self._set_up)
-        async with self._serving("alone", options=None):
+        async with self._serving("alone", options=None, has_replica=False):
             await asyncio.to_thread(self._postgres.make_replica_late, 0)
             self._postgres.store.link.cut(reset=True)
             cost = await self.edit(**load)
             self._postgres.store.link.heal()
         self._own_per_request = cost.statements / cost.requests
         return cost
+
+    def unprotected(self):
+        """Runs the application with its replica, but without Rendezvous, during a block."""
+        return self._serving(f"plain_{next(self._numbers)}", options=None)
 
     def standalone(self, *, fresh):
         """Runs the application with the rules of `init` during a block."""
@@ -79,6 +85,7 @@ class Crowd:
     async def edit(self, *, edits, pause_s=0, padding_bytes=0):
         """Lets all users make some edits, each after a random pause with the mean `pause_s`."""
         readings, loop = [], asyncio.get_running_loop()
+        self.latencies_s.clear()
 
         def edit_once(browser):
             word = f"word{next(self._numbers):06}"
@@ -152,10 +159,10 @@ class Crowd:
         return installation, addresses.port
 
     @asynccontextmanager
-    async def _serving(self, name, *, options, nodes=0):
+    async def _serving(self, name, *, options, nodes=0, has_replica=True):
         async with AsyncExitStack() as stack:
             installation, port = await asyncio.to_thread(
-                self._install, stack, name, "original", has_replica=options is not None
+                self._install, stack, name, "original", has_replica=has_replica
             )
             self.installation = installation
             if options is not None:
@@ -195,18 +202,16 @@ class Crowd:
     def _join(self, stack, port):
         self._paths = {}
         for number in range(self._users):
-            browser = httpx.Client(
-                base_url=f"http://127.0.0.1:{port}",
-                follow_redirects=True,
-                timeout=PATIENCE_S,
-                trust_env=False,
-                verify=False,  # noqa: S501 - no TLS, and the CAs load slowly
-                event_hooks={"request": [self._count]},
-            )
-            stack.enter_context(browser)
+            hooks = {"request": [self._count], "response": [self._note_latency]}
+            browser = stack.enter_context(self._application.client(port, event_hooks=hooks))
             self._paths[browser] = self._application.join(browser, f"user{number}")
 
-    def _count(self, _request):
+    def _note_latency(self, response):
+        if response.request.method == "GET":
+            self.latencies_s.append(time.monotonic() - response.request.extensions["sent_s"])
+
+    def _count(self, request):
+        request.extensions["sent_s"] = time.monotonic()
         with self._counting:
             self._meter.site.requests += 1
             self._meter.site.own_statements += self._own_per_request

@@ -2,39 +2,58 @@
 
 Each line compares the primary with that of the same application without a replica and without
 Rendezvous. The CPU times need an idle machine. Over several runs, the median ratio of each line
-must be at most 1.3 with the default rules, and at most 1.5 with those of `init --fresh`.
+must be at most 1.5, and at most 1 with the default rules and 50 ms of lag.
+
+Browsers are measured with the default rules, with those of `init --fresh`, and in an outage. API
+clients keep no cookies. They are measured as they are (api), when they return Rendezvous's token,
+and with a primary that is 80 ms away (distant).
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import math
+import statistics
+from pathlib import Path
 
 from crowds import LAG_S, Crowd
-from installations import PRIMARY, Postgres
-from visits import APPLICATIONS
+from installations import PRIMARY, ROOT, Postgres, install_rendezvous
+from visits import APPLICATIONS, IHateMoneyApi
 
 from chaos.metering.counting_postgres import CountingPostgres
 from rendezvous_raft.devcluster.directories import temporary_directory
 from rendezvous_raft.lab.interpreter import describe_interpreter
 
-PARTS = ("default", "fresh", "outage")
+BROWSER_PARTS, API_PARTS = ("default", "fresh", "outage"), ("api", "token", "distant")
+PARTS = BROWSER_PARTS + API_PARTS
+STUCK = math.inf
+DISTANCE_S = 0.08
+"""The round trip to a distant primary. The replica is near the application, and lags by half."""
 PAUSE_S = 1.5
 """Users who never pause saturate the application. Its queue then hides the lag."""
 PADDING_BYTES = 100_000
 HEADINGS = (
-    "         statements/request      primary's CPU connec-  growth",
-    "requests  primary   replica  ms/request  ratio   tions      MB  calls  terms",
+    "         statements/request      primary's CPU      GET, ms   stale connec-  growth",
+    "requests  primary   replica  ms/request  ratio  median    p95  pages   tions      MB",
 )
 
 
 def parse_arguments():
     parser = argparse.ArgumentParser(prog="scripts/price", description=__doc__)
     names = [one.name for one in APPLICATIONS]
-    parser.add_argument("--application", choices=names, default="ihatemoney", help="[ihatemoney]")
+    parser.add_argument(
+        "--application", choices=names, default="ihatemoney", help="of the browsers [ihatemoney]"
+    )
     parser.add_argument("--users", type=positive, default=16, help="concurrent users [16]")
     parser.add_argument("--edits", type=positive, default=8, help="for each user and line [8]")
     parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="[all]")
+    parser.add_argument(
+        "--checkout",
+        type=lambda one: Path(one).resolve(),
+        default=ROOT,
+        help="of Rendezvous [this one]",
+    )
     return parser.parse_args()
 
 
@@ -44,47 +63,103 @@ def positive(text):
     return int(text)
 
 
-async def measure(crowd, postgres, options):
-    """Runs the selected parts, and prints one line of costs for each situation."""
-    load = {"edits": options.edits, "pause_s": PAUSE_S, "padding_bytes": PADDING_BYTES}
-    alone = await crowd.without_replica(**load)
+class Lines:
+    """Measures one kind of user, and prints one line of costs for each situation."""
 
-    def show(name, cost):
+    def __init__(self, application, postgres, directory, options):
+        self.application, self.postgres, self._checkout = application, postgres, options.checkout
+        self.crowd = Crowd(application, postgres, directory, users=options.users, counts_stale=True)
+        self.load = {"edits": options.edits, "pause_s": PAUSE_S, "padding_bytes": PADDING_BYTES}
+        self._alone = None
+
+    async def begin(self, title):
+        """Prints the headings, and the line with which all others are compared."""
+        self._alone = await self.crowd.without_replica(**self.load)
+        print(f"\n{'':28}{HEADINGS[0]}\n{title:28}{HEADINGS[1]}  calls  terms")  # noqa: T201
+        self.show("no replica", self._alone)
+        await asyncio.to_thread(install_rendezvous, self.application.name, self._checkout)
+
+    async def with_lags(self, name, lags_s=(0, LAG_S, STUCK)):
+        for lag_s in lags_s:
+            if lag_s == STUCK:
+                await asyncio.to_thread(self.postgres.make_replica_stuck)
+            else:
+                await asyncio.to_thread(self.postgres.make_replica_late, lag_s)
+            lag = "stuck replica" if lag_s == STUCK else f"{1000 * lag_s:.0f} ms of lag"
+            self.crowd.stale_pages.clear()
+            self.show(f"{name}, {lag}", await self.crowd.edit(**self.load))
+
+    def show(self, name, cost):
         primary = ""
         if count := cost.requests:
-            ratio = cost.cpu_s / count / (alone.cpu_s / alone.requests)
+            ratio = cost.cpu_s / count / (self._alone.cpu_s / self._alone.requests)
+            cuts_s = statistics.quantiles(self.crowd.latencies_s, n=20)
             primary = f"{cost.statements / count:9.1f}{cost.replica_statements / count:10.1f}"
             primary += f"{1000 * cost.cpu_s / count:12.2f}{ratio:7.2f}"
+            primary += f"{1000 * cuts_s[9]:8.1f}{1000 * cuts_s[18]:7.1f}"
+            primary += f"{len(self.crowd.stale_pages):7}"
         others = f"{cost.connections:8}{cost.growth_mb:8.1f}{cost.calls:7}{cost.terms:7}"
-        print(f"{name:24}{count:8}{primary:38}{others}", flush=True)  # noqa: T201
+        print(f"{name:28}{count:8}{primary:60}{others}", flush=True)  # noqa: T201
 
-    print(*(" " * 24 + line for line in HEADINGS), sep="\n")  # noqa: T201
-    show("no replica", alone)
-    for rules in (one for one in PARTS[:2] if one in options.only):
+
+async def browsers(lines, parts):
+    crowd = lines.crowd
+    await lines.begin("browsers")
+    for rules in (one for one in ("default", "fresh") if one in parts):
         async with crowd.standalone(fresh=rules == "fresh"):
-            for lag_s in (0, LAG_S):
-                await asyncio.to_thread(postgres.make_replica_late, lag_s)
-                show(f"{rules}, {1000 * lag_s:.0f} ms of lag", await crowd.edit(**load))
-            await asyncio.to_thread(postgres.make_replica_stuck)
-            show(f"{rules}, stuck replica", await crowd.edit(**load))
-    if "outage" in options.only:
+            await lines.with_lags(rules)
+    if "outage" in parts:
         async with crowd.with_cluster(nodes=3):
-            await asyncio.to_thread(postgres.make_replica_late, 0)
-            show("cluster up", await crowd.edit(**load))
-            during, recovery = await crowd.outage(**load)
-            show("cluster down", during)
-            show("cluster returns", recovery)
+            await asyncio.to_thread(lines.postgres.make_replica_late, 0)
+            crowd.stale_pages.clear()
+            lines.show("cluster up", await crowd.edit(**lines.load))
+            during, recovery = await crowd.outage(**lines.load)
+            lines.show("cluster down", during)
+            lines.show("cluster returns", recovery)
+
+
+async def api_clients(lines, parts):
+    """Compare latencies with the lines `plain`, which use the replica without Rendezvous."""
+    crowd = lines.crowd
+    await lines.begin("API clients")
+    if "api" in parts:
+        async with crowd.unprotected():
+            await lines.with_lags("plain", [0])
+        async with crowd.standalone(fresh=False):
+            await lines.with_lags("default")
+    if "token" in parts:
+        lines.application.returns_token = True
+        async with crowd.standalone(fresh=False):
+            await lines.with_lags("token", [0, LAG_S])
+        lines.application.returns_token = False
+    if "distant" in parts:
+        async with lines.postgres.relay_to_primary() as link:
+            for name, serving in (
+                ("plain", crowd.unprotected()),
+                ("default", crowd.standalone(fresh=False)),
+            ):
+                async with serving:
+                    link.one_way_s = DISTANCE_S / 2
+                    await asyncio.to_thread(lines.postgres.make_replica_late, DISTANCE_S / 2)
+                    await crowd.edit(edits=1)  # opens the further connections
+                    await lines.with_lags(f"far, {name}", [DISTANCE_S / 2])
+                    link.one_way_s = 0
 
 
 async def main(options):
-    (application,) = (one for one in APPLICATIONS if one.name == options.application)
-    with temporary_directory("rendezvous-price-") as directory:
-        async with CountingPostgres(directory, one_way_s=0) as store:
-            postgres = Postgres(store, directory)
-            postgres.configure(PRIMARY, autovacuum="off")  # It would run during only some lines.
-            crowd = Crowd(application, postgres, directory, users=options.users)
-            await measure(crowd, postgres, options)
-    print(f"Measured on {describe_interpreter()}. The application runs on 3.11.")  # noqa: T201
+    (chosen,) = (one for one in APPLICATIONS if one.name == options.application)
+    for application, measure, parts in (
+        (chosen, browsers, BROWSER_PARTS),
+        (IHateMoneyApi(), api_clients, API_PARTS),
+    ):
+        if not set(parts) & set(options.only):
+            continue
+        with temporary_directory("rendezvous-price-") as directory:
+            async with CountingPostgres(directory, one_way_s=0) as store:
+                postgres = Postgres(store, directory)
+                postgres.configure(PRIMARY, autovacuum="off")  # It would disturb only some lines.
+                await measure(Lines(application, postgres, directory, options), options.only)
+    print(f"\nMeasured on {describe_interpreter()}. The application runs on 3.11.")  # noqa: T201
 
 
 if __name__ == "__main__":

@@ -8,7 +8,6 @@ from collections import Counter
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
-import httpx
 import pytest
 from installations import (
     PATIENCE_S,
@@ -110,8 +109,7 @@ def run(application, installation, postgres, addresses):
                 found.append(Page(response.status_code, word in text, text.splitlines()))
         return found
 
-    url = f"http://127.0.0.1:{addresses.port}"
-    browser = httpx.Client(base_url=url, follow_redirects=True, timeout=PATIENCE_S, trust_env=False)
+    browser = application.client(addresses.port)
     with browser, Redis.from_url(addresses.cache) as cache, ExitStack() as processes:
         before = connections()
         for command in application.commands:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from http.cookiejar import CookieJar, DefaultCookiePolicy
 from urllib.parse import urlsplit
 
+import httpx
 from installations import PATIENCE_S
+from support.browsers import PAGE_HEADERS, SCRIPT_HEADERS
 from support.waiting import until_sync
 
 GUNICORN = "gunicorn --bind 127.0.0.1:{port} --timeout 0"
@@ -34,6 +37,22 @@ class Application:
     """Patterns for the times and random values in its pages."""
     checkpoints = 0
     """How many of its processes read the replica while they start. Each connects to the primary."""
+    headers = SCRIPT_HEADERS
+    """What the user's browser sends with each request. Empty: the user is an API client, which
+    keeps no cookies."""
+
+    def client(self, port, **options):
+        """Returns the browser or the API client of a new user."""
+        return httpx.Client(
+            base_url=f"http://127.0.0.1:{port}",
+            headers=self.headers,
+            cookies=None if self.headers else CookieJar(DefaultCookiePolicy(allowed_domains=[])),
+            follow_redirects=True,
+            timeout=PATIENCE_S,
+            trust_env=False,
+            verify=False,  # noqa: S501 - no TLS, and the CAs load slowly
+            **options,
+        )
 
     def settings(self, installation, addresses):
         """Returns the variables that configure the application."""
@@ -60,6 +79,7 @@ class Application:
 
 class Pretix(Application):
     name = "pretix"
+    headers = PAGE_HEADERS
     set_up = ("python -m pretix_event",)
     commands = (
         "celery -A pretix.celery_app worker --concurrency 1 --without-mingle --without-gossip",
@@ -173,6 +193,7 @@ class FitTrackee(Application):
 
 class IHateMoney(Application):
     name = "ihatemoney"
+    headers = PAGE_HEADERS
     set_up = ("python -m ihatemoney.wsgi",)  # It migrates when it is loaded.
     commands = (f"{GUNICORN} replica_routing:ihatemoney()",)
     varying = (
@@ -219,6 +240,41 @@ class IHateMoney(Application):
 
     def _submit(self, browser, path, **fields):
         return browser.post(path, data=fields | hidden_field(browser.get(path), "csrf_token"))
+
+
+class IHateMoneyApi(IHateMoney):
+    """The same work through the API, with a bearer token. One request in four writes."""
+
+    headers = ()
+    returns_token = False
+    """Whether the clients send back the `rendezvous-token` of their last write."""
+
+    def join(self, browser, name):
+        project = {"id": name, "name": name, "contact_email": "ada@example.com"}
+        self._send(browser, "POST", "/api/projects", **project, password=PASSWORD)
+        path = f"/api/projects/{name}"
+        token = accepted(browser.get(f"{path}/token", auth=(name, PASSWORD))).json()["token"]
+        browser.headers["Authorization"] = f"Bearer {token}"
+        member = self._send(browser, "POST", f"{path}/members", name=name)
+        bill = self._send(browser, "POST", f"{path}/bills", **self._bill(member, name))
+        return f"{path}/bills/{bill}"
+
+    def edit(self, browser, path, word, padding):
+        member = accepted(browser.get(path)).json()["payer_id"]
+        self._send(browser, "PUT", path, **self._bill(member, word), padding=padding)
+        yield browser.get(path)
+        yield browser.get(path.rpartition("/")[0])
+
+    def _bill(self, member, what):
+        return {"date": "2024-05-01", "amount": 12, "what": what} | dict.fromkeys(
+            ("payer", "payed_for"), member
+        )
+
+    def _send(self, browser, method, path, **fields):
+        response = accepted(browser.request(method, path, data=fields))
+        if self.returns_token:
+            browser.headers["rendezvous-token"] = response.headers["rendezvous-token"]
+        return response.json()
 
 
 class Prefect(Application):
