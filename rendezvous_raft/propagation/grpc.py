@@ -20,7 +20,7 @@ import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Iterator
 from contextlib import aclosing, contextmanager, suppress
 from functools import partial, wraps
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar, cast
 
 import grpc
 import grpc.aio
@@ -37,6 +37,7 @@ from rendezvous_raft.context import (
 )
 from rendezvous_raft.context.claims import is_unverified
 from rendezvous_raft.context.deadline import TIMEOUT_HEADER, note_timeout, timeout_headers
+from rendezvous_raft.propagation.answers import NO_WRITES, reports_writes
 from rendezvous_raft.propagation.baggage import in_metadata
 from rendezvous_raft.propagation.calls import (
     Admission,
@@ -55,6 +56,7 @@ from rendezvous_raft.system import process
 ResultT = TypeVar("ResultT")
 Metadata = tuple[tuple[str, str | bytes], ...]
 Handler = Callable[..., Any]
+SessionHook = Callable[[Session], object]
 MethodHandler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 _HANDLERS = {
     (False, False): ("unary_unary", grpc.unary_unary_rpc_method_handler),
@@ -220,7 +222,7 @@ class _ServicerContext:
 
     def set_trailing_metadata(self, trailing_metadata: Iterable[tuple[str, str | bytes]]) -> None:
         self._metadata = tuple(trailing_metadata)
-        new = self._call.response_headers().items()
+        new = [*self._call.response_headers().items()] or [NO_WRITES] * self._call.knows_writes
         self._context.set_trailing_metadata((*self._metadata, *new))
 
     def abort(
@@ -234,7 +236,30 @@ class _ServicerContext:
         return self.abort(status.code, status.details, status.trailing_metadata)
 
 
+class _Client:
+    """What the client interceptors have in common."""
+
+    _on_dropped: DropHook | None
+    _on_unreported: SessionHook | None = None
+
+    def _learn(self, session: Session, metadata: Iterable[tuple[str, object]] | None) -> None:
+        """Adds to the session what the trailing metadata of an ended call says, or fails to say."""
+        learn(session, pairs := tuple(metadata or ()), self._on_dropped)
+        if self._on_unreported is not None and not reports_writes(pairs):
+            self._on_unreported(session)
+
+
+def expect_reports(interceptor: ResultT, on_unreported: SessionHook) -> ResultT:
+    """Makes a client interceptor call a function after each call that may have hidden writes.
+
+    That is a call that ends without the context, and without the sign of `answers.py`.
+    """
+    cast("_Client", interceptor)._on_unreported = on_unreported  # noqa: SLF001
+    return interceptor
+
+
 class ClientInterceptor(
+    _Client,
     grpc.UnaryUnaryClientInterceptor,
     grpc.UnaryStreamClientInterceptor,
     grpc.StreamUnaryClientInterceptor,
@@ -265,7 +290,7 @@ class ClientInterceptor(
             return continuation(client_call_details, request)
         with in_metadata(client_call_details.metadata or (), context, adds=self._baggage) as own:
             call = continuation(_Details(_extended(own, session, context)), request)
-        pending = _PendingCall(call, session, self._on_dropped)
+        pending = _PendingCall(call, partial(self._learn, session))
         return call if pending.update() else pending
 
     intercept_unary_unary: Any = _intercept
@@ -296,10 +321,8 @@ class _PendingCall:
     The callbacks of gRPC are too late for this: they run after the waiting thread was woken.
     """
 
-    def __init__(self, call: Any, session: Session, on_dropped: DropHook | None) -> None:
-        self._call = call
-        self._session = session
-        self._on_dropped = on_dropped
+    def __init__(self, call: Any, on_end: Callable[[Any], None]) -> None:
+        self._call, self._on_end = call, on_end
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._call, name)
@@ -329,11 +352,11 @@ class _PendingCall:
         """Updates the session if the call has ended, and returns whether it has."""
         has_ended: bool = self._call.done()
         if has_ended:
-            learn(self._session, self._call.trailing_metadata() or (), self._on_dropped)
+            self._on_end(self._call.trailing_metadata())
         return has_ended
 
 
-class _AioClientInterceptor:
+class _AioClientInterceptor(_Client):
     """Sends the current context with an asyncio call, and updates it when the call ends."""
 
     def __init__(self, on_dropped: DropHook | None, *, baggage: bool) -> None:
@@ -367,7 +390,7 @@ class _AioClientInterceptor:
         try:
             call.trailing_metadata().send(None)
         except StopIteration as result:
-            learn(session, result.value, self._on_dropped)
+            self._learn(session, result.value)
 
 
 class _UnaryUnary(_AioClientInterceptor, grpc.aio.UnaryUnaryClientInterceptor):

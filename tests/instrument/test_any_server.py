@@ -12,23 +12,20 @@ import signal
 import subprocess
 import sys
 import uuid
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import aiohttp
 import httpx
 import pytest
-import redis
+from stuck_redis import HOST, generate_rules
+from stuck_redis import stores as stores  # noqa: PLC0414 - a fixture
 from support.waiting import until_sync
 
-from rendezvous_raft.admin.rules import plan_rules
-from rendezvous_raft.admin.servers import parse_server
 from rendezvous_raft.devcluster.topology import free_ports
-from rendezvous_raft.lab.stores.redis import RedisServer
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.xdist_group("any_server")]
 
-HOST = "127.0.0.1"
 FURTHER = Path(sys.prefix) / "web_servers"
 PATH = os.pathsep.join([f"{sys.prefix}/agents/bin", os.environ["PATH"]])
 PAGE = {"Sec-Fetch-Site": "same-origin", "Sec-Fetch-Dest": "document", "Connection": "close"}
@@ -62,29 +59,9 @@ def long(commands):
     return [pytest.param(one, marks=pytest.mark.long) for one in commands]
 
 
-@pytest.fixture(scope="module")
-def stores(tmp_path_factory):
-    """The ports of a primary, and of a replica that has stopped to follow it."""
-    both = [RedisServer(tmp_path_factory.mktemp("redis")) for _ in range(2)]
-    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner, ExitStack() as stack:
-        for server in both:
-            runner.run(server.start())
-            stack.callback(lambda server=server: runner.run(server.stop()))
-        primary, replica = (stack.enter_context(redis.Redis(HOST, one.port)) for one in both)
-        primary.config_set("repl-diskless-sync-delay", 0)
-        primary.set("replicates", "yes")
-        replica.replicaof(HOST, both[0].port)
-        until_sync(lambda: replica.get("replicates"))
-        replica.config_set("masterauth", "wrong")
-        primary.client_kill_filter(_type="replica")
-        yield [one.port for one in both]
-
-
 @pytest.fixture
 def serve(stores, tmp_path):
-    servers = [parse_server(f"redis://{HOST}:{port}/0") for port in stores]
-    file = tmp_path / "rendezvous-rules.toml"
-    file.write_text(plan_rules(file, servers, standalone=True).addition)
+    generate_rules(tmp_path, stores)
 
     @contextmanager
     def start(command):

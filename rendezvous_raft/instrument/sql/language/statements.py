@@ -90,6 +90,8 @@ class Statement:
     has_source: bool = False
     """Whether it is a write that takes rows from another table although `reads` is false, as UPDATE
     ... FROM and CREATE TABLE ... AS do. `call.py` treats it as a read only on a replica."""
+    takes_lock: bool = False
+    """Whether it asks for a lock, whose previous holder's writes the request then has to see."""
 
     @property
     def only_kind(self) -> Kind | None:
@@ -312,9 +314,18 @@ def _scan(text: str, *, is_mysql: bool) -> Statement:
     keeps_state = is_one_query and _keeps_state(parts[0], is_mysql=is_mysql)
     has_source = not reads and any(_has_source(one, text, is_mysql=is_mysql) for one in parts)
     details = sets_isolation, subject, variables, is_plain, is_temporary, keeps_state, has_source
-    return Statement(tuple(kinds), reads, names, _names(calls), *details)
+    takes_lock = not _LOCKS.isdisjoint(names) or any(map(_locks_data, parts))
+    return Statement(tuple(kinds), reads, names, _names(calls), *details, takes_lock)
 
 
+_LOCKS = _set("get_lock service_get_read_locks service_get_write_locks") | {
+    f"pg_{attempt}advisory_{scope}lock{mode}"
+    for attempt in ("", "try_")
+    for scope in ("", "xact_")
+    for mode in ("", "_shared")
+}
+"""The functions that take a named lock."""
+_ROW_LOCKS = {("lock", "in"), *(("for", mode) for mode in ("update", "share", "no", "key"))}
 _SOURCES = _set(
     "from table copy handler describe desc show regclass regnamespace to_regclass to_regnamespace"
 )
@@ -374,6 +385,11 @@ def _keeps_state(part: list[str], *, is_mysql: bool) -> bool:
         or any(("for", lock) in pairs for lock in ("update", "share", "no", "key"))
         or (is_mysql and ("@" in part or ("lock", "in") in pairs or ("row_count", "(") in pairs))
     )
+
+
+def _locks_data(part: list[str]) -> bool:
+    """Returns whether one statement locks tables or rows, other than by changing them."""
+    return part[0] == "lock" or not _ROW_LOCKS.isdisjoint(pairwise(part))
 
 
 def _is_temporary(part: list[str]) -> bool:
