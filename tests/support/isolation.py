@@ -136,7 +136,7 @@ def _patches() -> Iterator[None]:
         patch.setattr(Patcher, "__init__", create_and_remember)
         yield
     for patcher in reversed(created):
-        if patcher._patches:
+        if patcher._patches or getattr(patcher, "_additions", None):
             patcher.uninstrument()
     for module in list(waiting):
         waiting[module] = [call for call in waiting[module] if call in before.get(module, ())]

@@ -144,8 +144,13 @@ def _patch(place: str, hook: Function) -> None:
     function = original.__func__ if isinstance(original, classmethod) else original
     patch: Any = looking_like(function, partial(hook, function))
     patch = classmethod(patch) if isinstance(original, classmethod) else patch
+
+    def restore() -> None:
+        if vars(owner).get(name) is patch:  # Another library may have wrapped it since.
+            setattr(owner, name, original)
+
     setattr(owner, name, patch)
-    _undo.append(lambda: vars(owner).get(name) is patch and setattr(owner, name, original))
+    _undo.append(restore)
 
 
 def _start(original: Function, /, *arguments: Any, **options: Any) -> Any:

@@ -6,9 +6,9 @@ in the rules file, because a lock or a child process can precede the read of any
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
-from rendezvous_raft.instrument.patching.patcher import Library, LibraryPatcher
+from rendezvous_raft.instrument.patching.patcher import Hook, Library, LibraryPatcher
 from rendezvous_raft.instrument.transports import child_processes, locks
 
 
@@ -18,3 +18,13 @@ class UnknownWritesInstrumentor(LibraryPatcher):
     def libraries(self) -> Mapping[str, Library]:
         """Returns the hooks of locks and of child processes."""
         return {**locks.libraries(), **child_processes.libraries()}
+
+    def _patch(self, original: Hook, hook: Hook, patches: Sequence[object]) -> Hook:
+        """Returns the replacement of a function.
+
+        `pool.map(os.system, commands)` sends that function by its name, which must find the patch.
+        """
+        patch = super()._patch(original, hook, patches)
+        if patch.__module__ == "posix":
+            patch.__module__ = "os"
+        return patch

@@ -121,7 +121,7 @@ def children():
         yield "asyncio", True, lambda: asyncio.run(on_loop())
         yield "Process", True, lambda: joined(fork.Process(target=int))
         yield "apply", True, lambda: pool.apply(int)
-        yield "map", True, lambda: pool.map(int, "12")
+        yield "map", True, lambda: pool.map(os.system, ["true"] * 2)
         yield "imap", True, lambda: next(pool.imap_unordered(int, "1"))
         yield "executor", True, lambda: executor.submit(int).result()
         yield "failed in executor", True, lambda: executor.submit(int, "x").exception()

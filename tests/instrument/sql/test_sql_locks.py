@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 def test_only_a_read_of_a_replica_after_a_lock_takes_a_checkpoint(rig):
     rig.instrument(standalone=True)
     primary, replica = rig.connect(), rig.connect("us")
-    named = "GET_LOCK('seat', 1)" if rig.servers.is_mysql else "pg_try_advisory_lock(1)"
+    named = "GET_LOCK('row', 1)" if rig.servers.is_mysql else "pg_try_advisory_lock(1)"
     with serving(new_request()):  # The process learns which server is the primary.
         primary.execute(READ)
     for text, checkpoints in {READ: 0, f"SELECT {named}": 1, f"{READ} FOR UPDATE": 1}.items():
@@ -39,14 +39,14 @@ def test_only_a_read_of_a_replica_after_a_lock_takes_a_checkpoint(rig):
     [
         ("SELECT pg_catalog.pg_advisory_xact_lock_shared(%s, %s)", False, True),
         ('SELECT "pg_try_advisory_xact_lock"($1) AS got', False, True),
-        ("BEGIN; LOCK seats IN EXCLUSIVE MODE", False, True),
-        ("SELECT id FROM seats FOR NO KEY UPDATE OF seats SKIP LOCKED", False, True),
-        ("WITH s AS (SELECT id FROM seats FOR KEY SHARE) DELETE FROM seats", False, True),
-        ("DO get_lock('seat', 10)", True, True),
-        ("SELECT id FROM seats LOCK IN SHARE MODE", True, True),
-        ("LOCK TABLES seats WRITE", True, True),
+        ("BEGIN; LOCK rows IN EXCLUSIVE MODE", False, True),
+        ("SELECT id FROM rows FOR NO KEY UPDATE OF rows SKIP LOCKED", False, True),
+        ("WITH s AS (SELECT id FROM rows FOR KEY SHARE) DELETE FROM rows", False, True),
+        ("DO get_lock('row', 10)", True, True),
+        ("SELECT id FROM rows LOCK IN SHARE MODE", True, True),
+        ("LOCK TABLES rows WRITE", True, True),
         ("SELECT pg_advisory_unlock(1)", False, False),
-        ("SELECT 'FOR UPDATE', \"lock\" FROM seats -- pg_advisory_lock(1)", False, False),
+        ("SELECT 'FOR UPDATE', \"lock\" FROM rows -- pg_advisory_lock(1)", False, False),
         ("UNLOCK TABLES", True, False),
     ],
 )
