@@ -18,6 +18,7 @@ from pathlib import Path
 import aiohttp
 import httpx
 import pytest
+import redis
 from stuck_redis import HOST, generate_rules
 from stuck_redis import stores as stores  # noqa: PLC0414 - a fixture
 from support.waiting import until_sync
@@ -131,3 +132,37 @@ def test_a_websocket_reads_the_write_of_its_browser(command, serve):
     with serve(command) as user:
         user.post(path := f"/{uuid.uuid4().hex}")
         assert asyncio.run(listen(str(user.base_url.join(path)), dict(user.cookies))) == b"found"
+
+
+@pytest.mark.long(reason="needs further web servers")
+@pytest.mark.parametrize(
+    "command",
+    [
+        "-m any_framework aiohttp {port}",
+        "-m any_framework tornado {port}",
+        f"{GUNICORN} -k aiohttp.GunicornWebWorker any_framework:make_aiohttp()",
+        f"{UWSGI} any_framework:wsgi",
+    ],
+)
+def test_each_read_is_fresh_in_a_server_without_requests(command, serve, stores):
+    with serve(command) as user:
+        for _ in range(3):
+            user.post(path := f"/{uuid.uuid4().hex}")
+            with redis.Redis(HOST, stores[0]) as stranger:
+                stranger.set(other := f"{path}-other", "found")
+            assert (user.get(path).text, user.get(other).text) == ("found", "found")
+
+
+def test_a_consumer_stops_being_a_script_only_when_it_consumes(stores, tmp_path):
+    generate_rules(tmp_path, stores)
+    program = """
+import aiohttp.web, kombu, kombu.mixins, uvicorn
+from rendezvous_raft.context import workload
+print(workload.is_server())
+consumer = kombu.mixins.ConsumerMixin()
+consumer.connection, consumer.should_stop = kombu.Connection("memory://"), True
+consumer.run()
+print(workload.is_server())
+"""
+    command = [sys.executable, "-m", "rendezvous_raft", "run", sys.executable, "-c", program]
+    assert subprocess.check_output(command, cwd=tmp_path, text=True).split() == ["False", "True"]

@@ -16,8 +16,11 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 from uvicorn import Config, Server
 from uvicorn.middleware.wsgi import _WSGIMiddleware
+from web_servers import uvicorn_server
+from werkzeug.middleware.dispatcher import DispatcherMiddleware
 from werkzeug.middleware.proxy_fix import ProxyFix
 
+from rendezvous_raft import RendezvousContext, use_context
 from rendezvous_raft.context import borrow, current_session
 from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
@@ -208,3 +211,52 @@ async def test_a_call_that_has_only_inherited_the_session_stays_apart():
 def test_each_application_of_a_cascade_gets_a_request():
     environ = {}
     assert len({session_of(environ), session_of(environ), None}) == 3
+
+
+def cookies_of(app, path="/order"):
+    """Returns the `Set-Cookie` headers of a POST to a WSGI application."""
+    with httpx.Client(transport=httpx.WSGITransport(app), base_url="http://shop") as http:
+        return http.post(path).headers.get_list("set-cookie")
+
+
+def bare_shop(sessions):
+    return shop(sessions).wsgi_app  # It has no hook of its own.
+
+
+def test_the_middleware_takes_the_rules_of_its_process(instrument):
+    instrument()
+    assert any(
+        one.startswith("rendezvous=") for one in cookies_of(wsgi.ContextMiddleware(bare_shop([])))
+    )
+
+
+@pytest.mark.parametrize("rule", [Reception(), Reception(libraries=["grpcio"], **EDGE)])
+def test_rules_that_start_no_web_requests_leave_that_to_the_middleware(rule, instrument):
+    instrument(rule)
+    start, sessions = lambda: use_context(RendezvousContext("chosen")), []
+    assert not cookies_of(wsgi.ContextMiddleware(bare_shop(sessions), start_request=start))
+    assert sessions[0].request_id == "chosen"
+
+
+def test_the_rule_of_a_framework_is_not_bypassed_by_an_outer_middleware(instrument):
+    instrument(Reception(**EDGE), Reception(libraries=["flask"], contexts_from="nobody"))
+    app = shop(sessions := [])
+    with uvicorn_server(WsgiToAsgi(app)) as url:
+        httpx.post(f"{url}/order", headers=RendezvousContext("sent").to_headers())
+    assert sessions[0].request_id != "sent"
+
+
+def test_a_rule_knows_the_path_below_the_prefix_of_a_dispatcher(instrument):
+    instrument()
+    app = DispatcherMiddleware(None, {"/shop": shop(sessions := [])})
+    cookies_of(wsgi.ContextMiddleware(app), "/shop/order")
+    assert {"/shop/order", "/order"} <= {*sessions[0].handling.paths}
+
+
+def test_the_cookie_is_secure_if_only_the_framework_learns_of_https(instrument):
+    instrument()
+    inner = shop([])
+    app = wsgi.ContextMiddleware(
+        lambda old, start: inner(old | {"wsgi.url_scheme": "https"}, start)
+    )
+    assert {"Secure" in one for one in cookies_of(app)} == {True}

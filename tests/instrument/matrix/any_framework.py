@@ -91,6 +91,17 @@ def make_quart():
     return app
 
 
+def make_aiohttp():
+    from aiohttp import web
+
+    async def view(request):
+        return web.Response(body=answer(request.method, request.path))
+
+    app = web.Application()
+    app.router.add_route("*", "/{key}", view)
+    return app
+
+
 def make_channels():
     from django.conf import settings
 
@@ -140,12 +151,7 @@ def serve_aiohttp(address):
     import uvloop
     from aiohttp import web
 
-    async def view(request):
-        return web.Response(body=answer(request.method, request.path))
-
-    app = web.Application()
-    app.router.add_route("*", "/{key}", view)
-    web.run_app(app, host=address[0], port=address[1], loop=uvloop.new_event_loop())
+    web.run_app(make_aiohttp(), host=address[0], port=address[1], loop=uvloop.new_event_loop())
 
 
 def serve_tornado(address):
