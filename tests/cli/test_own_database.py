@@ -197,8 +197,8 @@ async def test_each_driver_sets_up_and_checks_a_standalone_application(store, mo
         assert "the table rendezvous_branches is missing" in await faults(*owner)
         assert "takes no writes" in await command(*STANDALONE, owner[1], status=1)
         await command(*STANDALONE, owner[0])
-        (warning,) = warnings_in(await command("doctor", *owner))
-        assert "cannot fall back to the primary without Django or SQLAlchemy" in warning
+        assert not warnings_in(said := await command("doctor", *owner))
+        assert f"a read falls back to the primary [{driver}]" in said
         if is_postgres:  # MySQL keeps the rights of a table that is dropped
             assert "permission is missing" in await faults(*urls)
         rights = "INSERT, SELECT" if is_postgres else "INSERT, UPDATE, SELECT"
@@ -459,11 +459,9 @@ async def test_doctor_runs_all_steps_with_each_library(store, monkeypatch):
     lines = (await command("doctor", "--timeout", "60", *urls)).splitlines()[2:]
     libraries = ", ".join([f"django+{drivers[0]}", *(f"sqlalchemy+{one}" for one in drivers)])
     assert [line.startswith("ok") and libraries in line for line in lines[:3]] == [True] * 3, lines
-    with_fallback = libraries if store.name == "postgres" else "django+pymysql"
     assert lines[3].startswith("ok")
-    assert f"falls back to the primary [{with_fallback}]" in lines[3]
-    warnings = [bool(re.match(r"warning.*REPEATABLE READ.*\[sqlalchemy", one)) for one in lines[4:]]
-    assert warnings == ([] if store.name == "postgres" else [True]), lines
+    assert f"falls back to the primary [{libraries}]" in lines[3]
+    assert not [line for line in lines if line.startswith("warning")]
 
 
 @pytest.mark.parametrize("store", ["postgres"], indirect=True)
@@ -591,7 +589,7 @@ async def test_doctor_demands_a_rule_for_each_host_of_a_multi_host_url(store):
     assert "pairs" not in RULES.read_text()
     said = await command("doctor", "--timeout", "60", *urls)
     assert "(prefer-standby) gets its checkpoint" in said
-    assert ["without Django" in one for one in warnings_in(said)] == [True]
+    assert not warnings_in(said)
     replica = urlsplit(urls_of(store)[1]).port
     RULES.write_text(RULES.read_text().replace('["*/', f'["*:{replica}/'))
     assert "which the driver can choose" in await command("doctor", *urls, status=1)

@@ -42,10 +42,6 @@ _SUCCESSES = {
     Step.CHECKPOINT: "a read of {} gets its checkpoint",
     Step.FALLBACK: "if {} lags, a read falls back to the primary",
 }
-_MAPPED = (
-    "if {} lags, a read through the bare driver waits, and one through Django or SQLAlchemy falls"
-    " back to the primary"
-)
 _PRICE = (
     "a request pays that once if no context lists the writes that it needs, as for a form or an API"
     " client; a page view pays nothing. Nor does a GET of an API client that returns the"
@@ -149,9 +145,9 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
         ending = "raises, unless [[receive]] lets it proceed"
     waits = f"waits for up to {rule.timeout:g} s, and then {ending}"
     if verdict is Verdict.WORKS:
-        return _success(outcome, rule, server.kind, name)
+        return _success(outcome, rule, name)
     if verdict is Verdict.WAITS:
-        return _without_fallback(rule, server.kind, name, waits)
+        return _without_fallback(rule, name, waits)
     if verdict is Verdict.LAGGING:
         return not_arrived(service, name, timeout_s)
     if verdict is Verdict.SKIPPED:
@@ -173,7 +169,9 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
             f"if {name} lags, a read falls back to the primary only at READ COMMITTED;"
             f" at {cause}, the default there, it"
         )
-        advice = 'give the replica\'s engine isolation_level="READ COMMITTED", unless it has that'
+        advice = (
+            "give the replica's connections or engine the level READ COMMITTED, unless they have it"
+        )
         return Finding("warning", service, f"{detail} {waits}", advice)
     database, create = DATABASES[server.kind], creation_command(server.kind, for_cluster=False)
     rights = database.reader_rights if step is Step.MARKER_CHECK else database.writer_rights
@@ -201,10 +199,9 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
     return Finding("warning" if is_optional else "failed", service, detail, why.next)
 
 
-def _success(outcome: Outcome, rule: Rule, kind: str, name: str) -> Finding:
+def _success(outcome: Outcome, rule: Rule, name: str) -> Finding:
     """Says that a step works. For a checkpoint, it also says who pays for it, and how much."""
-    needs_mapper = outcome.step is Step.FALLBACK and DATABASES[kind].has_tables
-    detail = (_MAPPED if needs_mapper else _SUCCESSES[outcome.step]).format(name)
+    detail = _SUCCESSES[outcome.step].format(name)
     if not outcome.seconds:
         return Finding("ok", rule.service, detail)
     detail += f", which takes {1000 * outcome.seconds:.1f} ms on the primary, plus the lag"
@@ -212,17 +209,11 @@ def _success(outcome: Outcome, rule: Rule, kind: str, name: str) -> Finding:
     return Finding("ok", rule.service, detail, _PRICE if is_default else "")
 
 
-def _without_fallback(rule: Rule, kind: str, name: str, waits: str) -> Finding:
+def _without_fallback(rule: Rule, name: str, waits: str) -> Finding:
     """Says that reads wait. Warns if the rule asks for a fallback that the user could enable."""
     detail = f"if {name} lags, a read cannot fall back to the primary"
     if rule.when_late != "primary":
         return Finding("ok", rule.service, f'{detail} with when_late = "wait", so it {waits}')
     cause = "over a connection to one member"
     advice = "connect with the URL of the replica set, and choose secondaries with readPreference"
-    if DATABASES[kind].has_tables:
-        cause = "without Django or SQLAlchemy"
-        advice = (
-            "if the application uses this driver directly, send reads that must not wait to the"
-            " primary, and allow for waiting reads in the size of the replica's pool"
-        )
     return Finding("warning", rule.service, f"{detail} {cause}, so it {waits}", advice)

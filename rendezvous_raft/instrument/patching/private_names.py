@@ -26,21 +26,27 @@ _MONGODB = {
 PRIVATE_NAMES = {
     "aiohttp": {"aiohttp:ClientSession": "_base_url"},
     "asyncpg": {
-        "asyncpg:Connection": "_addr _config _get_statement _params _protocol _transport",
+        "asyncpg:Connection": (
+            "_addr _config _drop_local_statement_cache _execute _get_statement _params _protocol"
+            " _stmt_cache_enabled _transport"
+        ),
         "asyncpg.connect_utils": "_connect_addr",
         "asyncpg.cursor:Cursor": "_connection _query _state",
         "asyncpg.cursor:CursorIterator": "_exhausted _portal_name",
         "asyncpg.pool:PoolConnectionProxy": "_con",
-        "asyncpg.prepared_stmt:PreparedStatement": "_connection _query _state",
+        "asyncpg.prepared_stmt:PreparedStatement": "_connection _last_status _query _state",
         "asyncpg.protocol:Protocol": "_is_cancelling",
     },
     "celery.result": {"celery.result:AsyncResult": "_cache"},
-    "MySQLdb": {"MySQLdb.cursors:BaseCursor": "_executed _get_db"},
+    "MySQLdb": {"MySQLdb.cursors:BaseCursor": "_executed _fetch_row _get_db _query _result"},
     "psycopg": {
         "psycopg:Connection": (
             "_adapters _get_tx_start_command _notice_handlers _num_transactions _pipeline _tpc"
         ),
-        "psycopg:Cursor": "_adapters _query",
+        "psycopg:Cursor": (
+            "_adapters _conn _last_query _pgconn _query _reset _results _row_factory"
+            " _select_current_result _tx"
+        ),
         "psycopg:Pipeline": "_conn",
         "psycopg:Transaction": "_outer_transaction",
     },
@@ -53,7 +59,11 @@ PRIVATE_NAMES = {
     },
     "pymysql": {
         "pymysql.connections:Connection": (
-            "_execute_command _read_query_result _read_timeout _result _rfile _secure _sock"
+            "_affected_rows _execute_command _read_query_result _read_timeout _result _rfile"
+            " _secure _sock"
+        ),
+        "pymysql.connections:MySQLResult": (
+            "_finish_unbuffered_query _read_rowdata_packet_unbuffered"
         ),
         "pymysql.cursors:Cursor": "_executed",
     },

@@ -39,6 +39,7 @@ from rendezvous_raft import DeadlineExceeded
 from rendezvous_raft.instrument import suppress
 from rendezvous_raft.instrument.sql import MysqlInstrumentor, PostgresInstrumentor, SqlRule
 from rendezvous_raft.instrument.sql.adapters import sqlalchemy_engines
+from rendezvous_raft.instrument.sql.fallback import driver_calls
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sqlalchemy import SqlAlchemyInstrumentor
 from rendezvous_raft.lab.stores.geo import GeoStoreError
@@ -519,6 +520,11 @@ class Connection:
         if not self._is_closed:
             self._is_closed = True
             self._done(self.raw.close())
+
+
+def keep_on_replica(monkeypatch):
+    """Makes the reads of bare drivers stand in for those that cannot fall back, such as a CALL."""
+    monkeypatch.setattr(driver_calls, "may_fall_back", lambda *_: False)
 
 
 def keep_idle_connections(monkeypatch):

@@ -12,7 +12,18 @@ from types import SimpleNamespace
 
 import freezegun
 import pytest
-from sql_rig import BOTH, BUMP, INSERT, READ, ROWS, Proxy, address_of, is_held, using
+from sql_rig import (
+    BOTH,
+    BUMP,
+    INSERT,
+    READ,
+    ROWS,
+    Proxy,
+    address_of,
+    is_held,
+    keep_on_replica,
+    using,
+)
 from support.generated_rules import Costs, generated
 from support.slow_primary import hurry
 from support.waiting import until_sync
@@ -120,7 +131,8 @@ def test_a_page_does_not_wait_for_the_outer_transaction_of_a_test(rig, costs):
 
 @using([*BOTH, "asyncpg", "postgresql+psycopg"])
 def test_a_missing_table_costs_one_warning(rig, costs):
-    rig.instrument(standalone=True, is_in_driver=True, **generated())
+    pairs = rig.servers.needed_pairs
+    rig.instrument(standalone=True, is_in_driver=True, pairs=pairs, **generated())
     rig.sql("ALTER TABLE rendezvous_branches RENAME TO renamed")
     if rig.driver != "asyncpg":  # A thread that still retried would keep the next test's log empty.
         rig.callback(until_sync, rig.servers.markers)
@@ -128,10 +140,9 @@ def test_a_missing_table_costs_one_warning(rig, costs):
     rig.servers.replicate()
     _, message = post(rig.connect())
     recent_writes.__init__()  # as in another process
-    on_replica = ROWS if "+" in rig.driver else []  # only SQLAlchemy can fall back
-    for region, rows in [("eu", ROWS), ("us", on_replica)] * 2:
+    for region in ["eu", "us"] * 2:
         with receiving(message):
-            assert rig.connect(region).execute(READ) == rows
+            assert rig.connect(region).execute(READ) == ROWS
     assert (costs.pauses, costs.counted) == (0, {"cannot_know": 4})
     (warning,) = costs.warnings
     assert "--apply-schema" in warning
@@ -183,9 +194,7 @@ def test_nobody_waits_for_a_write_that_the_primary_has_lost(rig, costs, monkeypa
 
 
 @using([*BOTH, "asyncpg", "postgresql+psycopg", "mysql+pymysql"])
-def test_a_marker_that_a_switchover_has_refused_costs_one_page_its_evidence(
-    rig, costs, monkeypatch
-):
+def test_a_marker_that_a_switchover_has_refused_costs_no_page_its_evidence(rig, costs, monkeypatch):
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
     rig.instrument(
         standalone=True, is_in_driver=True, pairs=rig.servers.needed_pairs, **generated()
@@ -204,8 +213,8 @@ def test_a_marker_that_a_switchover_has_refused_costs_one_page_its_evidence(
     for _ in range(2):
         with called(cookies=cookie):
             assert reader.execute(READ) == ROWS
-    # The replica gets the new marker only after the first page, which may fall back instead.
-    assert costs.counted == ({} if "+" in rig.driver else {"cookie": 1})
+    # The replica gets the new marker only after the first page, which falls back instead.
+    assert not costs.counted
     assert sum("Its data may be gone" in one for one in costs.warnings) == 1
 
 
@@ -218,6 +227,7 @@ def test_calls_stop_waiting_for_a_stuck_replica_but_not_after_a_lost_write(rig, 
         return costs.pauses - before
 
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
+    keep_on_replica(monkeypatch)
     rig.instrument(standalone=True, **generated() | {"timeout": 1})
     reader = rig.connect("us")
     pauses(lose_write(rig)[1])
@@ -237,6 +247,7 @@ def test_calls_stop_waiting_for_a_stuck_replica_but_not_after_a_lost_write(rig, 
 @using(BOTH)
 def test_the_search_for_a_slow_primary_ends_before_the_caller_gives_up(rig, costs, monkeypatch):
     monkeypatch.setattr(checkpoints, "ANSWER_S", 1_000.0)
+    keep_on_replica(monkeypatch)
     primary = rig.enter_context(Proxy(rig.servers.urls["eu"]))
     servers = [f"{address_of(url)}/*" for url in (primary.url, rig.servers.urls["us"])]
     rig.instrument(standalone=True, **BRIEF | {"servers": servers})
@@ -307,7 +318,8 @@ def test_a_full_context_costs_nothing_on_the_primary(rig, costs):
 
 
 @using(["psycopg", "asyncpg"])
-def test_a_wait_ends_under_a_frozen_clock(rig, costs):
+def test_a_wait_ends_under_a_frozen_clock(rig, costs, monkeypatch):
+    keep_on_replica(monkeypatch)
     rig.instrument(standalone=True, **BRIEF)
     writer, reader = rig.connect(), rig.connect("us")
     with freezegun.freeze_time("2020-01-01"), called():

@@ -191,10 +191,11 @@ def test_a_writable_replica_keeps_its_rows_and_its_replication(
     (key, context), before = roles.write(OLD), roles.markers(NEW)
     ((marker, _),) = context.lineage.markers
     roles.start_application()
-    assert roles.read(NEW, key, context) == "raised"
+    # The read falls back if the servers can prove that one follows the other.
+    assert roles.read(NEW, key, context) in {"found", "raised"}
     assert roles.monitor(NEW, context) == []
     if state != "stopped":  # That server has an extra commit anyway, so a checkpoint does no harm.
-        assert roles.read(NEW, key) == "raised"
+        assert roles.read(NEW, key) in {"found", "raised"}
         roles.monitor_checkpoint(NEW)
     for words in ["release", marker], ["clean"]:
         assert "replica" in roles.command(NEW, *words).output

@@ -1,7 +1,7 @@
 """The application of `test_outcome_samples.py`: FastAPI, a Celery worker and an RQ worker.
 
-It reads through a pool of bare psycopg connections, which cannot fall back. Each read has a key,
-and reports to the test through files in the working directory:
+It reads through a pool of psycopg connections at REPEATABLE READ, which cannot fall back. Each read
+has a key, and reports to the test through files in the working directory:
 
 | file | content |
 |---|---|
@@ -39,7 +39,9 @@ web = fastapi.FastAPI()
 tasks = celery.Celery("shop", broker=REDIS_URL)
 tasks.conf.task_default_queue = QUEUES[0]
 pool = QueuePool(
-    lambda: psycopg.connect(os.environ["SHOP_REPLICA"]),
+    lambda: psycopg.connect(
+        os.environ["SHOP_REPLICA"], options=r"-cdefault_transaction_isolation=repeatable\ read"
+    ),
     pool_size=int(os.environ["SHOP_POOL_SIZE"]),
     max_overflow=0,
     timeout=PATIENCE_S,

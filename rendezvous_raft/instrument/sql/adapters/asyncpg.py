@@ -16,7 +16,7 @@ import asyncio
 import csv
 import io
 from collections.abc import AsyncGenerator, Hashable, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -38,6 +38,8 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import (
     as_rows,
     as_text,
 )
+from rendezvous_raft.instrument.sql.fallback import driver_calls
+from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
@@ -46,8 +48,10 @@ from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
 from rendezvous_raft.instrument.sql.pool.refused_logins import log_in, named_in
 from rendezvous_raft.shims.sql_drivers import unwrapped
 
-_WITH_TEXT = ("execute", "fetch", "fetchrow", "fetchval", "_executemany", "_copy_in", "_copy_out")
-"""The methods of a connection whose first argument is the text of a statement."""
+_SINGLE = ("execute", "fetch", "fetchrow", "fetchval")
+_BULK = ("_executemany", "_copy_in", "_copy_out")
+"""The methods of a connection whose first argument is the text of a statement. Only the `_SINGLE`
+ones can fall back to the primary."""
 
 
 class AsyncpgLink(Link):
@@ -147,7 +151,11 @@ class AsyncpgLink(Link):
         return self.startup(), asyncpg_codecs.types_of(self.connection)
 
     async def copy_conversions(self, primary: Link) -> None:
-        """Copies the custom codecs to a primary connection."""
+        """Copies the custom codecs to a primary connection, and limits its statement cache."""
+        other = primary.connection
+        other._stmt_cache_enabled = primary.may_prepare and self.connection._stmt_cache_enabled
+        if not primary.may_prepare:
+            other._drop_local_statement_cache()
         if await asyncpg_codecs.copy(self.connection, primary.connection):
             primary.prepared = None  # Its cached prepared statements would keep the old codecs.
 
@@ -164,7 +172,9 @@ def link_to(connection: Any) -> Link | None:
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
     """Yields hooks for the methods that send a statement, connect or close."""
-    for name in _WITH_TEXT:
+    for name in _SINGLE:
+        yield asyncpg.Connection, name, _execute_single
+    for name in _BULK:
         yield asyncpg.Connection, name, _execute
     yield asyncpg.Connection, "copy_records_to_table", _copy_records
     yield asyncpg.Connection, "_prepare", _prepare
@@ -172,8 +182,56 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
     yield asyncpg.Connection, "__init__", _open
     yield asyncpg.Connection, "_cleanup", _close
     yield PreparedStatement, "_PreparedStatement__do_execute", _execute_prepared
+    yield PreparedStatement, "_PreparedStatement__bind_execute", _fetch_prepared
     yield Cursor, "_init", _execute_prepared
     yield CursorIterator, "__anext__", _iterate
+
+
+async def _execute_single(
+    owner: SqlInstrumentor, original: Hook, connection: Any, /, *arguments: Any, **options: Any
+) -> Any:
+    if driver_calls.may_fall_back(owner, connection):
+        text = arguments[0] if arguments else options.get("query")
+        if result := await _fall_back(
+            owner, connection, text, lambda other: original(other, *arguments, **options)
+        ):
+            return result.returned
+    return await _execute(owner, original, connection, *arguments, **options)
+
+
+async def _fetch_prepared(
+    owner: SqlInstrumentor, original: Hook, prepared: Any, /, *arguments: Any
+) -> Any:
+    """Hooks the step that a prepared statement's `fetch`, `fetchrow` and `fetchval` share."""
+    connection, text, state = prepared._connection, prepared._query, prepared._state
+
+    def send(other: Any) -> Any:
+        form = {name: getattr(state, name) for name in ("record_class", "ignore_custom_codec")}
+        return other._execute(text, *arguments, return_status=True, **form)
+
+    if driver_calls.may_fall_back(owner, connection) and (
+        result := await _fall_back(owner, connection, text, send)
+    ):
+        records, prepared._last_status, _ = result.returned
+        return records
+    return await original(prepared, *arguments)
+
+
+async def _fall_back(
+    owner: SqlInstrumentor, connection: Any, text: object, call: Hook
+) -> QueryResult | None:
+    """Returns what `call` has returned for a primary connection, if the query falls back."""
+
+    async def send(primary: Link) -> QueryResult:
+        return QueryResult(returned=await call(primary.connection))
+
+    if not isinstance(text, str) or connection.is_closed():
+        return None
+    link = AsyncpgLink(connection)
+    if (lock := owner.tracked(link).lock).locked():  # `_call` refuses a second task.
+        return None
+    async with lock:
+        return await driver_calls.run(owner, link, text, send)
 
 
 async def _execute(
@@ -206,6 +264,16 @@ async def _prepare(
             # Rendezvous's record of the connection, which keeps the time of that snapshot.
             owner.tracked(AsyncpgLink(connection)).state.note_snapshot()
         return await send()
+    link = AsyncpgLink(connection)
+    if driver_calls.may_fall_back(owner, connection) and not owner.tracked(link).lock.locked():
+        async with owner.tracked(link).lock:
+            is_due = await driver_calls.is_due(owner, link, query)
+        # The query will fall back, so only a table that the replica lacks is a reason to wait.
+        if is_due and connection.is_in_transaction():
+            return await send()  # An error aborts the transaction, so there is only one attempt.
+        if is_due:
+            with suppress(asyncpg.PostgresError):
+                return await send()
     # `calls` names the query's functions. If one of them may write, `Call` adds a marker. Preparing
     # runs no function, so the statement passes as one without any.
     statement = replace(statement, calls=frozenset())

@@ -33,6 +33,7 @@ from rendezvous_raft.instrument.sql.connection.login_factories import (
     time_limits,
 )
 from rendezvous_raft.instrument.sql.fallback.cursor import FallbackCursor, QueryResult, fetch
+from rendezvous_raft.instrument.sql.fallback.driver_calls import already_tried
 from rendezvous_raft.instrument.sql.fallback.read import FallbackRead, may_fall_back
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
 from rendezvous_raft.tracking.sync_async import run_now
@@ -139,6 +140,8 @@ def _execute(
             cursor.cursor = FallbackCursor(cursor.cursor, result)
             # `...` means that the driver's `execute` has returned its own cursor.
             return cursor.cursor if result.returned is ... else result.returned
+        with already_tried():
+            return original(cursor, sql, params, *rest)
     return original(cursor, sql, params, *rest)
 
 

@@ -16,9 +16,11 @@ the application's values.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import AsyncGenerator, Hashable, Iterable
 from contextlib import asynccontextmanager, closing
 from functools import partial
+from itertools import islice
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -43,6 +45,8 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import (
     as_rows,
     as_text,
 )
+from rendezvous_raft.instrument.sql.fallback import driver_calls
+from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult, fetch_stream
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
@@ -206,12 +210,44 @@ def _execute(owner: SqlInstrumentor, original: Hook, cursor: Any, query: Any) ->
     """
     connection, is_lazy = cursor._get_db(), isinstance(cursor, CursorUseResultMixIn)
     text = as_text(query, connection.encoding)
-    with outermost(owner, MysqldbLink(connection), text, is_lazy=is_lazy):
+    link = MysqldbLink(connection)
+    if driver_calls.may_fall_back(owner, connection):
+        send = partial(_execute_on_primary, cursor, query)
+        if fallback := run_now(driver_calls.run(owner, link, text, send)):
+            vars(cursor).update(fallback.attributes, connection=cursor.connection)
+            _saved_results[connection] = fallback.returned
+            return cursor.rowcount
+    with outermost(owner, link, text, is_lazy=is_lazy):
         result = original(cursor, query)
         has_unread_rows = is_lazy and cursor.description
         if not (has_unread_rows or _has_more(connection, text)):
             _unread.discard(connection)
         return result
+
+
+def _execute_on_primary(cursor: Any, query: Any, primary: Link) -> QueryResult:
+    """Runs a query with a copy of a cursor. Returns its attributes, and the `_SAVED_METHODS`."""
+    with closing(copy.copy(cursor)) as other:
+        other.connection = primary.connection
+        BaseCursor._query(other, query)
+        attributes = dict(vars(other))
+        if isinstance(cursor, CursorUseResultMixIn):
+            attributes["_result"] = _FetchedRows(fetch_stream(other._fetch_row))
+        saved = {name: getattr(primary.connection, name)() for name in _SAVED_METHODS}
+    return QueryResult(attributes=attributes, returned=saved)
+
+
+class _FetchedRows:
+    """Stands in for the driver's streamed result, after the primary has sent all rows."""
+
+    def __init__(self, rows: Iterable[Any]) -> None:
+        self._rows = iter(rows)
+
+    def fetch_row(self, size: int, _form: int) -> tuple[Any, ...]:
+        return tuple(islice(self._rows, size or None))
+
+    def discard(self) -> None:
+        self._rows = iter(())
 
 
 def _query(owner: SqlInstrumentor, original: Hook, connection: Any, query: Any) -> None:

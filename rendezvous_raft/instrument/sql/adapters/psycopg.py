@@ -17,6 +17,7 @@ of a pipeline, and before the first one after each synchronization.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import AsyncGenerator, Generator, Hashable, Iterable
 from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
@@ -24,7 +25,7 @@ from functools import partial
 from typing import Any
 
 import psycopg
-from psycopg import conninfo, errors, generators, pq, sql
+from psycopg import adapt, conninfo, errors, generators, pq, rows, sql
 
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters.libpq import LIBPQ_STATUS, LibpqLink
@@ -37,6 +38,8 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import (
     as_text,
     redirected,
 )
+from rendezvous_raft.instrument.sql.fallback import driver_calls
+from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
@@ -176,7 +179,7 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
     # `psycopg.connect` is an alias of the original `Connection.connect`, so it needs its own hook.
     yield psycopg, "connect", partial(_connect, psycopg.Connection)
     yield psycopg.Cursor, "execute", _execute
-    yield psycopg.AsyncCursor, "execute", partial(_call_async, _query)
+    yield psycopg.AsyncCursor, "execute", _execute_async
     # `a` is the letter that tells `__aenter__` from `__enter__`. It is empty without asyncio.
     for prefix, a, call, stream, copy_, close in (
         ("", "", _call, _stream, _copy, _close),
@@ -309,7 +312,48 @@ def _execute(
     )
     if needs_no_call:
         return original(cursor, *arguments, **options)
+    if driver_calls.may_fall_back(owner, connection) and not connection.closed:
+        with owner.tracked(PsycopgLink(connection)).lock:
+            if run_now(_fall_back(owner, original, cursor, arguments, options)):
+                return cursor
     return _call(_query, owner, original, cursor, *arguments, **options)
+
+
+async def _execute_async(
+    owner: SqlInstrumentor, original: Hook, cursor: Any, /, *arguments: Any, **options: Any
+) -> Any:
+    connection = cursor.connection
+    if driver_calls.may_fall_back(owner, connection) and not connection.closed:
+        async with owner.tracked(PsycopgLink(connection)).lock:
+            if await _fall_back(owner, original, cursor, arguments, options):
+                return cursor
+    return await _call_async(_query, owner, original, cursor, *arguments, **options)
+
+
+async def _fall_back(
+    owner: SqlInstrumentor, original: Hook, cursor: Any, arguments: Any, options: Any
+) -> bool:
+    """Returns whether the query has run on the primary. The cursor then has the result.
+
+    A copy of the cursor sends the query, and so adapts the parameters in the same way. The cursor
+    itself makes the rows from libpq's result, with its own loaders and row factory.
+    """
+
+    async def send(primary: Link) -> QueryResult:
+        other = copy.copy(cursor)
+        other._conn, other._pgconn = primary.connection, primary.connection.pgconn
+        other._last_query, other._row_factory = None, rows.tuple_row
+        return QueryResult(returned=await resolved(original(other, *arguments, **options)))
+
+    plan = _query(cursor, arguments, options)
+    if plan is None or not isinstance(text := plan.statement, str):
+        return False
+    if result := await driver_calls.run(owner, PsycopgLink(cursor.connection), text, send):
+        cursor._reset()
+        cursor._last_query, cursor._tx = None, adapt.Transformer(cursor)
+        cursor._query, cursor._results = result.returned._query, result.returned._results
+        cursor._select_current_result(0)
+    return result is not None
 
 
 def _call(

@@ -32,6 +32,7 @@ from rendezvous_raft.instrument.patching.function_proxy import (
     required_names,
 )
 from rendezvous_raft.instrument.patching.patcher import Hook
+from rendezvous_raft.instrument.sql.adapters import psycopg2_results
 from rendezvous_raft.instrument.sql.adapters.libpq import LIBPQ_STATUS, LibpqLink
 from rendezvous_raft.instrument.sql.call import outermost
 from rendezvous_raft.instrument.sql.connection.driver_interface import (
@@ -43,6 +44,7 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import (
     as_text,
     redirected,
 )
+from rendezvous_raft.instrument.sql.fallback import driver_calls
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
@@ -327,8 +329,22 @@ def _execute(
     if connection is None or cursor.closed:
         return original(cursor, *arguments, **options)
     details = {"is_many": name == "executemany", "is_lazy": cursor.name is not None}
-    with _lock(connection), outermost(owner, Psycopg2Link(connection), statement, **details):
-        return original(cursor, *arguments, **options)
+    link, execute = Psycopg2Link(connection), partial(original, cursor, *arguments, **options)
+    with _lock(connection):
+        psycopg2_results.restore(cursor)
+        is_simple = name == "execute" and cursor.name is None
+        if is_simple and driver_calls.may_fall_back(owner, connection):
+            send, result = partial(psycopg2_results.send, cursor, execute), None
+            try:
+                if isinstance(statement, str):
+                    result = run_now(driver_calls.run(owner, link, statement, send))
+            finally:
+                if result is None:
+                    psycopg2_results.restore(cursor)
+            if result is not None:
+                return result.returned
+        with outermost(owner, link, statement, **details):
+            return execute()
 
 
 def _has_sql(values: object) -> bool:

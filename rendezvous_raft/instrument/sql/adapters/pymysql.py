@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Hashable, Iterable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from pymysql.connections import Connection
@@ -41,6 +42,8 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import (
     as_rows,
     as_text,
 )
+from rendezvous_raft.instrument.sql.fallback import driver_calls
+from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult, fetch_stream
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.mysql_diagnostics import LastResult
@@ -160,8 +163,33 @@ def _query(
 ) -> Any:
     link, text = PymysqlLink(connection), as_text(sql, connection.encoding)
     # The only further argument is `unbuffered`, with which the rows are fetched later.
-    with outermost(owner, link, text, is_lazy=any((*more, *options.values()))):
+    is_lazy = any((*more, *options.values()))
+    if driver_calls.may_fall_back(owner, connection):
+        send = partial(_query_primary, sql, is_lazy=is_lazy)
+        if result := run_now(driver_calls.run(owner, link, text, send)):
+            # Every class of cursor takes its rows from the connection's last result.
+            connection._result = result.returned
+            connection._affected_rows = result.returned.affected_rows
+            return connection._affected_rows
+    with outermost(owner, link, text, is_lazy=is_lazy):
         return original(connection, link.with_diagnostics(sql, text), *more, **options)
+
+
+def _query_primary(sql: Any, primary: Link, *, is_lazy: bool) -> QueryResult:
+    """Returns the driver's result object, with all rows, so that it needs no connection."""
+    count = primary.connection.query(sql, unbuffered=is_lazy)
+    result = primary.connection._result
+    if is_lazy:
+        try:
+            unread = iter(result._read_rowdata_packet_unbuffered, None)
+            rows = fetch_stream(lambda size: list(islice(unread, size)))
+        finally:
+            if primary.connection.open:
+                result._finish_unbuffered_query()
+            result.unbuffered_active = False
+        result._read_rowdata_packet_unbuffered = partial(next, iter(rows), None)
+        result.affected_rows = count
+    return QueryResult(returned=result)
 
 
 def _next_result(

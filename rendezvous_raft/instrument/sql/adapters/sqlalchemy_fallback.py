@@ -38,6 +38,7 @@ from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.connection.driver_interface import Link
 from rendezvous_raft.instrument.sql.connection.login_factories import DRIVERS
 from rendezvous_raft.instrument.sql.fallback.cursor import FallbackCursor, QueryResult, fetch
+from rendezvous_raft.instrument.sql.fallback.driver_calls import already_tried
 from rendezvous_raft.instrument.sql.fallback.read import FallbackRead, may_fall_back
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
 from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS
@@ -73,7 +74,10 @@ def _create_cursor(owner: SqlInstrumentor, original: Hook, context: Any) -> Any:
 
 
 def _suits_fallback(context: Any) -> bool:
-    """Returns False for streams, `executemany`, and transactions that keep one snapshot."""
+    """Returns False for streams, `executemany`, and transactions that keep one snapshot.
+
+    The driver's own hooks let some of these fall back.
+    """
     is_streamed = context._is_server_side
     if context.dialect.name not in SQLALCHEMY_DIALECTS or is_streamed or context.executemany:
         return False
@@ -119,10 +123,11 @@ class _LaggingCursor:
         if result := await FallbackRead(owner, link, text).run(partial(call, send_to_primary)):
             return result
         # The replica runs the query. Either the driver's hooks or a `Call` wait for it to catch up.
-        if self._driver_has_hooks:
-            return await call(send, self._cursor)
-        async with Call(owner, link, text):
-            return await call(send, self._cursor)
+        with already_tried():
+            if self._driver_has_hooks:
+                return await call(send, self._cursor)
+            async with Call(owner, link, text):
+                return await call(send, self._cursor)
 
     def _with_diagnostics(self, statement: Any, cursor: Any) -> Any:
         """Does for MySQL what the driver's hooks would do. See `MysqlLink.with_diagnostics`."""

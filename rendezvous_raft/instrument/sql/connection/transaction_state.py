@@ -14,6 +14,7 @@ committed the INSERT before it failed, so the outcome is `UNCLEAR`.
 from __future__ import annotations
 
 from enum import Enum, auto
+from typing import Protocol
 
 from rendezvous_raft.instrument.sql.connection.driver_interface import Status
 from rendezvous_raft.instrument.sql.language.statements import DATA_KINDS, Kind, Statement
@@ -50,6 +51,13 @@ class WriteOutcome(Enum):
     """Some writes may be committed. A marker that is inserted afterwards is safe in any case."""
 
 
+class Fallback(Protocol):
+    """The snapshot that a transaction has on the primary. See `fallback/transaction.py`."""
+
+    def end(self) -> None:
+        """Gives the snapshot up. Never blocks, so the garbage collector may call it."""
+
+
 class TransactionState:
     """What is known about the transaction of one connection.
 
@@ -70,6 +78,8 @@ class TransactionState:
         self.for_next: dict[str, str] = {}
         """What MySQL's SET TRANSACTION has chosen for the next transaction. If Rendezvous runs a
         transaction first, such as a marker check, it has to set these characteristics again."""
+        self.fallback: Fallback | None = None
+        """Set while the primary answers the queries of the transaction."""
         self._is_mysql = is_mysql
         self._reset()
         if was_used:
@@ -128,6 +138,12 @@ class TransactionState:
         if not self.snapshot.is_taken:
             self.snapshot.taken_s = clock.monotonic()
 
+    def end_fallback(self) -> None:
+        """Notes that the primary answers no further query in the snapshot that it has."""
+        if (fallback := self.fallback) is not None:
+            self.fallback = None
+            fallback.end()
+
     def advance(
         self,
         statement: Statement,
@@ -147,6 +163,8 @@ class TransactionState:
         is_chain = kinds[1:] == (Kind.BEGIN,) and kinds[0] in _ENDS
         kind = kinds[0] if is_chain else statement.only_kind
         in_transaction = was_open or not had_autocommit
+        if self.fallback is not None and _may_have_written(statement, error):
+            self.end_fallback()  # Only this connection shows the transaction's writes.
         if status is Status.LOST:
             # The server rolls back a lost connection's transaction, but some calls may commit it.
             is_undone = in_transaction and set(kinds) <= {*_WITHIN_TRANSACTION, Kind.ROLLBACK}
@@ -281,8 +299,15 @@ class TransactionState:
     def _end(self, outcome: WriteOutcome) -> WriteOutcome:
         if outcome is WriteOutcome.ROLLED_BACK and self.may_have_committed:
             outcome = WriteOutcome.UNCLEAR
+        self.end_fallback()
         self._reset()
         return outcome
+
+
+def _may_have_written(statement: Statement, error: BaseException | None) -> bool:
+    """Returns whether a call may have changed data, other than through a function of a query."""
+    is_refused = statement.only_kind is Kind.CHANGE and error is not None and _is_refusal(error)
+    return not (is_refused or (DATA_KINDS - {Kind.QUERY}).isdisjoint(statement.kinds))
 
 
 def _is_for_transaction(statement: Statement) -> bool:

@@ -65,12 +65,27 @@ _log = Logger(__name__)
 
 
 @dataclass(slots=True, kw_only=True)
-class Attempt:
-    """One attempt of a query to fall back, which ends at `deadline_s`."""
+class Limits:
+    """The time that one query has on the primary, which ends at `deadline_s`."""
+
+    rule: Rule
+    deadline_s: float
+    end_s: float
+    """When every step gives up, even on a server that answers, because the caller waits."""
+    step_s_min: float
+    """The least time for a step, even after the deadline, so a busy server does not seem dead."""
+
+    def step_s(self) -> float:
+        """Returns the timeout for the next step."""
+        return max(self.deadline_s - clock.monotonic(), self.step_s_min)
+
+
+@dataclass(slots=True, kw_only=True)
+class Attempt(Limits):
+    """One attempt of a query to fall back."""
 
     reader: SqlMarkerCheck
     request: Session
-    rule: Rule
     statement: Statement
     settings: SessionSettings
     replica_identity: Hashable
@@ -78,11 +93,6 @@ class Attempt:
     """What the replica says about its replication. None: this attempt has not asked yet."""
     targets: Sequence[Target]
     """The application's servers, each with a factory that connects to it."""
-    deadline_s: float
-    end_s: float
-    """When every step gives up, even on a server that answers, because the caller waits."""
-    step_s_min: float
-    """The least time for a step, even after the deadline, so a busy server does not seem dead."""
 
     async def connect(self, address: Address, route: Route) -> PrimaryConnection | None:
         """Returns a connection that is ready for the query, or None if one of the steps fails."""
@@ -133,10 +143,6 @@ class Attempt:
                 ):
                     await primary.roll_back()
             shared_pool().give_back(primary)
-
-    def step_s(self) -> float:
-        """Returns the timeout for the next step."""
-        return max(self.deadline_s - clock.monotonic(), self.step_s_min)
 
     def note_failure(self, primary: PrimaryConnection, route: Route, error: Exception) -> None:
         """Keeps the cause for the warning. After a timeout, the request avoids the server."""

@@ -4,7 +4,8 @@ A fallback read fetches its whole result at once. So the primary connection is f
 call returns, and a primary that fails cannot leave the application with half of the rows.
 
 The adapters for both libraries call `fetch` to run the query on the primary. They then wrap the
-application's cursor in a `FallbackCursor`, which returns the fetched rows.
+application's cursor in a `FallbackCursor`, which returns the fetched rows. The adapters for drivers
+use only `QueryResult` and `fetch_stream`.
 """
 
 from __future__ import annotations
@@ -100,19 +101,30 @@ def fetch(primary: Link, cursor: Any, like: Any, execute: Callable[[Any], Any]) 
         try:
             returned = execute(cursor)
         except Exception as error:
-            classes = {one.__name__ for one in type(error).__mro__}
-            if error_code(error) is None and classes & _PARAMETER_ERRORS:
+            if is_about_parameters(error):
                 return QueryResult(error=error)
             raise
         # The result is streamed: PostgreSQL's cursor has a name, or rows are still outstanding.
         if getattr(cursor, "name", None) or primary.status() is Status.BUSY:
-            rows = cursor.fetchmany(STREAMED_ROWS_MAX + 1)
-            if len(rows) > STREAMED_ROWS_MAX:
-                raise ResultMayDiffer(f"a streamed result has more than {STREAMED_ROWS_MAX:,} rows")
+            rows = fetch_stream(cursor.fetchmany)
         else:
             rows = cursor.fetchall()
         attributes = {name: getattr(cursor, name) for name in _RESULTS if hasattr(cursor, name)}
     return QueryResult(rows, attributes, ... if returned is cursor else returned)
+
+
+def fetch_stream(fetch_many: Callable[[int], Any]) -> Any:
+    """Returns all rows of a streamed result. Raises `ResultMayDiffer` if there are too many."""
+    rows = fetch_many(STREAMED_ROWS_MAX + 1)
+    if len(rows) > STREAMED_ROWS_MAX:
+        raise ResultMayDiffer(f"a streamed result has more than {STREAMED_ROWS_MAX:,} rows")
+    return rows
+
+
+def is_about_parameters(error: Exception) -> bool:
+    """Returns whether a driver has refused a query's parameters, as it would on any server."""
+    classes = {one.__name__ for one in type(error).__mro__}
+    return error_code(error) is None and bool(classes & _PARAMETER_ERRORS)
 
 
 class FallbackCursor:

@@ -45,8 +45,8 @@ from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
 ROUTES_MAX = 1_000
 """The pairs of servers that a process remembers. This bounds the memory."""
 NO_ROUTE = (
-    "the process knows of no other server. Add the primary to its databases or engines, and to the"
-    " rule's `servers`, and check the rule's `pairs`"
+    "the process knows of no other server. Add the primary to the rule's `servers`, name it as"
+    " `primary`, and check the rule's `pairs`"
 )
 NO_REPLICA = (
     "the server is a logical subscriber, or follows no primary. Raise the rule's `timeout`, or send"
@@ -62,6 +62,11 @@ _is_bound_name = re.compile(
 ).fullmatch
 """Matches the functions and views that keep a query from falling back. They concern one connection
 or one server, or run SQL that they get as a string."""
+
+
+def is_bound(statement: Statement) -> bool:
+    """Returns whether a query has to run on the application's own connection."""
+    return statement.keeps_state or any(map(_is_bound_name, statement.words))
 
 
 @dataclass(slots=True)
@@ -98,7 +103,7 @@ class PrimarySearch:
     async def choose(self, rule: Rule, left_s: float) -> bool:
         """Tries to find the primary in the time that is left, and returns whether it has."""
         if self._obstacle is None:
-            if self._statement.keeps_state or any(map(_is_bound_name, self._statement.words)):
+            if is_bound(self._statement):
                 self._obstacle = IS_BOUND
             else:
                 with asking_primary(proceeds=fails_open(rule)) as end_s:
@@ -170,10 +175,16 @@ class PrimarySearch:
             owner.routes.clear()
         # `writers` has the servers that have told this process that they take writes.
         writable = {address.host_and_port for address, _ in owner.writers.values()}
+        replicas = owner.read_only_places() - writable
         addresses: dict[str, Address] = {}
         for address, factory in targets:
-            if not isinstance(factory, RepeatedCall) or address.host_and_port in writable:
+            if not (isinstance(factory, RepeatedCall) and address.host_and_port in replicas):
                 addresses.setdefault(address.server, address)
+        # With a bare driver, a process that has only read may never have connected to the primary.
+        known = {own.host_and_port, *(one.host_and_port for one in addresses.values())}
+        if (place := rule.primary_address) is not None and place not in known:
+            real = owner.real_names.get(own.server, own.server).rpartition("/")[2]
+            addresses[rule.primary] = Address(*place, real, "")
         served = [one for one in addresses.values() if rule in owner.rules_of(one.server)]
         is_mysql = self._reader.link.dialect.is_mysql
         routes = {

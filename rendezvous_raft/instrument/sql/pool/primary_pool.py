@@ -9,7 +9,8 @@ connection's *budget* says how full the server is for that connection's user and
 server is *ample* while it has plenty of room. The *sweep* is the thread that applies the policy.
 
 The invariant is that a connection is either idle, or belongs to exactly one caller, who must give
-it back or discard it. Any other thread can only mark a busy connection as unwanted.
+it back or discard it. Any other thread can only mark a busy connection as unwanted. Between the
+queries of a transaction that has fallen back, the connection belongs to a `Hold`.
 
 For example, a page's first fallback read calls `acquire`, and gets a connection that is not open
 yet. The read logs in, asks how full the server is, calls `admit`, runs its query, and calls
@@ -28,6 +29,7 @@ from collections.abc import Callable, Collection, Coroutine, Generator, Hashable
 from contextlib import contextmanager
 from contextlib import suppress as ignore
 from contextvars import Context
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Status
@@ -67,12 +69,28 @@ class Wanted(NamedTuple):
     because `account` can change: a cloud connector reveals its user only with its first login."""
 
 
+@dataclass(eq=False, slots=True)
+class Hold:
+    """Reserves a blocking connection between the queries of one transaction.
+
+    The pool takes the connection back when the transaction or its request ends, or the server is
+    full. An application may never end a transaction, and must not burden the primary with it.
+    """
+
+    primary: PrimaryConnection
+    until_s: float = math.inf
+    """When the pool takes the connection back at the latest, unless a query comes first."""
+    has_ended: bool = False
+    """Whether the transaction has ended. Any thread may set it, without a lock."""
+
+
 class PrimaryPool:
     """All primary connections of a process. Threads and event loops can share the pool."""
 
     def __init__(self) -> None:
         self._all: list[PrimaryConnection] = []
         self._lock = threading.Lock()
+        self._holds: set[Hold] = set()
         self._is_sweeping = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._budgets: dict[tuple[Address, Hashable], ConnectionBudget] = {}
@@ -100,6 +118,7 @@ class PrimaryPool:
             BudgetExhausted: The server was full a moment ago, and the process has no connection
                 that is worth waiting for.
         """
+        self._end_holds()
         address, kind, is_async, account, state, user, factory = wanted
         loop, now_s = asyncio.get_running_loop() if is_async else None, clock.monotonic()
 
@@ -176,6 +195,20 @@ class PrimaryPool:
         # busy.
         if policy.is_check_due(budget, now_s - SWEEP_S):
             self._begin_upkeep(primary)
+
+    def hold(self, hold: Hold) -> None:
+        """Keeps a connection from other reads, until the hold ends."""
+        hold.primary.is_new = hold.primary.is_blocked = False
+        with self._lock:
+            self._holds.add(hold)
+        self._start_sweep()
+
+    def resume(self, hold: Hold) -> bool:
+        """Gives a held connection to the caller. False: the pool has taken it back."""
+        with self._lock:
+            is_held = hold in self._holds
+            self._holds.discard(hold)
+        return is_held
 
     def keep_late_login(self, primary: PrimaryConnection) -> None:
         """Keeps a connection whose login has outlasted its read. The next read must admit it."""
@@ -264,6 +297,7 @@ class PrimaryPool:
 
         Without an address, it closes all idle connections, and forgets which servers were full.
         """
+        self._end_holds()
         self._close(lambda one: address in (None, one.address))
         if address is None:
             self._vacated_until_s, self._paused_until_s = {}, {}
@@ -308,6 +342,19 @@ class PrimaryPool:
             return
         with self._lock:
             primary.idle_since_s, primary.is_in_upkeep = idle_since_s, False
+        self._start_sweep()
+
+    def _end_holds(self) -> None:
+        """Takes back the connections whose holds have ended. The upkeep then rolls them back."""
+        for hold in self._holds.copy():
+            primary = hold.primary
+            is_over = hold.has_ended or primary.has_yielded or not _serves_request(primary)
+            if (is_over or clock.monotonic() >= hold.until_s) and self.resume(hold):
+                primary.request = lambda: None
+                self.give_back(primary)
+
+    def _start_sweep(self) -> None:
+        with self._lock:
             was_sweeping, self._is_sweeping = self._is_sweeping, True
         try:
             if not was_sweeping:
@@ -336,6 +383,7 @@ class PrimaryPool:
         """Applies the policy to idle connections, until the pool is empty."""
         while True:
             process.pause(SWEEP_S)
+            self._end_holds()
             self._close(_closes_without_rollback)
             for primary in self._all.copy():
                 if primary.can_send and _needs_upkeep(primary):
