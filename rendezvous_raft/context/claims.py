@@ -52,6 +52,8 @@ def unverified_session(context: RendezvousContext, request_id: str) -> Session:
     )
     session = Session(RendezvousContext(request_id, context.zone))
     note_claims(session, *claims)
+    if context.lineage and context.lineage.needs_checkpoint:
+        session.needs.note_unknown_writes(are_own=False)
     return session
 
 

@@ -15,6 +15,8 @@ adds these fields to format 1. A reader that does not know them ignores them:
 | `x` | markers that those in `m` have replaced, so that a caller can drop them |
 | `o` | present if markers may be uncommitted. It lists those that the sender keeps open |
 | `d` | the writes that an unverified caller has claimed. See `claims.py` |
+| `k` | present if a reader needs writes that nobody can name, and so takes a checkpoint |
+| `k=m` | the same, but each marker in `m` follows those writes, and can stand for the checkpoint |
 """
 
 from __future__ import annotations
@@ -72,6 +74,10 @@ class Lineage:
     """Whether the lineage's text could not be read."""
     claims: tuple[str, ...] = field(default=(), kw_only=True)
     """The writes that an unverified caller has named: ids, `<service>-` and `ANY_SERVICE`."""
+    needs_checkpoint: bool = field(default=False, kw_only=True)
+    """Whether the receiver's reads need all that was committed before the context arrived."""
+    are_markers_later: bool = field(default=False, kw_only=True)
+    """Whether the sender has written all `markers` after the writes that need the checkpoint."""
 
     def encode(self, space: int) -> str:
         """Returns the fields, each after a `;`, in at most `space` characters.
@@ -85,7 +91,14 @@ class Lineage:
         uncommitted = self.uncommitted and self.uncommitted[-UNCOMMITTED_MAX:]
         # Without `x` and the ids in `b`. A sign in `b` says what is missing.
         claims = (ANY_SERVICE,) if self.claims else ()
-        own = Lineage(self.markers, self.unnamed, uncommitted=uncommitted, claims=claims)
+        own = replace(
+            self,
+            earlier=(),
+            replaced=(),
+            uncommitted=uncommitted,
+            earlier_requests=(),
+            claims=claims,
+        )
         if self.earlier or self.earlier_requests:
             sign = CUT_OFF if CUT_OFF in self.earlier_requests else UNREPORTED
             text = _text(replace(own, earlier=self.earlier, earlier_requests=(sign,)))
@@ -124,6 +137,8 @@ class Lineage:
                 # Beside claims, `CUT_OFF` is only for readers that do not know them. See `_text`.
                 tuple(one for one in requests if one != CUT_OFF) if claims else requests,
                 claims=claims,
+                needs_checkpoint="k" in fields,
+                are_markers_later=fields.get("k") == "m",
             )
         except ValueError:
             return cls(unnamed=(ANY_SERVICE,), is_damaged=True)
@@ -142,6 +157,7 @@ class Lineage:
                 dict.fromkeys(request for one in lineages for request in one.earlier_requests)
             ),
             claims=tuple(dict.fromkeys(claim for one in lineages for claim in one.claims)),
+            needs_checkpoint=any(one.needs_checkpoint for one in lineages),
         )
 
 
@@ -172,6 +188,8 @@ def _text(lineage: Lineage) -> str:
         text += ";x=" + ",".join(lineage.replaced)
     if lineage.uncommitted is not None:
         text += ";o=" + ",".join(lineage.uncommitted)
+    if lineage.needs_checkpoint:
+        text += ";k=m" if lineage.are_markers_later else ";k=1"
     return text
 
 

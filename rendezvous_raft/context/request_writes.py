@@ -42,6 +42,8 @@ from rendezvous_raft.protocol.call_limits import BRANCHES_PER_REQUEST_MAX
 
 REPLACED_MAX = 16
 """The most replaced markers that a context lists."""
+PENDING_MAX = 16
+"""The most pieces of unfinished work that a request watches. One of them is enough."""
 _UNACKNOWLEDGED_MAX = BRANCHES_PER_REQUEST_MAX
 _NO_BRANCHES: frozenset[str] = frozenset()
 
@@ -57,12 +59,12 @@ class RequestWrites:
     __slots__ = (
         "_begun", "_callers_open", "_deferred", "_locks", "_markers", "_own", "_registrations",
         "_replaced", "_unnamed", "_unneeded", "_unsent", "_unsure", "changes", "claims",
-        "cluster_identity", "exports", "handling", "has_writes", "is_down", "is_new", "is_private",
-        "min_revision", "open", "others_revision", "received_open", "request_id", "summarise",
-        "summarised", "summary", "weak_sessions",
+        "cluster_identity", "exports", "handling", "has_unknown", "has_writes", "is_down", "is_new",
+        "is_private", "later", "min_revision", "open", "others_revision", "pending",
+        "received_open", "request_id", "summarise", "summarised", "summary", "weak_sessions",
     )  # fmt: skip
 
-    def __init__(
+    def __init__(  # noqa: PLR0915 - one statement for each field
         self, request_id: str, handling: Handling, *, is_new: bool, is_private: bool = False
     ) -> None:
         self.request_id, self.handling = request_id, handling
@@ -73,6 +75,11 @@ class RequestWrites:
         """Whether nobody else can know the id of the request."""
         self.has_writes = False
         """Whether the request may have written since it arrived, here or in a called service."""
+        self.has_unknown = False
+        """Whether the request has caused, or may still cause, writes that its response cannot name.
+        The response then tells the caller or the user's next page to take a checkpoint."""
+        self.pending: tuple[Callable[[], object], ...] = ()
+        """Each says whether some work of the request may still write. See `note_pending`."""
         self.changes = 0
         """A number that grows whenever the reads of the request may need more than before."""
         self.exports = 0
@@ -85,6 +92,8 @@ class RequestWrites:
         # Markers
         self._markers: dict[str, str] = {}
         """For the id of each marker, its *origin*: the database that took the write."""
+        self.later: set[str] | None = None
+        """The markers that were written after `ReadNeeds.since_s`, if there is such a moment."""
         self._unnamed: dict[str, None] = {}  # `<service>-`, or a sign such as `ANY_SERVICE`
         self._replaced: tuple[str, ...] = ()  # markers that a later marker covers
         self._unneeded: dict[str, None] = {}
@@ -145,6 +154,10 @@ class RequestWrites:
         self.note_change()
         self.register_deferred()
 
+    def note_pending(self, may_write: Callable[[], object]) -> None:
+        """Adds work that may write after the response, such as a thread or an ORM's session."""
+        self.pending = (*(one for one in self.pending[-PENDING_MAX:] if one()), may_write)
+
     def note_change(self) -> None:
         """Notes that reads need more, for example because a job has ended."""
         with self.lock:
@@ -170,10 +183,12 @@ class RequestWrites:
         The branch counts as unacknowledged even if nobody registers it. So it reaches explicit
         waits, for which a monitor then looks for the marker.
         """
-        if self.handling.has_ended:
+        if self.handling.has_ended and not self.has_unknown:
             _report_late_write(self.request_id)
         with self.lock:
             self._markers[branch_id] = origin
+            if self.later is not None:
+                self.later = {branch_id, *self.later.intersection(self._markers)}
             self.changes += 1
             self._unsent[branch_id] = None
             self._registrations[branch_id] = 1
@@ -489,7 +504,10 @@ class RequestWrites:
             self.changes += 1
             self._unsent.clear()
             lineage = None
-            if self._markers or earlier or requests or self.claims or self._would_mislead_readers():
+            # Code that no request bounds may have learned of a write at any time.
+            later = set() if self.handling.quiet_s == 0 else self.later
+            has_lists = self._markers or earlier or requests or self.claims
+            if has_lists or later is not None or self._would_mislead_readers():
                 is_open = self.open or earlier_open or self.others_open
                 lineage = Lineage(
                     tuple(self._markers.items()),
@@ -499,6 +517,8 @@ class RequestWrites:
                     (*self.callers_open, *self.open) if is_open else None,
                     requests,
                     claims=self.claims or (),
+                    needs_checkpoint=later is not None,
+                    are_markers_later=bool(later and later.issuperset(self._markers)),
                 )
             return RendezvousContext(
                 self.request_id,

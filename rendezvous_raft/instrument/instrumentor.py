@@ -191,15 +191,14 @@ class Instrumentor(Patcher):
             RendezvousError: The writes are not known to be visible, and the read does not fail
                 open. See `Reader.wait`.
         """
-        # `note_read` reports a read that no context protects. This read cannot check for markers
-        # (`has_source`), so the monitors decide when it may go ahead.
-        unprotected.note_read(rules := list(rules), is_replica=True, has_source=False)
+        # This read cannot check for markers, so the monitors decide when it may go ahead.
+        unprotected.note_read(rules := list(rules), is_replica=True)
         # The synchronous wait never suspends, so `run_now` needs no event loop to run it.
         run_now(self.reader.wait(rules, None, is_async=False))
 
     async def wait_async(self, rules: Iterable[Rule]) -> None:
         """Does the same as `wait`, without blocking the event loop."""
-        unprotected.note_read(rules := list(rules), is_replica=True, has_source=False)
+        unprotected.note_read(rules := list(rules), is_replica=True)
         await self.reader.wait(rules, None, is_async=True)
 
     @contextmanager

@@ -13,8 +13,7 @@ This module gives a `ScriptSession`, which no cluster knows, to the code outside
 | a function in a pool of processes | the same, of the code that has submitted it |
 
 A thread that sends one mail looks the same as a worker that will serve all users. So no thread
-keeps a request after its end. The thread's later reads of replicas may be stale, and increment
-`rendezvous_reads_without_evidence_total`.
+keeps a request after its end. Each of the thread's later reads of a replica takes a checkpoint.
 
 For example, a script inserts a row and then calls `subprocess.run`. The child gets the row's marker
 in an environment variable, so its reads of a replica wait for that row.
@@ -36,13 +35,13 @@ from weakref import ref
 
 from rendezvous_raft import context
 from rendezvous_raft.context import Session, current_session, use_session, workload
-from rendezvous_raft.context.claims import claims_of
 from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library, LibraryPatcher
 from rendezvous_raft.instrument.request import incoming
 from rendezvous_raft.instrument.request.fresh_block import fresh
 from rendezvous_raft.instrument.transports.threads import submit_within_blocks
 from rendezvous_raft.instrument.warnings import unsupported_libraries
+from rendezvous_raft.propagation.calls import note_message
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import current_blocks, run_within
 from rendezvous_raft.tracking.script_session import ScriptSession, committed_markers
@@ -53,7 +52,8 @@ MARKERS_BYTES_MAX = 30_000
 """The size limit of `VARIABLE`. Linux starts no process with a variable above 128 KiB."""
 DAEMON_S = 60.0
 """How long a daemon thread shares a long request, such as a websocket. The thread may be a worker
-for all users, whose possibly stale reads would otherwise never show in the metric."""
+for all users, whose reads would otherwise never take a checkpoint."""
+_POOLS = ("concurrent.futures.", "anyio.", "multiprocessing.")
 _INHERITED = "_rendezvous_markers"
 """The attribute of a `multiprocessing.Process` that does the same as `VARIABLE`."""
 
@@ -70,8 +70,8 @@ class OutsideInstrumentor(LibraryPatcher):
             "socketserver:TCPServer.server_activate": _listen,
             "asyncio.base_events:Server._start_serving": _listen,
             "threading:Thread.start": _start_thread,
-            # A worker that a request starts shares that request, so it needs its blocks too.
-            "concurrent.futures.thread:ThreadPoolExecutor.submit": submit_within_blocks,
+            "concurrent.futures.thread:ThreadPoolExecutor.submit": _submit_to_thread,
+            "starlette.background:BackgroundTask.__init__": _add_background_task,
             "subprocess:Popen._execute_child": _execute_child,
             "multiprocessing.process:BaseProcess.start": _start_process,
             "multiprocessing.process:BaseProcess._bootstrap": Always(_enter_process),
@@ -139,11 +139,28 @@ class _ThreadSession:
             self._session = script = ScriptSession(incoming.new_request_id, markers, lambda: True)
             if any(one.writes.others_open for one in requests):
                 script.writes.received_open = True
-            if claims_of(session):
-                script.note_loss(in_response=True)
             # `bool()` returns False. Dropping the old function frees the request that it refers to.
             self._is_over = bool
         return self._session
+
+
+def _is_alive(find_thread: Callable[[], Any]) -> bool:
+    return (thread := find_thread()) is not None and thread.is_alive()
+
+
+def _submit_to_thread(original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    """Gives a function in a pool the blocks of its submitter, whose request it may share."""
+    future = submit_within_blocks(original, *arguments, **options)
+    if (session := context.entered_session()) is not None:
+        weak = ref(future)
+        session.writes.note_pending(lambda: (alive := weak()) and not alive.done())
+    return future
+
+
+def _add_background_task(original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    """Notes work that Starlette and FastAPI run after the response."""
+    note_message()
+    return original(*arguments, **options)
 
 
 def _start_thread(original: Hook, thread: Any) -> Any:
@@ -152,6 +169,10 @@ def _start_thread(original: Hook, thread: Any) -> Any:
     is_internal = getattr(thread, "_name", "rendezvous").startswith("rendezvous")
     if session is None or session is context.outside_session() or is_internal:
         return original(thread)
+    # The thread of a pool stays alive without working for the request.
+    module = getattr(getattr(thread, "_target", None) or thread, "__module__", "")
+    if not str(module).startswith(_POOLS):
+        session.writes.note_pending(partial(_is_alive, ref(thread)))
     find_session, run = _ThreadSession(session, is_daemon=thread.daemon), thread.run
     had_own_run = "run" in vars(thread)  # The instance, and not its class, has defined `run`.
 
@@ -184,17 +205,13 @@ def _encoded(*others: Session | None) -> str:
     Uncommitted markers are left out. The parent may wait for the child within an open transaction,
     and the child would wait for that commit in turn.
 
-    The text also says whether markers are missing. `CUT_OFF` in `unnamed` means that a size limit
-    has dropped some. `CUT_OFF` in `earlier_requests` means that a response may have omitted some,
-    or that an unverified caller has claimed some.
+    `CUT_OFF` in `unnamed` means that a size limit has dropped some markers.
     """
     sessions = [one for one in (*others, current_session()) if one is not None]
     requests = list(chain(*map(_requests_behind, sessions)))
     markers = tuple(committed_markers(requests).items())
     scripts = [one for one in sessions if isinstance(one, ScriptSession)]
-    has_others = any(one.lacks_response for one in scripts) or any(map(claims_of, sessions))
-    lost = (CUT_OFF,) if has_others else ()
-    if not (markers or lost):
+    if not markers:
         return ""
     unnamed = (
         (CUT_OFF,)
@@ -202,7 +219,7 @@ def _encoded(*others: Session | None) -> str:
         else sessions[0].writes.unnamed
     )
     uncommitted = () if any(one.writes.others_open for one in requests) else None
-    lineage = Lineage(markers, unnamed, uncommitted=uncommitted, earlier_requests=lost)
+    lineage = Lineage(markers, unnamed, uncommitted=uncommitted)
     return lineage.encode(MARKERS_BYTES_MAX)
 
 
@@ -222,9 +239,6 @@ def _decoded(text: str, *, is_in_pool: bool = False) -> ScriptSession:
         session.writes.received_open = True
     if CUT_OFF in lineage.unnamed:
         session.writes.note_overflow()
-    if CUT_OFF in lineage.earlier_requests:
-        # `note_loss` makes later reads cover the writes whose markers are missing.
-        session.note_loss(in_response=True)
     return session
 
 

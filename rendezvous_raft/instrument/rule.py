@@ -70,9 +70,10 @@ class Rule:
     redis-py and pymongo, it falls back to the primary. `"wait"`, and with others: it waits."""
     primary_after: float = 0.0
     """How many seconds a request waits before its reads fall back to the primary."""
-    fresh: bool = False
-    """SQL, Redis, MongoDB: whether a request or task sees all that was committed before it began,
-    whoever wrote it. Each one that reads a replica then costs a checkpoint on the primary."""
+    fresh: bool | None = None
+    """SQL, Redis, MongoDB: which reads of a replica take a checkpoint on the primary, and so see
+    all earlier commits. Unset: those whose context may be incomplete. `true`: also those of page
+    views and of complete contexts. `false`: only those whose context is known to lack writes."""
     fresh_paths: Sequence[str] | None = None
     """Limits `fresh` to these HTTP paths or gRPC methods, with `*` and `?`. Tasks are then fresh
     only if `fresh_tasks` names them."""
@@ -92,7 +93,7 @@ class Rule:
             raise InvalidArgument.for_field(
                 "servers", "must be host:port or host:port/database, without a scheme or a user"
             )
-        check_switches(self, "trust_connection", "fresh")
+        check_switches(self, "trust_connection", *(() if self.fresh is None else ("fresh",)))
         kinds = {"service": str, "tag": str, "timeout": int | float, "primary_after": int | float}
         for name, kind in kinds.items():
             if not isinstance(getattr(self, name), kind):
@@ -125,7 +126,7 @@ class Rule:
         """Returns whether `fresh` applies to the request whose state is `session`.
 
         It never applies to code outside of requests (`is_lasting`), for which
-        `tracking/startup_reads.py` decides.
+        `tracking/unbound_reads.py` decides.
         """
         if not self.fresh or session.is_lasting:
             return False

@@ -21,6 +21,7 @@ from rendezvous_raft.propagation.cookie import TOKEN_HEADER
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
 from rendezvous_raft.propagation.header_limits import RequestSize, combined, uwsgi_buffer_bytes
 from rendezvous_raft.propagation.nested_applications import NestableMiddleware, is_secure
+from rendezvous_raft.propagation.streams import body_of
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -73,7 +74,10 @@ class ContextMiddleware(NestableMiddleware[Application]):
 
         async def send_with_context(message: Message) -> None:
             if message["type"] in _RESPONSE_STARTS:
-                owner.note_response()
+                headers = list(message.get("headers") or ())  # It may be an iterator.
+                message = {**message, "headers": headers} if "headers" in message else message
+                status = message.get("status", 101 if message["type"].endswith("accept") else 403)
+                owner.note_response(body_of(status, _decoded(headers)))
             if call.hold is not None and scope["type"] == "http":
                 await call.hold.wait_async()
             # The deadline changes only now, because the caller also waits during the hold.
@@ -84,10 +88,10 @@ class ContextMiddleware(NestableMiddleware[Application]):
             if message["type"] in _RESPONSE_STARTS:
                 workload.open_calls.discard(key)
             if message["type"] in {"http.response.start", "websocket.accept"}:
-                headers = list(message.get("headers", ()))
+                headers = message.get("headers", [])
                 has_tls, method = owner.is_secure or is_secure(scope), scope.get("method", "")
-                own, status = list(_decoded(headers)), message.get("status", 101)
-                new = http_headers(call, is_secure=has_tls, method=method, own=own, status=status)
+                own = list(_decoded(headers))
+                new = http_headers(call, is_secure=has_tls, method=method, own=own)
                 if new:
                     both = combined(own, new)
                     headers = [(name.encode("latin-1"), v.encode("latin-1")) for name, v in both]

@@ -109,6 +109,8 @@ class _Server:
             start_request=self._start_request,
             admission=self._admission,
         )
+        if call.session is not None and (handler.request_streaming or handler.response_streaming):
+            call.session.handling.quiet_s = 0.0  # Each message may bring or report news.
         return new_handler(
             _within(call, function, streams=handler.response_streaming),
             request_deserializer=handler.request_deserializer,

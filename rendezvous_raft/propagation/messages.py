@@ -33,7 +33,7 @@ from rendezvous_raft.context import (
 )
 from rendezvous_raft.context.value import header_pairs
 from rendezvous_raft.errors import DeadlineExceeded, InvalidArgument
-from rendezvous_raft.propagation.calls import context_with_space, wait_until
+from rendezvous_raft.propagation.calls import context_with_space, note_message, wait_until
 from rendezvous_raft.propagation.dropped_contexts import counting_drops
 
 ATTRIBUTES_MAX = 10
@@ -76,6 +76,7 @@ def context_fields(*, compat: bool = False, timeout: float = 10.0) -> dict[str, 
                 " made the write, call `wait_request` first"
             )
         fields = {"rid": session.request_id, "rv_acsl": f"{session.zone}/0"}
+    note_message()
     # This may wait briefly for registrations, because confirmed branches take no space.
     context = context_with_space()
     return {} if context is None else {CONTEXT_HEADER_JMS: context.encode(), **fields}
@@ -98,6 +99,7 @@ def message_attributes(
         LimitExceeded: Too many registrations are in flight.
     """
     merged = dict(attributes or {})
+    note_message()
     context = context_with_space()
     if context is None:
         return merged

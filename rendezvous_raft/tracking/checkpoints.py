@@ -2,9 +2,7 @@
 
 A checkpoint is a marker without data. A replica that shows it has everything that the primary had
 committed when the checkpoint began. `read_wait.py` takes a checkpoint when a read needs writes that
-no context names. That is the case if a context was too large or unreadable, and in a *fresh*
-request, which must see all commits before its start. The datastore's `CheckpointWriter` does the
-I/O.
+no context names (`required_checkpoints.py`). The datastore's `CheckpointWriter` does the I/O.
 
 The invariant: a read only gets a checkpoint that began after the moment that the read names. For
 example, request A begins a checkpoint, and requests B and C arrive while it is in flight. That
@@ -27,7 +25,7 @@ from dataclasses import dataclass, field
 from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.call_deadlines import asking_primary, primary_end_s
+from rendezvous_raft.tracking.call_deadlines import STEP_S_MIN, asking_primary, primary_end_s
 from rendezvous_raft.tracking.primary_liveness import EXTENSION_S_MAX
 from rendezvous_raft.tracking.read_source import CheckpointWriter, NoCheckpoint, RuleSettings
 
@@ -107,6 +105,7 @@ class CheckpointQueue:
         *,
         proceeds: bool,
         is_async: bool,
+        is_doubt: bool = False,
     ) -> Checkpoint:
         """Returns a checkpoint that began after a moment, or a failure.
 
@@ -116,6 +115,8 @@ class CheckpointQueue:
             since_s: The read needs all commits before this moment.
             proceeds: Whether the read goes ahead after a failure. Its timeout is then shorter.
             is_async: Whether the driver is one for asyncio.
+            is_doubt: Whether the read may need no write at all. It then gives a silent primary only
+                a moment to answer. The attempt continues, and an answer helps the next read.
         """
         timeout_s = ANSWER_S + rule.primary_after if proceeds else max(ANSWER_S, rule.timeout)
         while True:
@@ -126,9 +127,15 @@ class CheckpointQueue:
             # `setdefault` is atomic, so exactly one read writes the checkpoint. The others wait.
             if (waiting := self._in_flight.setdefault(is_async, own)) is own:
                 token = _committing.set(self)
+                is_probe = is_doubt and self._is_still_silent()
                 try:
-                    with asking_primary(proceeds=proceeds):
-                        return await self._commit(writer, rule, timeout_s)
+                    with asking_primary(
+                        proceeds=proceeds, limit_s=STEP_S_MIN if is_probe else math.inf
+                    ):
+                        done = await self._commit(writer, rule, timeout_s, is_probe=is_probe)
+                    if not (is_probe and done.was_hurried):
+                        return done
+                    continue  # The primary has begun to answer.
                 finally:
                     del self._in_flight[is_async]
                     for one in own:
@@ -169,14 +176,17 @@ class CheckpointQueue:
             return latest if latest.serves(since_s) and latest.is_recent(now_s) else None
         # A read that fails open also accepts an older failure: during the back-off, and while
         # another read retries a primary that is still silent.
-        is_still_silent = latest.failure.is_silent and self.answered_s <= latest.ended_s
-        backs_off = self.backoff.is_active or (is_still_silent and self._in_flight)
+        backs_off = self.backoff.is_active or (self._is_still_silent() and self._in_flight)
         if latest.serves(since_s) or (proceeds and backs_off):
             return Checkpoint(now_s, now_s, failure=latest.failure)
         return None
 
+    def _is_still_silent(self) -> bool:
+        failure = self._latest.failure
+        return failure is not None and failure.is_silent and self.answered_s <= self._latest.ended_s
+
     async def _commit(
-        self, writer: CheckpointWriter, rule: RuleSettings, timeout_s: float
+        self, writer: CheckpointWriter, rule: RuleSettings, timeout_s: float, *, is_probe: bool
     ) -> Checkpoint:
         """Commits a checkpoint, and shares the outcome with other reads."""
         began_s = clock.monotonic()
@@ -188,10 +198,13 @@ class CheckpointQueue:
             # A copy has no traceback, which would keep the application's connection alive.
             was_hurried = isinstance(error, TimeoutError) and primary_end_s() < math.inf
             is_silent = was_hurried or getattr(error, "is_silent", False)
+            cost_s = clock.monotonic() - began_s
+            if is_probe and was_hurried and self._is_still_silent():
+                was_hurried, cost_s = False, timeout_s
             failure = NoCheckpoint(str(error), is_silent=is_silent)
             failed = Checkpoint(began_s, clock.monotonic(), "", failure, was_hurried)
             if not was_hurried:
-                self.backoff.note_failure(failed.ended_s - began_s)
+                self.backoff.note_failure(cost_s)
                 self._latest = failed
             return failed
         self.backoff.note_success()

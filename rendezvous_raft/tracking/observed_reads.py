@@ -16,7 +16,7 @@ from rendezvous_raft.tracking import missing_evidence, observations
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.observations import Finding
 from rendezvous_raft.tracking.read_source import AbsenceReason, RuleSettings, Source
-from rendezvous_raft.tracking.required_checkpoints import fresh_since_s
+from rendezvous_raft.tracking.required_checkpoints import CheckpointCause, required_checkpoint
 from rendezvous_raft.tracking.required_writes import (
     ClusterAccess,
     NodeAnswers,
@@ -46,7 +46,8 @@ async def observe(
     absent = await checks.absent(wanted)
     # An *uncertainty* is an error that says why the read may need more than these markers.
     uncertainty = next(filter(None, (one.uncertainty() for one in all_required)), None)
-    if uncertainty is None and fresh_since_s(session, rule) is not None:
+    checkpoint = required_checkpoint(session, rule)
+    if uncertainty is None and checkpoint and checkpoint.cause is CheckpointCause.FRESH:
         uncertainty = missing_evidence.no_checkpoint(source.server, "an observer writes none")
     may_lag = AbsenceReason.LAGGING, AbsenceReason.UNCLEAR
     if lagging := [one for one in absent if absent[one] in may_lag]:

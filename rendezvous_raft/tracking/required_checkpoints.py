@@ -1,10 +1,12 @@
-"""Chooses whether a read needs a new checkpoint. It does no I/O and reads no clock.
+"""Decides whether a read needs a checkpoint, and where it gets one. It does no I/O.
 
 A checkpoint is an empty write on the primary. A replica that has it also has every earlier commit.
-`read_wait.py` calls this module for a read that needs writes which no context names. `strictest_of`
-says after which moment the checkpoint must begin, and `choose` says where the read gets it.
+**A read takes a checkpoint unless its context is known to be complete.** So a situation that nobody
+has foreseen costs a round trip, and not a stale read. `required_checkpoint` says after which moment
+the checkpoint must begin, and `choose` says where the read gets it. Neither reads a clock.
 
-A *fresh* read must see all commits before the start of its request or `fresh()` block.
+A *fresh* read must see all commits before the start of its request or `fresh()` block, even if its
+context is complete. The application asks for that. All other checkpoints are *unasked*.
 
 The invariant: a read never relies on a checkpoint, or on a snapshot of the primary, that began
 before that moment. For example, a fresh request's first read writes a checkpoint, and its second
@@ -14,10 +16,11 @@ written, so the third read needs a new checkpoint.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable
 from enum import Enum, auto
 from typing import NamedTuple
 
+from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session
 from rendezvous_raft.tracking.checkpoints import Checkpoint
 from rendezvous_raft.tracking.read_source import RuleSettings
@@ -33,9 +36,27 @@ class CheckpointCause(Enum):
     CLAIM = auto()
     """The server lacks a write that an unverified caller has named (`context/claims.py`)."""
     COOKIE = auto()
-    """An incomplete cookie has arrived. No read fails because of a cookie."""
+    """The user's cookie is known to lack writes."""
+    NO_CONTEXT = auto()
+    """Nothing says that the context is complete (`ReadNeeds.since_s`)."""
+    NO_NODE = auto()
+    """No node has said whether a parallel service has written."""
+    NO_REQUEST = auto()
+    """A server reads outside of a request, after its end, or in a stream (`unbound_reads.py`)."""
     STARTUP = auto()
-    """A script or a starting server reads outside of any request (`startup_reads.py`)."""
+    """A script or a starting server reads. Its checkpoints have a budget, and no fallback."""
+
+
+REASONS = {
+    CheckpointCause.COOKIE: Reason.COOKIE,
+    CheckpointCause.NO_CONTEXT: Reason.NO_CONTEXT,
+    CheckpointCause.NO_NODE: Reason.UNAVAILABLE,
+    CheckpointCause.NO_REQUEST: Reason.NO_REQUEST,
+    CheckpointCause.STARTUP: Reason.NO_REQUEST,
+}
+"""The causes for which no read ever fails, each with the label under which such a read counts."""
+DOUBTS = CheckpointCause.NO_CONTEXT, CheckpointCause.NO_NODE, CheckpointCause.NO_REQUEST
+"""The causes that do not prove that a write is missing. `fresh = false` opts out of these."""
 
 
 class RequiredCheckpoint(NamedTuple):
@@ -78,17 +99,28 @@ class CheckpointChoice(Enum):
     """Take a checkpoint from the server's `CheckpointQueue`."""
 
 
-def fresh_since_s(session: Session, rule: RuleSettings) -> float | None:
-    """Returns the moment up to which a read needs all commits. None: the read is not fresh."""
+def required_checkpoint(
+    session: Session, rule: RuleSettings, found: Iterable[RequiredCheckpoint] = ()
+) -> RequiredCheckpoint | None:
+    """Returns the strictest cause with the latest moment, or None if the context is complete.
+
+    `found` has the requirements that only the read itself can find out, such as a silent node.
+    """
+    needs, wanted = session.needs, list(found)
     if session.fresh_block is not None:
-        return session.fresh_block.began_s
-    return session.handling.began_s if rule.fresh and rule.is_fresh_for(session) else None
-
-
-def strictest_of(requirements: Sequence[RequiredCheckpoint]) -> RequiredCheckpoint:
-    """Returns one requirement that covers all: the strictest cause, with the latest moment."""
-    cause = min((one.cause for one in requirements), key=lambda one: one.value)
-    return RequiredCheckpoint(cause, max(one.since_s for one in requirements))
+        wanted.append(RequiredCheckpoint(CheckpointCause.FRESH, session.fresh_block.began_s))
+    elif rule.fresh and rule.is_fresh_for(session):
+        wanted.append(RequiredCheckpoint(CheckpointCause.FRESH, session.handling.began_s))
+    if needs.since_s is not None and (session.fresh_block or not session.is_lasting):
+        is_cut = needs.earlier and needs.earlier.is_cut
+        cause = CheckpointCause.COOKIE if is_cut else CheckpointCause.NO_CONTEXT
+        wanted.append(RequiredCheckpoint(cause, needs.since_s))
+    if not wanted:
+        return None
+    cause = min((one.cause for one in wanted), key=lambda one: one.value)
+    if rule.fresh is False and cause in DOUBTS:
+        return None
+    return RequiredCheckpoint(cause, max(one.since_s for one in wanted))
 
 
 def choose(requirement: RequiredCheckpoint, state: ServerState) -> CheckpointChoice:
@@ -105,6 +137,6 @@ def choose(requirement: RequiredCheckpoint, state: ServerState) -> CheckpointCho
     if known and known.serves(since_s) and (known.is_recent(state.now_s) or in_snapshot):
         return CheckpointChoice.KNOWN
     would_fall_back = state.falls_back_at_once and (state.has_fallen_back or state.is_lagging)
-    if would_fall_back and requirement.cause is CheckpointCause.FRESH:
+    if would_fall_back and requirement.cause is not CheckpointCause.STARTUP:
         return CheckpointChoice.FALL_BACK
     return CheckpointChoice.NEW

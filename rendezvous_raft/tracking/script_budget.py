@@ -5,7 +5,7 @@ earlier commits.
 
 A script has no request, so nobody knows which writes it needs. A loop that polls for jobs needs the
 latest commits, and a report may need none. A new checkpoint for each read is safe for both, but
-takes time. `startup_reads.py` uses four rules to bound that time for each replica:
+takes time. `unbound_reads.py` uses four rules to bound that time for each replica:
 
 1. A read gets its own checkpoint while the budget lasts. Every other read is *counted*: it may be
    stale, and increments `rendezvous_reads_without_evidence_total`.

@@ -126,7 +126,11 @@ class WaitBeforeRead:
 
 def _is_blank() -> bool:
     """Returns whether the current request cannot have writes, so that no node need be asked."""
-    return (session := entered_session()) is not None and session.writes.is_blank
+    if (session := entered_session()) is None or not session.writes.is_blank:
+        return False
+    if session.handling.is_queued and session.needs.since_s is not None:
+        evidence.count(evidence.Reason.NO_CONTEXT)  # No node knows the writes of the sender.
+    return True
 
 
 @contextmanager

@@ -132,5 +132,5 @@ def test_only_the_time_on_primaries_uses_up_their_share(server, world):
 def test_a_silent_node_fails_no_short_call(world, node):
     server, node.is_silent = Server(world, node), True
     outcome, waited_s = server.read(called(server.write(), {"rendezvous-timeout": "500"}), PATIENT)
-    assert outcome == "unavailable"
+    assert (outcome, len(server.checkpoints)) == ("read", 1)
     assert waited_s < 0.5

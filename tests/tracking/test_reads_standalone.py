@@ -333,10 +333,10 @@ def test_a_transaction_waits_before_its_snapshot_and_fails_after_it(server, worl
     [
         ({"unnamed": ("+",)}, "read", "cannot_know"),
         ({"unnamed": ("*",), "unacknowledged": (LOST,)}, "read", "context_lost"),
-        ({"unnamed": ("+",), "uncommitted": ()}, "cannot_know", "cannot_know"),
+        ({"unnamed": ("+",), "uncommitted": ()}, "cannot_know", "no_context"),
         ({"unnamed": ("shop-",), "revision": 2}, "cannot_know", "cannot_know"),
         ({"unnamed": ("mail-",), "revision": 2}, "read", "read"),
-        ({"unnamed": ("?",)}, "read", "read"),
+        ({"unnamed": ("?",)}, "read", "no_context"),
         ({"unacknowledged": ("shop-1",)}, "timeout", "timeout"),
     ],
 )
@@ -379,7 +379,7 @@ def test_a_driver_may_send_the_check_with_its_read_only_if_the_markers_are_all(s
     own, sufficient = server.write(), server.reader.sufficient_markers
     assert sufficient(request(own, new_id(service="mail")), STRICT) == [own]
     assert sufficient(page_after(own), STRICT) == [own]
-    (cut := page_after(own)).needs.follow_unknown()
+    (cut := page_after(own)).needs.note_cut_cookie()
     server.read(has_waited := request(own))
     for session in cut, has_waited, request(own, unnamed=("+",)), request(own).fresh_from_now():
         assert sufficient(session, STRICT) is None

@@ -147,10 +147,11 @@ def test_the_first_service_asks_only_if_others_may_have_written(
 @pytest.mark.parametrize(
     ("error", "fields", "rule", "outcome"),
     [
-        (errors.Unavailable("down"), {}, STRICT, "unavailable"),
-        (errors.Unavailable("down"), {}, FALLBACK, "unavailable"),
-        (errors.Unavailable("down"), {"revision": 5, "unnamed": ("mail-",)}, STRICT, "unavailable"),
-        (errors.Unavailable("down"), {"unnamed": ("shop-",)}, STRICT, "unavailable"),
+        (errors.Unavailable("down"), {}, STRICT, "read"),
+        (errors.Unavailable("down"), {}, FALLBACK, "read"),
+        (errors.Unavailable("down"), {}, replace(FALLBACK, fresh=False), "unavailable"),
+        (errors.Unavailable("down"), {"revision": 5, "unnamed": ("mail-",)}, STRICT, "read"),
+        (errors.Unavailable("down"), {"unnamed": ("shop-",)}, STRICT, "read"),
         (errors.Unavailable("down"), {"unnamed": ("?",)}, STRICT, "Unavailable"),
         (errors.Unavailable("down"), UNNAMED, STRICT, "Unavailable"),
         (errors.Unavailable("down"), UNNAMED, LENIENT, "unavailable"),
@@ -202,9 +203,11 @@ def test_a_request_pays_once_for_a_silent_node(server, node, world, fields, rule
     assert [server.read(one, rule)[1] for one in (first, first, request(**fields))] == waits_s
     node.is_silent = False
     world.sleep(1)
-    assert server.read(first, rule) != AT_ONCE
+    calls = len(node.calls)
+    server.read(first, rule)
+    assert len(node.calls) == calls
     world.sleep(2.5)
-    assert server.read(first, rule) == AT_ONCE
+    assert (server.read(first, rule), len(node.calls) > calls) == (AT_ONCE, True)
 
 
 @pytest.mark.parametrize(
@@ -326,7 +329,7 @@ def test_a_request_leaves_a_silent_node_alone_for_three_seconds(
     server.read(session := request())
     node.is_silent = False
     world.sleep(later_s)
-    assert server.read(session) == (outcome, 0)
+    assert server.read(session, checkpoint_writer=None) == (outcome, 0)
 
 
 def test_an_answer_restores_the_patience_of_later_requests(server, node, world):
@@ -345,7 +348,7 @@ def test_only_a_read_that_can_do_without_the_node_believes_in_an_outage(
 ):
     node.is_silent = True
     server.read(request())
-    assert server.read(request(), rule) == ("unavailable", waited_s)
+    assert server.read(request(), rule, checkpoint_writer=None) == ("unavailable", waited_s)
 
 
 @pytest.mark.parametrize(
@@ -491,7 +494,8 @@ def test_the_monitors_vouch_for_a_shim_on_a_server_without_the_table(server, nod
 
 def test_a_read_that_can_neither_check_nor_ask_blames_the_node(server, node, caplog):
     server.errors, node.error = [RuntimeError("no query")], errors.Unavailable("down")
-    assert server.read(request(marker := new_id()), LENIENT) == ("unavailable", 0)
+    session = request(marker := new_id())
+    assert server.read(session, replace(LENIENT, fresh=False)) == ("unavailable", 0)
     assert f"cannot show the write {marker}: down" in caplog.text
 
 
@@ -547,12 +551,14 @@ def test_only_the_monitors_know_what_an_evicted_request_has_written(server, node
 @pytest.mark.parametrize(
     ("fields", "checkpoints", "asks"),
     [
-        ({"unnamed": ("+",)}, 0, True),
+        ({"unnamed": ("+",)}, 1, True),
         ({"unnamed": ("+",), "unacknowledged": (UNCONFIRMED,)}, 1, False),
         ({"unnamed": ("*",), "unacknowledged": (LOST,)}, 1, False),
     ],
 )
-def test_a_checkpoint_repairs_only_what_no_node_can_name(server, node, fields, checkpoints, asks):
+def test_a_full_context_takes_a_checkpoint_and_asks_a_node_that_can_help(
+    server, node, fields, checkpoints, asks
+):
     assert server.read(request(**fields)) == AT_ONCE
     assert (len(server.checkpoints), bool(node.calls)) == (checkpoints, asks)
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 from prometheus_client import REGISTRY
 
-from rendezvous_raft import RendezvousContext, current_context, errors, use_context
+from rendezvous_raft import RendezvousContext, errors, use_context
 from rendezvous_raft.client import _summary, background, reports
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import UNCONFIRMED, Session, current_session
@@ -96,7 +96,7 @@ def test_an_unreadable_response_may_have_named_writes(on_missing, rendezvous_ser
 
 def test_work_without_a_context_is_counted(rendezvous_server, counted):
     with receiving({}, on_missing="proceed"):
-        assert current_context() is None
+        LENIENT.wait(rendezvous_server.client("us"), 1)
     LENIENT.wait(rendezvous_server.client("us"), 1)
     assert counted() == {"no_context": 2}
 

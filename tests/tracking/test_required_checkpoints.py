@@ -10,6 +10,7 @@ from __future__ import annotations
 from itertools import permutations
 
 import pytest
+from tracking_bench import STRICT, request
 
 from rendezvous_raft.tracking.checkpoints import USABLE_S, Checkpoint
 from rendezvous_raft.tracking.read_source import NoCheckpoint
@@ -19,7 +20,7 @@ from rendezvous_raft.tracking.required_checkpoints import (
     RequiredCheckpoint,
     ServerState,
     choose,
-    strictest_of,
+    required_checkpoint,
 )
 
 SINCE_S = 10
@@ -73,8 +74,8 @@ def test_the_choice(name):
     fields, choice = CHOICES[name]
     state = ServerState(**{"now_s": 20, "is_primary": False, **fields})
     for cause in CheckpointCause:
-        # Only a fresh read falls back. With any other cause, the read takes a new checkpoint.
-        stays = choice is CheckpointChoice.FALL_BACK and cause is not CheckpointCause.FRESH
+        # A script stays on its replica, and takes a new checkpoint.
+        stays = choice is CheckpointChoice.FALL_BACK and cause is CheckpointCause.STARTUP
         assert choose(RequiredCheckpoint(cause, SINCE_S), state) is (
             CheckpointChoice.NEW if stays else choice
         )
@@ -95,4 +96,7 @@ def test_the_choice(name):
 def test_the_strictest_cause_and_the_latest_moment_count(requirements, expected):
     """Each pair is a cause, and the moment up to which the read needs all commits."""
     for order in permutations(requirements):
-        assert strictest_of([RequiredCheckpoint(*one) for one in order]) == expected
+        assert (
+            required_checkpoint(request(), STRICT, [RequiredCheckpoint(*one) for one in order])
+            == expected
+        )

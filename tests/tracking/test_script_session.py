@@ -18,7 +18,7 @@ from rendezvous_raft.context import current_session, use_session
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation import calls
-from rendezvous_raft.tracking import blocks, script_budget, startup_reads, unprotected
+from rendezvous_raft.tracking import blocks, script_budget, unbound_reads, unprotected
 from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX, SeenMarkers, Snapshot
 from rendezvous_raft.tracking.script_session import ScriptSession, committed_markers
 
@@ -33,7 +33,7 @@ def test_each_context_that_leaves_begins_a_request():
     blank = session.context
     session.writes.inherit({"shop-1": HERE})
     assert (blank.request_id, blank.min_revision) == ("b", 0)
-    assert session.context == context("shop-1", request_id="c", unacknowledged=("shop-1",))
+    assert session.context.encode() == f"1;r=c;v=1;q=shop-1;m={HERE}!shop-1;k=1"
     assert (session.writes.is_private, session.needs.proceeds, session.writes.is_registering) == (
         True,
         True,
@@ -124,9 +124,6 @@ def test_contexts_are_complete_again_when_the_missing_marker_would_have_expired(
     assert script.swept().context.lineage.unnamed
     world.sleep(11)
     assert not script.swept().context.lineage.unnamed
-    script.learn(script.context)
-    world.sleep(590)  # The first response may have been full itself.
-    assert script.swept().context.lineage is None
 
 
 LOSSES = {
@@ -151,12 +148,6 @@ def test_the_next_task_sees_the_writes_that_a_response_has_omitted(world, node, 
     assert server.read(task_of(script)) == ("read", 0.5)
     server.read(task_of(script), STRICT, checkpoint_writer=None)
     assert (world.counted.total(), server.error) == (1, None), "it is counted, and never fails"
-
-    world.sleep(590)
-    script.learn(task_of(script).context)
-    world.sleep(10)
-    assert server.read(task_of(script)) == ("read", 0)
-    assert len(server.checkpoints) == 1
 
 
 def test_a_fresh_block_takes_another_checkpoint_after_a_lost_result(server, world):
@@ -197,9 +188,6 @@ def test_a_connection_forgets_what_it_has_shown_to_a_script_session(make, foreig
         (None, STRICT, True, ["no_request"]),
         (None, STRICT, False, []),
         (request(), STRICT, True, []),
-        (unprotected.ContextlessSession(context()), STRICT, True, ["no_context"]),
-        (unprotected.ContextlessSession(context()).fresh_from_now(), STRICT, True, []),
-        (unprotected.ContextlessSession(context()), replace(STRICT, fresh=True), True, []),
     ],
 )
 def test_a_read_of_a_replica_without_a_context_is_counted(
@@ -224,13 +212,6 @@ def test_a_block_tracks_only_its_own_service():
     with blocks.tracking("shop"):
         assert (blocks.is_tracked("shop"), blocks.is_tracked("mail")) == (True, False)
     assert not blocks.is_tracked("shop")
-
-
-@pytest.mark.parametrize("fresh", [False, True])
-def test_a_process_that_has_served_needs_only_its_own_markers(server, fresh):
-    session = ScriptSession(lambda: "r", {"shop-1": HERE}, lambda: True)
-    rule = replace(STRICT, fresh=fresh, fresh_paths=["/keys"] if fresh else None)
-    assert server.reader.sufficient_markers(session, rule) == ["shop-1"]
 
 
 def starting(*markers, is_server=False):
@@ -294,7 +275,7 @@ def test_ordinary_lag_does_not_use_up_the_time_of_a_script(server, lag_s, outcom
 
 def test_each_replica_has_its_own_budget_and_their_number_is_bounded(server, monkeypatch):
     monkeypatch.setattr(script_budget, "CHECKPOINTS_MAX", 1)
-    monkeypatch.setattr(startup_reads, "SERVERS_MAX", 2)
+    monkeypatch.setattr(unbound_reads, "SERVERS_MAX", 2)
     session, source, outcomes = starting(is_server=True), server.source, []
     for name in "ababca":
         server.source = lambda name=name: replace(source(), server=name)
@@ -307,13 +288,3 @@ def test_the_first_read_of_a_transaction_decides_for_all(server, lag_s, outcome)
     server.lag_s, session, snapshot = lag_s, starting(is_server=True), Snapshot()
     assert [server.read(session, snapshot=snapshot)[0] for _ in "123"] == [outcome] * 3
     assert len(server.checkpoints) == 1
-
-
-@pytest.mark.parametrize(
-    ("make", "options", "count"),
-    [(starting, {}, 0), (starting, {"has_source": False}, 1), (script_with, {}, 1)],
-)
-def test_a_read_that_can_get_a_checkpoint_is_not_counted_beforehand(world, make, options, count):
-    with use_session(make()):
-        unprotected.note_read([STRICT], is_replica=True, **options)
-    assert world.counted.total() == count

@@ -271,7 +271,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         if place and self.reader.observes:
             observations.name_data(".".join(filter(None, place)))
         # An unprotected read of a secondary increments `rendezvous_reads_without_evidence_total`.
-        if place and (request is None or request.unprotected):
+        if place and request is None:
             is_replica, address = _is_replica(member, selector), _address(member)
             rules = self._rules_for(address, place)
             unprotected.note_read(rules, is_replica=is_replica, server=("mongodb", address))
@@ -351,6 +351,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             snapshot=snapshot,
             fall_back=fall_back,
             is_replica=partial(_is_replica, member, selector),
+            may_lag=lambda _: _is_replica(member, selector),
         )
         return await self.reader.wait(rules, source, is_async=isinstance(client, AsyncMongoClient))
 

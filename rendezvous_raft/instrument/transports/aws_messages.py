@@ -18,7 +18,7 @@ from typing import Any
 from rendezvous_raft.context import use_context
 from rendezvous_raft.instrument.patching.patcher import Hook, Hooks
 from rendezvous_raft.propagation import message_attributes
-from rendezvous_raft.propagation.calls import context_to_send
+from rendezvous_raft.propagation.calls import context_to_send, note_message
 from rendezvous_raft.propagation.dropped_contexts import report_drop
 
 _SENDS = {
@@ -39,6 +39,7 @@ def _send(_: object, original: Hook, client: Any, operation: str, given: _Parame
     batch = _SENDS.get((client.meta.service_model.service_name, operation))
     if batch is None or _is_for_a_device(given):
         return original(client, operation, given)
+    note_message()
     with use_context(context_to_send()):
         if not batch:
             changed = _with_context(given)

@@ -32,8 +32,7 @@ from rendezvous_raft.instrument.patching.imports import after_import
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks
 from rendezvous_raft.instrument.patching.versions import check_version, warn_not_instrumented
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy, new_request_id
-from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async
-from rendezvous_raft.tracking.unprotected import ContextlessSession
+from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async, note_message
 
 EXTENSION = "confluent_kafka.cimpl"
 FETCHES = {"AIOKafkaConsumer.getone", "AIOKafkaConsumer.getmany", "AIOKafkaConsumer.__anext__"}
@@ -130,9 +129,7 @@ def _request_of_all(batches: Sequence[_Batch]) -> Session | None:
     found = [one for batch in batches for one in batch.sessions.values() if one]
     if not found:
         return None
-    # If one message has no context, the batch's writes are not all known either.
-    kind = ContextlessSession if any(one.unprotected for one in found) else Session
-    session = workload.queued(kind.private(new_request_id()))
+    session = workload.queued(Session.private(new_request_id()))
     session.needs.follow(found)
     for batch in batches:
         batch.whole = session
@@ -153,6 +150,7 @@ def _call_with_header(
     own = arguments[at] if len(arguments) > at else options.get("headers")
     if context is None or not isinstance(own, Mapping | list | tuple | None):
         return original(*arguments, **options)
+    note_message()
     text = context.encode().encode()
     # Headers that the application forwards from a received message have an older context.
     headers: Any

@@ -31,7 +31,7 @@ import sqlalchemy
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.instrument import fresh, suppress
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import checkpoints, startup_reads
+from rendezvous_raft.tracking import checkpoints, read_limits
 
 BROWSER_HEADERS = {"Sec-Fetch-Dest": "document", "Sec-Fetch-Site": "same-origin"}
 
@@ -129,6 +129,6 @@ def main(library, *servers):
 
 
 if __name__ == "__main__":
-    checkpoints.ANSWER_S = startup_reads.PATIENCE_S = 60.0  # A busy machine is no fault.
+    checkpoints.ANSWER_S = read_limits.PATIENCE_S = 60.0  # A busy machine is no fault.
     time.sleep, clock.sleep_async = announced(time.sleep), announced(clock.sleep_async)
     main(*sys.argv[1:])

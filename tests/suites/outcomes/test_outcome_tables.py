@@ -7,14 +7,11 @@ from pathlib import Path
 import pytest
 from outcome_rows import TABLES
 from outcome_table import run, table
-from outcome_work import UNNAMED_WORK
 
 pytestmark = pytest.mark.slow
 
 UNNAMED = "read of a parallel write"
 """Without a cluster, nothing names this write. docs/guarantees.md lists that gap."""
-UNPROTECTED = {"API client without a cookie", *UNNAMED_WORK}
-"""No context names the writes of these readers. docs/guarantees.md lists those gaps too."""
 BYSTANDER_S = 4.5
 """A bystander is delayed only until the first reads have timed out, after 3 s and a short queue."""
 QUEUE_S = 64
@@ -32,7 +29,7 @@ def test_each_reader_gets_what_the_table_says(name, golden):
         if row.incident.accident == "elsewhere":
             assert application.database.elsewhere, row
             assert not application.database.released, row
-        if row.work not in UNPROTECTED and (row.work != UNNAMED or row.set_up.has_cluster):
+        if row.work != UNNAMED or row.set_up.has_cluster:
             assert not outcomes["silent"], row
         if not row.set_up.raises:
             assert not outcomes["failed"], row

@@ -510,7 +510,7 @@ FAULTS = {
     "a request keeps its checkpoint after it has lost a context": (
         STALE, read_wait, "choose", " and known.serves(since_s)", ""),
     "a checkpoint serves only the earliest of its causes": (
-        STALE, read_wait, "strictest_of", "max(", "min("),
+        STALE, read_wait, "required_checkpoint", "max(", "min("),
 }  # fmt: skip
 """For each fault: the failure that the judge must report, the class or module, its function, a
 piece of that function's source, and the wrong text that replaces the piece."""

@@ -4,16 +4,18 @@ For example, a view calls `session.add(post)`, queues a task, and then commits. 
 seen no write when the task left, so the task does not wait for the post. The hooks notice this by
 comparing how often the context had been sent at the session's first change, and at its flush.
 
-Rendezvous can only warn. It cannot list the write in advance, because the session chooses its
-connection only in the flush. An early flush would change when the application gets its errors and
-takes its locks.
+For a task, Rendezvous can only warn. It cannot list the write in advance, because the session
+chooses its connection only in the flush. An early flush would change when the application gets its
+errors and takes its locks. If the response begins before the flush, the user's next page takes a
+checkpoint.
 """
 # ruff: noqa: SLF001 - the library has no event for a changed attribute
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
+from weakref import ref
 
 from sqlalchemy.orm import InstanceState, Session
 
@@ -57,6 +59,13 @@ def _note_change(session: Any, state: Any) -> None:
     """Records an ORM session's first change. `current_session()` is Rendezvous's request state."""
     if (request := current_session()) is not None and session._is_clean():
         setattr(session, _NOTE, (request, request.writes.exports, state.class_.__qualname__))
+        request.writes.note_pending(_is_dirty(session))
+
+
+def _is_dirty(session: Any) -> Callable[[], object]:
+    """Returns a function that says whether an ORM session still has unflushed changes."""
+    weak = ref(session)
+    return lambda: (alive := weak()) is not None and not alive._is_clean()
 
 
 def _flush(_: object, original: Hook, session: Any, /, *arguments: Any, **options: Any) -> Any:

@@ -1,0 +1,178 @@
+"""Protects the reads that no request bounds, and so need all commits before their own start.
+
+A request normally learns of writes only when it arrives, and through contexts. These reads may
+follow news from anywhere (`Handling.quiet_s`):
+
+- those of a thread, a worker or a script without a request, which has a `ScriptSession`
+- those of a task that outlives its request, and may serve other users
+- those of a stream of events, and of any other response that has begun and then paused
+
+Each takes a new checkpoint, because the next job of a loop may be newer than the last checkpoint.
+Within a transaction's snapshot, only the first read needs one.
+
+A script, and a server that is still starting, have a *budget* for that (`script_budget.py`). They
+wait only briefly, and stay on their replica: a nightly report must not end up on the primary. A
+read beyond the budget may be stale, and increments `rendezvous_reads_without_evidence_total`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextvars import ContextVar
+from typing import NamedTuple
+
+from rendezvous_raft.client import evidence
+from rendezvous_raft.client.evidence import Reason
+from rendezvous_raft.context import Session
+from rendezvous_raft.system import Logger, clock, once
+from rendezvous_raft.tracking import unprotected
+from rendezvous_raft.tracking.read_source import RuleSettings, Source
+from rendezvous_raft.tracking.required_checkpoints import CheckpointCause, RequiredCheckpoint
+from rendezvous_raft.tracking.script_budget import ScriptBudget
+from rendezvous_raft.tracking.script_session import ScriptSession
+from rendezvous_raft.tracking.sync_async import resolved
+from rendezvous_raft.tracking.wait_budget import read_state_of
+
+SERVERS_MAX = 1_000
+"""Replicas whose budget a session remembers. This bounds the memory if addresses keep changing."""
+SAME_READ_S = 1.0
+"""How long the second wait of a read may reuse the checkpoint of its first wait.
+
+With Django and SQLAlchemy, a read waits once to choose its server, and again when its query is
+sent. If the query is never sent, the next read looks like that second wait.
+"""
+
+_BUSY = (
+    "code outside of any request has used up its budget of checkpoints for %s, so its reads may be"
+    " stale. Check the replica's lag, or put each job or report into a `fresh()` block; see"
+    " docs/outside-requests.md"
+)
+
+_log = Logger(__name__)
+
+
+class _FirstWait(NamedTuple):
+    """What a read's first wait leaves for its second wait. See `SAME_READ_S`."""
+
+    server: str
+    began_s: float
+    reusable_until_s: float
+
+
+_first_wait: ContextVar[_FirstWait | None] = ContextVar("rendezvous_start", default=None)
+
+
+class ReadStart:
+    """The start of one read, and whether the read needs all commits before that moment."""
+
+    _cause: CheckpointCause | None = None
+    _script: ScriptSession | None = None
+    """The session, if its checkpoints have a budget."""
+    _refusal: Reason | None = None
+    """Why a script's read gets no checkpoint although it needs one, as a label for the metric."""
+    _since_s: float | None = None
+    is_counted = False
+    """Whether the wait has failed, and the caller has counted the read."""
+
+    def __init__(self, session: Session, source: Source | None) -> None:
+        self._session, self._source, self._began_s = session, source, clock.monotonic()
+
+    async def examine(self, rules: Sequence[RuleSettings]) -> bool:
+        """Returns whether the read needs a checkpoint of its own. Call it before the wait."""
+        session, source, quiet_s = self._session, self._source, self._session.handling.quiet_s
+        if quiet_s is None or session.fresh_block is not None or not rules:
+            return False
+        if source is None:
+            self._cause = None if quiet_s else CheckpointCause.NO_REQUEST
+            return False
+        # A transaction that already has its snapshot could never see a new checkpoint.
+        snapshot = source.snapshot
+        is_too_late = snapshot is not None and snapshot.is_taken
+        if snapshot and (snapshot.is_current or (is_too_late and not session.is_lasting)):
+            return False
+        if quiet_s:
+            if self._began_s >= session.handling.active_s + quiet_s:
+                session.needs.note_unknown_writes(are_own=False)
+        elif isinstance(session, ScriptSession) and session.is_starting:
+            self._script = session
+            if await resolved(source.is_replica()):
+                self._refusal = Reason.NO_REQUEST if is_too_late else self._refusal_of(session)
+                self._cause = None if self._refusal else CheckpointCause.STARTUP
+        elif not is_too_late and await resolved(source.may_lag(rules[0])):
+            self._cause = CheckpointCause.NO_REQUEST
+        return self._cause is not None
+
+    def moment_s(self) -> float:
+        """Returns when the read began. For its second wait, that is the start of its first one."""
+        if self._since_s is None:
+            self._since_s = self._first_wait_s() or self._began_s
+        return self._since_s
+
+    def required(self, rule: RuleSettings) -> list[RequiredCheckpoint]:
+        """Returns the checkpoint that the read needs because of its start, if any."""
+        found = [RequiredCheckpoint(self._cause, self.moment_s())] if self._cause else []
+        is_always_fresh = rule.fresh and rule.fresh_paths is None and rule.fresh_tasks is None
+        if is_always_fresh and self._script:  # Even a read beyond the budget is fresh then.
+            found.append(RequiredCheckpoint(CheckpointCause.FRESH, self._session.handling.began_s))
+        return found
+
+    def end(self, rules: Sequence[RuleSettings], *, is_final: bool, has_fallen_back: bool) -> None:
+        """Charges a script's budget, and counts its read if that goes ahead without a checkpoint.
+
+        `is_final` is False if this wait has only prepared the read, so that another wait follows.
+        """
+        script, source, began_s = self._script, self._source, self._began_s
+        if source is None or (self._since_s is None and self._session.handling.quiet_s is None):
+            return
+        now_s = self._session.handling.active_s = clock.monotonic()
+        if self._since_s == began_s:  # A second wait is not charged again.
+            _first_wait.set(_FirstWait(source.server, began_s, now_s + SAME_READ_S))
+            if script:
+                latest = list(read_state_of(script).checkpoints.values())
+                failed = any(one.failure and one.ended_s >= began_s for one in latest)
+                self._budget(script).charge(
+                    began_s, now_s, is_script=script.is_script, has_failed=failed
+                )
+        if self._since_s is not None and (is_final or has_fallen_back):
+            _first_wait.set(None)
+        if is_final and not (has_fallen_back or self.is_counted):
+            if script and self._refusal:
+                self._count(script, self._refusal, rules[0].service, source.server)
+            elif self._cause and source.snapshot:
+                source.snapshot.is_current = True
+
+    def _first_wait_s(self) -> float | None:
+        first = _first_wait.get()
+        is_same = first and self._source and first.server == self._source.server
+        return (
+            first.began_s if first and is_same and self._began_s < first.reusable_until_s else None
+        )
+
+    def _refusal_of(self, script: ScriptSession) -> Reason | None:
+        if self._first_wait_s():
+            return None
+        return self._budget(script).refusal(self._began_s, is_script=script.is_script)
+
+    def _budget(self, script: ScriptSession) -> ScriptBudget:
+        budgets, server = script.budgets, self._source.server if self._source else ""
+        if server not in budgets and len(budgets) >= SERVERS_MAX:
+            budgets.clear()
+        return budgets.setdefault(server, ScriptBudget(self._began_s, self._began_s))
+
+    def _count(self, script: ScriptSession, reason: Reason, service: str, server: str) -> None:
+        """Counts a read without a checkpoint. All four cases do so, but each logs differently."""
+        if (
+            budget := self._budget(script)
+        ).has_failed:  # The read whose checkpoint failed has logged the cause.
+            evidence.count(Reason.NO_REQUEST)
+        elif not (script.is_script or budget.has_expired(self._began_s)):
+            # A healthy server must start without a warning, however much it reads. That includes
+            # a migration on Galera, whose reads follow a write and so may have an old snapshot.
+            evidence.count_silently(reason)
+            if once.is_first("startup", server, hourly=True):
+                _log.info("some startup reads of %s get no checkpoint, and may be stale", server)
+        elif reason is Reason.NO_REQUEST:
+            unprotected.count(reason, service)  # Warns once for each line of the application.
+        else:
+            is_first = once.is_first(reason, server, hourly=True)
+            evidence.count(reason, _BUSY % server if is_first else "")

@@ -1,0 +1,159 @@
+"""A read takes a checkpoint unless its context is known to be complete, and the price is bounded.
+
+`server.read` returns the outcome and the seconds that the read took (see `tracking_bench.py`).
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from tracking_bench import FALLBACK, HERE, STRICT, Server, answering, context, request
+
+from rendezvous_raft.context import RendezvousContext, Session
+from rendezvous_raft.tracking.read_source import AbsenceReason, NoCheckpoint, SeenMarkers
+from rendezvous_raft.tracking.script_session import ScriptSession
+
+
+def unsure():
+    """Returns a request such as that of an API client."""
+    (session := Session.private("call")).needs.note_unknown_writes(are_own=False)
+    return session
+
+
+def ended():
+    (session := Session.private("call")).end()
+    return session
+
+
+def in_server():
+    return ScriptSession(lambda: "r", {}, lambda: True)
+
+
+def received(session):
+    return Session(RendezvousContext.decode(session.context.encode()))
+
+
+def reads(server, world, session, count, rule=STRICT, pause_s=0.001, **source):
+    outcomes = []
+    for _ in range(count):
+        world.sleep(pause_s)
+        outcomes.append(server.read(session, rule, **source))
+    return outcomes
+
+
+@pytest.mark.parametrize(
+    ("make", "checkpoints"),
+    [
+        (request, 0),
+        (lambda: received(request()), 0),
+        (unsure, 1),
+        (lambda: received(received(unsure())), 1),
+        (lambda: received(ended()), 1),
+        (lambda: received(in_server()), 1),
+        (ended, 3),
+        (in_server, 3),
+        (lambda: ended().fresh_from_now(), 1),
+    ],
+)
+def test_the_checkpoints_of_three_reads(server, world, make, checkpoints):
+    assert reads(server, world, make(), 3) == [("read", 0)] * 3
+    assert len(server.checkpoints) == checkpoints
+
+
+@pytest.mark.parametrize("make", [unsure, ended, in_server])
+@pytest.mark.parametrize(
+    ("rule", "source"),
+    [(replace(STRICT, fresh=False), {}), (STRICT, {"may_lag": lambda _: False})],
+    ids=["opted out", "on the primary"],
+)
+def test_who_pays_nothing(server, world, make, rule, source):
+    assert reads(server, world, make(), 1, rule, **source) == [("read", 0)]
+    assert (server.checkpoints, server.checks, world.counted) == ([], [], {})
+
+
+@pytest.mark.parametrize(
+    ("make", "reason"), [(unsure, "no_context"), (ended, "no_request"), (in_server, "no_request")]
+)
+def test_a_doubt_fails_no_read_and_tries_the_primary_first(server, make, reason):
+    server.commit = answering(NoCheckpoint("no privilege"))
+    assert server.read(make(), STRICT)[0] == reason
+    assert server.read(make(), FALLBACK, fall_back=answering(True))[0] == "fallback"
+
+
+def test_each_new_doubt_costs_one_more_checkpoint(server, world):
+    session = unsure()
+    for count in (1, 2):
+        reads(server, world, session, 2)
+        assert len(server.checkpoints) == count
+        session.needs.note_unknown_writes(are_own=False)
+
+
+@pytest.mark.parametrize(("pause_s", "checkpoints"), [(0.01, 0), (0.2, 20)])
+def test_an_export_pays_only_after_a_pause(server, world, pause_s, checkpoints):
+    (session := request()).handling.quiet_s = 0.1
+    reads(server, world, session, 20, pause_s=pause_s)
+    assert len(server.checkpoints) == checkpoints
+
+
+@pytest.mark.parametrize("travels", [False, True])
+@pytest.mark.parametrize(("is_later", "checkpoints"), [(True, 0), (False, 1)])
+def test_a_later_write_of_the_request_stands_for_the_checkpoint(
+    server, world, travels, is_later, checkpoints
+):
+    session = unsure()
+    session.writes.name_marker(server.write(lag_s=0.3), HERE, is_registered=False)
+    if not is_later:
+        session.needs.note_unknown_writes(are_own=False)
+    session = received(session) if travels else session
+    assert reads(server, world, session, 1)[0] == ("read", pytest.approx(0.3, abs=0.01))
+    assert len(server.checkpoints) == checkpoints
+
+
+def test_a_later_write_to_another_shard_does_not(server, world):
+    session = unsure()
+    session.writes.name_marker(marker := server.write(lag_s=9), HERE, is_registered=False)
+    explain = answering({marker: AbsenceReason.FOREIGN})
+    assert reads(server, world, session, 1, explain=explain) == [("read", 0)]
+    assert len(server.checkpoints) == 1
+
+
+def test_a_response_can_say_that_the_callee_has_unknown_writes(server, world):
+    reads(server, world, session := request(), 1)
+    session.learn(context(needs_checkpoint=True))
+    reads(server, world, session, 2)
+    assert (len(server.checkpoints), session.writes.has_unknown) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("lag_s", "is_fresh", "outcome", "waited_s"),
+    [(0.05, False, "read", 0.1), (1, False, "fallback", 0.1), (0.05, True, "fallback", 0)],
+)
+def test_an_unasked_checkpoint_waits_out_ordinary_lag(server, lag_s, is_fresh, outcome, waited_s):
+    server.lag_s, rule = lag_s, replace(FALLBACK, fresh=is_fresh or None)
+    result = server.read(unsure(), rule, fall_back=answering(True))
+    assert result == (outcome, pytest.approx(waited_s, abs=0.01))  # The bench checks every 0.1 s.
+
+
+def test_a_loop_of_reads_waits_out_the_lag_only_at_first(server, world):
+    server.lag_s = 0.05
+    outcomes = reads(server, world, in_server(), 1_000, FALLBACK, fall_back=answering(True))
+    assert sum(waited_s for _, waited_s in outcomes) < 0.3
+    assert not world.counted
+
+
+def test_a_long_lag_costs_most_api_calls_no_checkpoint(server, world):
+    server.lag_s, source = 9, {"fall_back": answering(True)}
+    for _ in range(500):
+        world.sleep(0.01)
+        outcome, _ = server.read(unsure(), FALLBACK, seen_markers=SeenMarkers("replica"), **source)
+        assert outcome == "fallback"
+    assert len(server.checkpoints) < 20
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_a_silent_node_hides_no_parallel_write(world, node, is_closed):
+    server, node.is_silent = Server(world, node), True
+    server.lag_s, rule = 0.3, STRICT if is_closed else FALLBACK
+    assert server.read(request(), rule)[0] == "read"
+    assert (len(server.checkpoints), world.counted) == (1, {})
