@@ -5,12 +5,19 @@ the outcome. From the first statement on, the markers are in the `Session`, the 
 this process, and so in every context that the request sends. With a cluster, each marker is also a
 branch. `RequestWrites.defer` postpones its registration until somebody may ask the cluster for it.
 
-| the write ends with | its marker | its branch |
-|---|---|---|
-| `committed` | replaces those that its server already had | monitors close it |
-| `rolled_back` | leaves the context; is still written if a sent context names it | is closed |
-| `in_doubt` | stays in the context | stays open until the marker is found or released |
-| `marker_failed` | is written again in the background | stays open until a monitor finds it |
+| `State` | entered by | the marker | the branch |
+|---|---|---|---|
+| `RUNNING` | the first statement | is in the context | is open |
+| `PENDING` | `stays_open` | the same, but the application carries on | is open |
+| `MARKED` | `committed` | replaces those that its server had | monitors close it |
+| `UNMARKED` | `marker_failed` | is written in the background | monitors close it |
+| `IN_DOUBT` | `in_doubt` | stays in the context | stays open until found or released |
+| `ROLLED_BACK` | `rolled_back` | leaves the context | is closed |
+| `AWAITED` | `rolled_back` | the same, but a sent context names it | is closed |
+
+The last five states end the write. A reader may wait for the marker of an `AWAITED` write, so the
+instrumentation still writes it, without data. `marker_failed` takes that duty over, and the write
+is then `ROLLED_BACK`.
 
 A new marker replaces an earlier one in the context only if the server was known to have the earlier
 write before the new write began. Replicas apply writes in order, so a replica with the new marker
@@ -32,16 +39,15 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress as ignore
+from enum import Enum, auto
 from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import ref
 
 from rendezvous_raft.context import Session
-from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.call_limits import LOCATOR_BYTES_MAX
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.markers import BESIDE
-from rendezvous_raft.protocol.shard_map import with_hint
 from rendezvous_raft.system import clock, once, optional_counter, tracing
 from rendezvous_raft.tracking.blocks import is_confirming, suppress
 from rendezvous_raft.tracking.decision import EvidenceGap
@@ -70,8 +76,6 @@ UNREPLACED_MAX = 3
 A write can replace only markers that its server is known to have. Verifying them costs a query, so
 a few may accumulate first.
 """
-CLOCK_ERROR_MS_MAX = 60_000
-"""How far the time in a branch id may differ from the server's clock. `ServerClock` says why."""
 
 _ids = IdFactory(now_ms=clock.time_ms)
 _failures: Counter[str] = Counter()
@@ -82,51 +86,25 @@ def failed_markers() -> dict[str, int]:
     return dict(_failures)
 
 
-class ServerClock:
-    """Supplies the time for new branch ids, corrected by the clock of a database server.
-
-    Old markers are deleted. So a write whose id is older than the server's *horizon*, about an hour
-    ago, counts as visible without its marker. If this machine's clock were two hours slow, all its
-    writes would count as visible at once, and reads would be stale.
-    """
-
-    __slots__ = ("_first_ms", "_offset_ms")
-
-    def __init__(self, now_ms: int | None = None) -> None:
-        self._offset_ms = None if now_ms is None else now_ms - clock.monotonic_ns() // 1_000_000
-        self._first_ms = 0
-
-    def stay_after(self, latest_horizon: str) -> None:
-        """Keeps the time in new ids later than the server's stored horizon.
-
-        This matters if the horizon was stored while the server's clock was ahead.
-        """
-        if len(latest_horizon) == horizon.TIME_LENGTH and not latest_horizon.strip(horizon.DIGITS):
-            self._first_ms = max(self._first_ms, horizon.time_ms(latest_horizon) + 1)
-
-    @property
-    def is_known(self) -> bool:
-        """Whether the server has said what time it is."""
-        return self._offset_ms is not None
-
-    def now_ms(self) -> int:
-        """Returns this machine's time, or the server's time if the two are far apart."""
-        own_ms = clock.time_ns() // 1_000_000
-        if self._offset_ms is None:
-            return max(own_ms, self._first_ms)
-        server_ms = clock.monotonic_ns() // 1_000_000 + self._offset_ms
-        is_near = abs(own_ms - server_ms) <= CLOCK_ERROR_MS_MAX
-        return max(own_ms if is_near else server_ms, self._first_ms)
-
-    def ulid(self, request_id: str = "") -> str:
-        """Returns the ULID for a new branch id. In a sharded cluster, its end names the shard."""
-        return with_hint(IdFactory(now_ms=self.now_ms).request_id(), request_id)
-
-
 class UnwrittenMarkers(NamedTuple):
     """What a retry keeps of a `Write`. The write itself would keep its request alive."""
 
     markers: list[tuple[Any, str]]
+
+
+class State(Enum):
+    """Where a `Write` stands. The module's table describes each state."""
+
+    RUNNING = auto()
+    PENDING = auto()
+    MARKED = auto()
+    UNMARKED = auto()
+    IN_DOUBT = auto()
+    ROLLED_BACK = auto()
+    AWAITED = auto()
+
+
+_OPEN = State.RUNNING, State.PENDING
 
 
 class Write:
@@ -169,13 +147,7 @@ class Write:
         self.thread = threading.get_ident()
         self.markers: list[tuple[Any, str]] = []
         """Each rule that covers the write, with the branch id to store as its marker."""
-        self.is_marked = False
-        """Whether the write has ended with `committed`."""
-        self.is_awaited = False
-        """Whether a reader may wait for the marker although the write was rolled back, because a
-        context was sent in between. The instrumentation must then write the marker without data."""
-        self.is_pending = False
-        """Whether the write has changed data in a transaction that outlasts the call."""
+        self.state = State.RUNNING
         self.is_missed_on: dict[str, bool] = {}
         """Whether reads miss this uncommitted write, for each replica that the request has read.
         The value is False for a replica of another database. `marker_checks.py` fills this
@@ -188,7 +160,6 @@ class Write:
         """How many contexts the request had handed out when the write began."""
         self._must_confirm = False
         """Whether `confirm` must wait for the registrations, as within `confirm_writes`."""
-        self._has_ended = self._is_withdrawn = False
 
     def add(self, rules: Iterable[RuleSettings]) -> None:
         """Adds a marker, and with a cluster a branch, for each rule that has none yet."""
@@ -229,13 +200,13 @@ class Write:
 
     def stays_open(self) -> None:
         """Notes that the application carries on before the commit. No replica has the write."""
-        if not self.is_pending:
-            self.is_pending = True
+        if self.state is State.RUNNING:
+            self.state = State.PENDING
             self.session.writes.note_change()
 
     def committed(self) -> None:
         """Notes that the server has the data and the markers."""
-        self._end(self._identity, is_marked=True)
+        self._end(State.MARKED, self._identity)
 
     def marker_is_due(self, *, is_committed: bool) -> None:
         """Makes the request's reads wait for this write, whose marker will be written later.
@@ -244,7 +215,7 @@ class Write:
             is_committed: Whether reads on the write's server can go ahead without the marker,
                 because that server shows whatever the write has committed.
         """
-        for _, branch_id in () if self._has_ended else self.markers:
+        for _, branch_id in self.markers if self.state in _OPEN else ():
             recent_writes.end(
                 branch_id, self._identity if is_committed else _NOWHERE, is_marked=False
             )
@@ -254,18 +225,17 @@ class Write:
     def rolled_back(self) -> None:
         """Notes that nothing was written."""
         self._replaces = []
-        if self._end(_EVERYWHERE, is_marked=False):
-            self._must_confirm = False
+        if self._end(State.ROLLED_BACK, _EVERYWHERE):
             self.session.writes.drop_markers(branch_id for _, branch_id in self.markers)
             # If `exports` has grown, a context that names the markers may have left.
-            self.is_awaited = bool(self.markers) and self.session.writes.exports != self._exports
-            self._is_withdrawn = True
+            if self.markers and self.session.writes.exports != self._exports:
+                self.state = State.AWAITED
             self._withdraw()
 
     def in_doubt(self) -> None:
         """Notes that the outcome is unknown, as after a connection was lost during the commit."""
         self._replaces = []
-        self._end(_NOWHERE, is_marked=False, is_sure=False)
+        self._end(State.IN_DOUBT, _NOWHERE)
 
     def marker_failed(
         self,
@@ -276,7 +246,7 @@ class Write:
     ) -> None:
         """Queues the markers for a retry, because the server lacks them.
 
-        Call it if the server has the data, or if the write `is_awaited`.
+        Call it if the server has the data, or if the write is `AWAITED`.
 
         Args:
             error: Why the markers are missing. None: the write's connection has ended.
@@ -288,10 +258,9 @@ class Write:
         """
         if not checks_server:
             self._replaces = []
-        # A rolled-back write has ended already, but needs its marker if a reader may wait.
-        is_due = self._end(self._identity, is_marked=False) or self.is_awaited
-        self.is_awaited = False
-        if not (is_due and self.markers):
+        if self.state is State.AWAITED:
+            self.state = State.ROLLED_BACK
+        elif not (self._end(State.UNMARKED, self._identity) and self.markers):
             return
         if error:
             for rule, _ in self.markers:
@@ -329,7 +298,8 @@ class Write:
         self._must_confirm |= is_urgent
         branch = _registrar().Registration(self._client, self.session, spec, is_urgent=is_urgent)
         self._branches.append(branch)
-        if self._is_withdrawn:  # Another thread rolled back during this deferred registration.
+        # Another thread may have rolled back during this deferred registration.
+        if self.state in {State.ROLLED_BACK, State.AWAITED}:
             self._withdraw()
 
     def _withdraw(self) -> None:
@@ -349,11 +319,11 @@ class Write:
         is_found = branch_id in seen.found and origin == self._origin
         return is_found or recent_writes.is_committed(branch_id, seen.identity)
 
-    def _end(self, identity: str, *, is_marked: bool, is_sure: bool = True) -> bool:
+    def _end(self, state: State, identity: str) -> bool:
         """Records the outcome, and drops the replaced markers. Returns False if called again."""
-        if self._has_ended:
+        if self.state not in _OPEN:
             return False
-        self._has_ended, self.is_marked = True, is_marked
+        self.state, is_marked = state, state is State.MARKED
         for rule, branch_id in self.markers:
             recent_writes.end(branch_id, identity, is_marked=is_marked)
             if is_marked:
@@ -366,7 +336,7 @@ class Write:
             session.writes.drop_markers([branch_id], keeps_branches=bool(rule.tag and self._client))
         self._replaces = []
         for _, branch_id in self.markers:
-            self.session.writes.note_end_of_write(branch_id, is_sure=is_sure)
+            self.session.writes.note_end_of_write(branch_id, is_sure=state is not State.IN_DOUBT)
         return True
 
 
@@ -486,7 +456,7 @@ class RecentWrites:
         return [
             (branch_id, write)
             for branch_id in (session.writes.markers if self._open else ())
-            if (write := self._open_write(branch_id)) is not None and write.is_pending
+            if (write := self._open_write(branch_id)) and write.state is State.PENDING
             if write.session.handling is session.handling
             # Outside of requests (`is_lasting`), threads share a session but no transactions.
             and (not session.is_lasting or write.thread == threading.get_ident())

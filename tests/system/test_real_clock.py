@@ -9,9 +9,9 @@ from importlib import import_module
 import pytest
 
 from rendezvous_raft.instrument.request.incoming import new_request
+from rendezvous_raft.instrument.server_clock import ServerClock
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking.writes import ServerClock
 
 
 @pytest.mark.slow

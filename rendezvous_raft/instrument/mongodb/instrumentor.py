@@ -77,7 +77,7 @@ from rendezvous_raft.tracking.primary_liveness import run_until
 from rendezvous_raft.tracking.read_source import SeenMarkers, Snapshot, Source
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
-from rendezvous_raft.tracking.writes import Write, find_earlier_markers
+from rendezvous_raft.tracking.writes import State, Write, find_earlier_markers
 
 DATABASES_MAX = 1_000
 """How many `DatabaseNotes` a process remembers, which bounds its memory."""
@@ -502,7 +502,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         await _mark(writes)
         for (database, _), write in pending.items():
             notes = self._notes.get(write.seen_markers.identity if write.seen_markers else "")
-            if notes is not None and not notes.is_tidy and write.is_marked:
+            if notes is not None and not notes.is_tidy and write.state is State.MARKED:
                 await MarkerCollection(writes.client, writes.member, database).tidy(notes)
             await write.confirm_async()
 
@@ -650,7 +650,7 @@ def _withdraw(writes: _Writes) -> None:
     writes.election = ""  # There is no data that an election could lose.
     for key, write in list(writes.by_database.items()):
         write.rolled_back()
-        if not write.is_awaited:
+        if write.state is not State.AWAITED:
             del writes.by_database[key]
 
 

@@ -23,6 +23,7 @@ from typing import Any
 from pymongo import AsyncMongoClient, ReadPreference
 from pymongo.errors import ConnectionFailure, OperationFailure, PyMongoError
 
+from rendezvous_raft.instrument.server_clock import ServerClock
 from rendezvous_raft.proofs.names import name_of
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.call_limits import GENERATED_ID
@@ -38,7 +39,6 @@ from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 from rendezvous_raft.tracking.read_source import AbsenceReason
 from rendezvous_raft.tracking.sync_async import resolved
-from rendezvous_raft.tracking.writes import ServerClock
 
 NOTES_S = 60.0
 """How often a writer reads a database's notes. That takes two round trips, too many for each write.

@@ -40,11 +40,11 @@ from rendezvous_raft.instrument.redis.commands import Command, text
 from rendezvous_raft.instrument.redis.markers import get_each, identity_of
 from rendezvous_raft.instrument.redis.server_role import Role, is_cross_slot, is_only_shard
 from rendezvous_raft.instrument.rule_types.redis import MarkerPlace
+from rendezvous_raft.instrument.server_clock import ServerClock
 from rendezvous_raft.protocol import counters, horizon
 from rendezvous_raft.system import clock, process
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.database_identity import ID_LENGTH
-from rendezvous_raft.tracking.writes import ServerClock
 
 NOTES_S = 60.0
 """How often a writer reads a primary's notes and deletes old counters. That takes two round trips,

@@ -43,6 +43,7 @@ from visibility_deployment import CHECKPOINT_S, RULES, Deployment, Work, release
 
 from chaos.benches.virtual_time import VirtualLoop, advance, run_virtual
 from rendezvous_raft.context import RendezvousContext, Session
+from rendezvous_raft.instrument import server_clock
 from rendezvous_raft.protocol.limits import CONTEXT_BRANCHES_MAX
 from rendezvous_raft.tracking import (
     checkpoints,
@@ -489,7 +490,7 @@ FAULTS = {
     "a rollback leaves no marker": (
         BLOCKED, writes.Write, "rolled_back", "!= self._exports", "< self._exports"),
     "an id has the time of its writer": (
-        STALE, writes.ServerClock, "now_ms", "if self._offset_ms is None", "if True"),
+        STALE, server_clock.ServerClock, "now_ms", "if self._offset_ms is None", "if True"),
     "a reader ignores the horizon": (
         BLOCKED, database_identity.DatabaseIdentity, "explain",
         "(missing, latest_horizon)", "(missing, '')"),

@@ -28,6 +28,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress as ignore
 
 from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.server_clock import CLOCK_ERROR_MS_MAX
 from rendezvous_raft.instrument.sql.connection.driver_interface import Link
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
@@ -45,7 +46,6 @@ from rendezvous_raft.system import Logger
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 from rendezvous_raft.tracking.read_source import AbsenceReason
-from rendezvous_raft.tracking.writes import CLOCK_ERROR_MS_MAX
 
 NOT_TIDY = (
     "Old markers in %s are not deleted, so their table grows. The application needs the privileges"

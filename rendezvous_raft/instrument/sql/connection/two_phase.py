@@ -40,7 +40,7 @@ from rendezvous_raft.instrument.sql.language.dialects import is_plain, literals
 from rendezvous_raft.system import process
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.marker_retries import retries
-from rendezvous_raft.tracking.writes import Write
+from rendezvous_raft.tracking.writes import State, Write
 
 WATCH_AFTER_S = 0.2
 """With asyncio, a second phase within this time needs no background task. A program that ends right
@@ -133,7 +133,7 @@ class PreparedTransaction:
     def end(self, *, is_committed: bool) -> list[Write]:
         """Records the second phase, and returns the writes whose markers the caller must insert.
 
-        They include a rolled-back write for which a reader may be waiting (`is_awaited`). Later
+        They include a rolled-back write for which a reader may be waiting (`AWAITED`). Later
         calls return an empty list.
         """
         with self._lock():
@@ -151,7 +151,7 @@ class PreparedTransaction:
             # still uncommitted.
             for branch_id in self._ids:
                 pending.pop(branch_id, None)
-        return [write for write in self.writes if self._needs_marker or write.is_awaited]
+        return [one for one in self.writes if self._needs_marker or one.state is State.AWAITED]
 
     async def catch_up(self, *, is_async: bool) -> None:
         """Asks the server, and ends the writes if the transaction has ended.

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.rule_types.sql import SqlRule
+from rendezvous_raft.instrument.server_clock import ServerClock
 from rendezvous_raft.instrument.sql.language.dialects import (
     COMMIT_ORDER,
     ISOLATION,
@@ -30,7 +31,6 @@ from rendezvous_raft.instrument.sql.language.dialects import (
 )
 from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking.writes import ServerClock
 
 FRESH_S = 60.0
 """How long a catalog is used. For that long, writes through a trigger or a function that another
