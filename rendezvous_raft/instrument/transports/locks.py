@@ -21,6 +21,7 @@ from typing import Any
 
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks, Library
+from rendezvous_raft.tracking.blocks import is_suppressed
 
 SCRIPTS_MAX = 1_000
 """How many scripts that take a lock a process remembers, which bounds its memory."""
@@ -51,7 +52,7 @@ def libraries() -> Mapping[str, Library]:
 
 
 def _note_lock() -> None:
-    if (session := current_session()) is not None:
+    if not is_suppressed() and (session := current_session()) is not None:
         session.needs.note_unknown_writes(are_own=False)
 
 
@@ -86,16 +87,17 @@ def _lock_file(original: Hook, file: object, operation: Any, /, *rest: Any) -> A
 def _redis_hooks(package: str, client: str) -> Hooks:
     hooks: dict[str, Hook] = {}
     for prefix in (package, f"{package}.asyncio"):
-        hooks[f"{prefix}.client:{client}.execute_command"] = _execute_command
+        # `Always` saves each command the search for its session.
+        hooks[f"{prefix}.client:{client}.execute_command"] = Always(_execute_command)
         hooks[f"{prefix}.client:Pipeline.execute"] = _execute_pipeline
-        hooks[f"{prefix}.cluster:{client}Cluster.execute_command"] = _execute_command
+        hooks[f"{prefix}.cluster:{client}Cluster.execute_command"] = Always(_execute_command)
     for script in ("Script", "AsyncScript"):
         hooks[f"{package}.commands.core:{script}.__init__"] = Always(_register_script)
     return hooks
 
 
-def _execute_command(original: Hook, store: object, /, *words: Any, **options: Any) -> Any:
-    result = original(store, *words, **options)
+def _execute_command(original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    result, words = original(*arguments, **options), arguments[1:]
     return _noting(result, partial(_has_lock, words)) if _is_candidate(words) else result
 
 
@@ -127,7 +129,7 @@ def _has_lock(words: Sequence[Any], answer: object) -> bool:
         return False
     name = _text(words[0]).upper()
     if name in _SCRIPTS:
-        script, count = _text(words[1]), _text(words[2])
+        script, count = map(_text, (*words, "", "")[1:3])  # A pipeline survives a malformed one.
         keys = words[3 : 3 + int(count)] if count.isdecimal() else ()
         is_known = script in _locking_scripts or _is_locking(script)
         return is_known or any(_names_lock(_text(key)) for key in keys)
