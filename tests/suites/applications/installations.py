@@ -57,9 +57,15 @@ def _install(name, tree):
         subprocess.run([program, *arguments, *options], cwd=tree, check=True)
 
     if pins.parent.name == "on_demand":
-        uv("venv", "--no-project", "--allow-existing", "--python", "3.11", INSTALLED / name)
+        python = _python_of_image() if name == "netbox" else "3.11"  # NetBox needs a newer one.
+        uv("venv", "--no-project", "--allow-existing", "--python", python, INSTALLED / name)
         uv("pip", "sync", *target, pins)
     uv("pip", "install", *target, "--reinstall-package=rendezvous-raft", "--constraints", pins, ".")
+
+
+def _python_of_image():
+    script = '. scripts/_environment.sh && use_python_of_image && echo "$PYTHON"'
+    return subprocess.check_output(["bash", "-c", script], cwd=ROOT, text=True).strip()
 
 
 class Postgres:
