@@ -48,7 +48,11 @@ class Finding(StrEnum):
     UNKNOWN = "unknown"
     """Rendezvous could not tell whether the server of a read had the request's writes."""
     UNPROTECTED = "unprotected"
-    """A replica was read without a context, so the writes that the read needs are not known."""
+    """A replica was read outside of a request, and the read would get no checkpoint."""
+    CHECKPOINT = "checkpoint"
+    """A read would take a checkpoint, because no context names all the writes that it needs."""
+    SAME_CHECKPOINT = "same_checkpoint"
+    """A read would use the checkpoint of an earlier read of its request."""
     REFUSED = "refused"
     """A write that cannot be tracked would have raised `NotSupported`."""
     UNTRACKED = "untracked"
@@ -63,11 +67,18 @@ Key = tuple[str, str, str]
 _TITLES = {
     Finding.STALE: "Stale reads, whose server lacked a write of their request",
     Finding.UNKNOWN: "Reads without evidence either way",
-    Finding.UNPROTECTED: "Reads of replicas outside of a request, or without its context",
+    Finding.UNPROTECTED: "Reads of replicas outside of a request, which get no checkpoint",
     Finding.REFUSED: "Writes that cannot be tracked, and are refused without --observe",
     Finding.UNTRACKED: "Writes that get no marker, whose reads may have been stale",
     Finding.UNCOVERED: "Imports of drivers that are not covered, whose reads may have been stale",
+    Finding.CHECKPOINT: "Checkpoints that would be taken, usually one for each request",
 }
+_PRICE = (
+    "Without --observe, {reads} reads would need {checkpoints} checkpoints, each a round trip to"
+    " the primary. These reads may have been stale. To save checkpoints, let API clients return the"
+    " rendezvous-token header, or opt out with suppress() or `fresh = false`."
+)
+_UNLOGGED = Finding.FRESH, Finding.CHECKPOINT, Finding.SAME_CHECKPOINT, Finding.UNCOVERED
 _ID_IN_PATH = re.compile(r"(?<=/)(?!v\d(?:/|$))(?:[^/]*[\d@][^/]*|[^/]{32,})")
 """Matches a path segment that looks like an id or an email address, but no version such as `v2`."""
 _data: ContextVar[str] = ContextVar("rendezvous_observed_data", default="")
@@ -110,7 +121,7 @@ def note(finding: Finding, service: str, place: str = "", cause: str = "") -> No
     if counter is not None:
         counter.labels(finding.value).inc()
     is_power_of_ten = str(count).rstrip("0") == "1"
-    if is_power_of_ten and finding not in {Finding.FRESH, Finding.UNCOVERED}:
+    if is_power_of_ten and finding not in _UNLOGGED:
         verb = "would be" if finding is Finding.REFUSED else "is"
         what, detail = f"{'read' if is_read else 'write'} {verb} {finding}", cause and f": {cause}"
         _log.warning("Rendezvous observes: a %s at %s (%d so far)%s", what, place, count, detail)
@@ -134,7 +145,10 @@ def summary(counts: Mapping[Key, int]) -> str:
     ]
     if unjudged := totals[Finding.UNKNOWN] + totals[Finding.UNPROTECTED]:
         lines.append(f"It could not judge {unjudged} reads, which may have been stale too.")
-    if not reads:
+    if checkpoints := totals[Finding.CHECKPOINT]:
+        waiting = checkpoints + totals[Finding.SAME_CHECKPOINT]
+        lines.append(_PRICE.format(reads=waiting, checkpoints=checkpoints))
+    elif not reads:
         lines.append(
             "Check `servers` and `start_requests` in the rules, and run `rendezvous doctor`."
         )

@@ -5,12 +5,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session
 from rendezvous_raft.context.claims import claimed_markers
 from rendezvous_raft.protocol.ids import branch_prefix
-from rendezvous_raft.system import tracing
+from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import missing_evidence, observations
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
@@ -23,21 +25,34 @@ from rendezvous_raft.tracking.required_writes import (
     RequiredWrites,
     requests_of,
 )
-from rendezvous_raft.tracking.sync_async import run_now
+from rendezvous_raft.tracking.sync_async import resolved, run_now
+from rendezvous_raft.tracking.unbound_reads import ReadStart
+from rendezvous_raft.tracking.wait_budget import read_state_of
 
 
 async def observe(
-    session: Session, rule: RuleSettings, source: Source | None, cluster: ClusterAccess | None
+    session: Session,
+    rules: Sequence[RuleSettings],
+    source: Source | None,
+    start: ReadStart,
+    cluster: ClusterAccess | None,
 ) -> None:
-    """Checks once for the context's markers, and records whether the read is stale.
+    """Records whether a read is stale, and whether it would take a checkpoint.
 
     Without a `source`, the datastore has no markers, and the synchronous `cluster` answers instead.
     """
+    await start.examine(rules)
+    session.handling.active_s = clock.monotonic()
+    for rule in rules:
+        if source is not None:
+            await _check_markers(session, rule, source)
+            await _note_checkpoint(session, rule, source, start)
+        elif cluster is not None:
+            _observe_at_node(cluster, requests_of(session), rule)
+
+
+async def _check_markers(session: Session, rule: RuleSettings, source: Source) -> None:
     requests, answers = requests_of(session), session.reads.node_answers
-    if source is None:
-        if cluster is not None:
-            _observe_at_node(cluster, requests, rule)
-        return
     # Collect the markers that the read needs for all its requests, and check for them once.
     all_required = [RequiredWrites(one, rule, None, answers) for one in requests]
     wanted = {k: v for one in all_required for k, v in one.wanted(in_snapshot=False).items()}
@@ -46,9 +61,6 @@ async def observe(
     absent = await checks.absent(wanted)
     # An *uncertainty* is an error that says why the read may need more than these markers.
     uncertainty = next(filter(None, (one.uncertainty() for one in all_required)), None)
-    checkpoint = required_checkpoint(session, rule)
-    if uncertainty is None and checkpoint and checkpoint.cause is CheckpointCause.FRESH:
-        uncertainty = missing_evidence.no_checkpoint(source.server, "an observer writes none")
     may_lag = AbsenceReason.LAGGING, AbsenceReason.UNCLEAR
     if lagging := [one for one in absent if absent[one] in may_lag]:
         cause, finding = f"{source.server} lacks the write {lagging[0]}", Finding.STALE
@@ -62,6 +74,27 @@ async def observe(
             observations.note(Finding.FRESH, rule.service)
         return
     observations.note(finding, rule.service, place_in_application(), cause)
+
+
+async def _note_checkpoint(
+    session: Session, rule: RuleSettings, source: Source, start: ReadStart
+) -> None:
+    """Records whether the read would take a checkpoint, or use that of an earlier read."""
+    if (required := required_checkpoint(session, rule, start.required(rule))) is None:
+        if start.is_refused:
+            cause = "it runs outside of any request, and would get no checkpoint"
+            observations.note(Finding.UNPROTECTED, rule.service, place_in_application(), cause)
+        return
+    has_later_write = bool(session.needs.later_markers(branch_prefix(rule.service)))
+    is_covered = has_later_write and required.cause is CheckpointCause.NO_CONTEXT
+    if is_covered or not await resolved(source.may_lag(rule)):
+        return
+    observed_s = read_state_of(session).observed_s
+    if observed_s.get(rule.service) == required.since_s:
+        observations.note(Finding.SAME_CHECKPOINT, rule.service)
+    else:
+        observed_s[rule.service] = required.since_s
+        observations.note(Finding.CHECKPOINT, rule.service, place_in_application())
 
 
 def _observe_at_node(cluster: ClusterAccess, requests: list[Session], rule: RuleSettings) -> None:

@@ -102,6 +102,11 @@ class ReadStart:
             self._cause = CheckpointCause.NO_REQUEST
         return self._cause is not None
 
+    @property
+    def is_refused(self) -> bool:
+        """Whether the read of a script needs a checkpoint, and gets none."""
+        return self._refusal is not None
+
     def moment_s(self) -> float:
         """Returns when the read began. For its second wait, that is the start of its first one."""
         if self._since_s is None:

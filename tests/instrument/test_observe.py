@@ -47,6 +47,7 @@ def show(key):
     return repr(replica.get(key))
 
 browser = app.test_client()
+browser.environ_base |= {"HTTP_SEC_FETCH_DEST": "document", "HTTP_SEC_FETCH_SITE": "same-origin"}
 print(app.test_client().get("/0").text, *(browser.post(f"/{key}").text for key in range(3)))
 if child := os.fork():
     os.waitpid(child, 0)
@@ -56,8 +57,13 @@ os._exit(0)
 """
 SUMMARY = """\
 Rendezvous observed 4 stale reads among 7 after a write.
+Without --observe, 1 reads would need 1 checkpoints, each a round trip to the primary. These reads \
+may have been stale. To save checkpoints, let API clients return the rendezvous-token header, or \
+opt out with suppress() or `fresh = false`.
 Stale reads, whose server lacked a write of their request:
        3  shop  shop.py:10 in place  route /*
+       1  shop  shop.py:14 in show  route /*
+Checkpoints that would be taken, usually one for each request:
        1  shop  shop.py:14 in show  route /*
 """
 RUN = [sys.executable, "-m", "rendezvous_raft", "run", "--observe"]

@@ -49,8 +49,14 @@ def sent(world, monkeypatch, tmp_path):
         (request, inf, [], ["stale"], "db:2 lacks the write shop-"),
         (page_after, inf, [], ["stale"], "lacks"),
         (request, 0, [RuntimeError()], ["unknown"], "db:2 cannot show the write shop-"),
-        (lambda one: request(one, unnamed=("+",)), 0, [], ["unknown"], "does not name the write"),
-        (lambda one: request(one).fresh_from_now(), 0, [], ["unknown"], "an observer writes none"),
+        (
+            lambda one: request(one, unnamed=("+",)),
+            0,
+            [],
+            ["unknown", "checkpoint"],
+            "does not name the write",
+        ),
+        (lambda one: request(one).fresh_from_now(), 0, [], ["fresh", "checkpoint"], ""),
         (lambda _: request("mail-1"), 0, [], [], ""),
     ],
 )
@@ -61,6 +67,26 @@ def test_an_observer_checks_once_and_never_waits(
     assert server.read(session, decides=False) == server.read(session) == ("read", 0)
     assert [key[0] for key in sent().elements()] == findings
     assert [cause in one for one in caplog.messages] == [True] * bool(cause)
+
+
+def test_a_request_takes_one_checkpoint_for_each_moment(world, server, sent):
+    (session := request()).needs.note_unknown_writes()
+    for _ in range(3):
+        assert server.read(session) == ("read", 0)
+    world.sleep(1)
+    session.needs.note_unknown_writes()  # as after a lock
+    server.read(session)
+    assert "4 reads would need 2 checkpoints" in observations.summary(sent())
+    server.read(session, [replace(STRICT, fresh=False)])
+    assert not sent()
+
+
+def test_each_read_after_the_end_of_its_request_would_take_a_checkpoint(world, server, sent):
+    (session := request()).end()
+    for _ in range(2):
+        world.sleep(1)
+        server.read(session)
+    assert [key[0] for key in sent().elements()] == ["checkpoint"] * 2
 
 
 def test_a_read_beside_the_own_transaction_is_stale(server, sent):
@@ -140,7 +166,7 @@ def test_the_summary_begins_with_the_most_frequent_places():
         "       1  shop  a",
         "Reads without evidence either way:",
         "       4  shop  c",
-        "Reads of replicas outside of a request, or without its context:",
+        "Reads of replicas outside of a request, which get no checkpoint:",
         "       8  d",
     ]
 

@@ -205,7 +205,7 @@ def _success(outcome: Outcome, rule: Rule, name: str) -> Finding:
     if not outcome.seconds:
         return Finding("ok", rule.service, detail)
     detail += f", which takes {1000 * outcome.seconds:.1f} ms on the primary, plus the lag"
-    is_default = not rule.fresh and outcome.server == 1
+    is_default = rule.fresh is None and outcome.server == 1
     return Finding("ok", rule.service, detail, _PRICE if is_default else "")
 
 
