@@ -557,6 +557,12 @@ async def bystander_of_tasks(app):
     await asyncio.gather(stream(task, RUSH_S), stream(partial(visit, app), VISITS_S))
 
 
+async def unknown_worker(app):
+    """A process that is known to serve others takes jobs from a queue that has no hook."""
+    with use_session(ScriptSession(new_request_id, {}, lambda: True, lambda: True)):
+        await read_news(app)
+
+
 async def script(app, *, is_server=False, times_s=TIMES_S):
     """A script polls for the rows that other programs write."""
     session = ScriptSession(new_request_id, {}, lambda: is_server, lambda: False)
@@ -604,6 +610,7 @@ UNNAMED_WORK = {
     "page after a task's write": after_task,
     "subscription to events": subscription,
     "loader after its request": shared_loader,
+    "worker of an unknown queue": unknown_worker,
     "call that lost its context": call_without_context,
     "page after a call": partial(after_call, service=own_service),
     "page after a plain service": partial(after_call, service=plain_service),

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 
 import pytest
-from outcome_rows import TABLES
+from outcome_rows import END_S, TABLES
 from outcome_table import run, table
 
 pytestmark = pytest.mark.slow
@@ -16,6 +17,16 @@ BYSTANDER_S = 4.5
 """A bystander is delayed only until the first reads have timed out, after 3 s and a short queue."""
 QUEUE_S = 64
 """A queue is delayed by a minute, and by the wait of the task that ends that minute."""
+NEVER_FALL_BACK = ("script", "call that reads S3")
+"""A script stays on its replica, and S3 has neither checkpoints nor a primary."""
+
+
+def can_reach_its_write(row):
+    """Returns whether the read can fall back to a healthy primary that has its write."""
+    incident = row.incident
+    is_healthy = max(map(incident.primary_s, range(END_S))) < math.inf
+    can_fall_back = row.set_up.can_fall_back and not row.work.startswith(NEVER_FALL_BACK)
+    return can_fall_back and is_healthy and incident.accident != "elsewhere"
 
 
 @pytest.mark.parametrize("name", TABLES)
@@ -31,6 +42,8 @@ def test_each_reader_gets_what_the_table_says(name, golden):
             assert not application.database.released, row
         if row.work != UNNAMED or row.set_up.has_cluster:
             assert not outcomes["silent"], row
+        if can_reach_its_write(row):
+            assert not application.stale_reads, row
         if not row.set_up.raises:
             assert not outcomes["failed"], row
             assert application.longest_s < (BYSTANDER_S if "bystander" in row.work else QUEUE_S), (
