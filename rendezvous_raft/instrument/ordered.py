@@ -25,6 +25,8 @@ from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.instrumentor import Instrumentor, NotSupported
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.warnings.unmatched_patterns import UnmatchedPatterns
+from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.tracking.backoff import REFUSAL_S
 from rendezvous_raft.tracking.blocks import is_suppressed, is_tracked, tracks_any
 from rendezvous_raft.tracking.read_source import Source
 from rendezvous_raft.tracking.sync_async import resolved, run_now
@@ -35,6 +37,7 @@ SERVERS_MAX = 1_000
 
 _LOOPBACK = re.compile(r"^(localhost|127\.0\.0\.1):")
 _instrumented: dict[OrderedInstrumentor, None] = {}
+_log = Logger(__name__)
 
 
 def checkpoint(connection: object) -> None:
@@ -89,6 +92,10 @@ class OrderedInstrumentor(Instrumentor):
         """Maps each `host:port/database` to the same text with the database's real name. The two
         differ if a pooler offers the database under an alias. In Redis, it maps a server that no
         rule lists to a listed server with the same data."""
+        self._adopted: set[str] = set()
+        """The names of the databases that no rule names, but that have the marker table."""
+        self._examined_s: dict[str, float] = {}
+        """For each server without rules, when the hooks last looked for the marker table there."""
 
     def instrument(self) -> Self:
         """Replaces the driver's functions, and lets `checkpoint()` find this instrumentor."""
@@ -107,9 +114,53 @@ class OrderedInstrumentor(Instrumentor):
         return False
 
     def rules_of(self, server: str) -> list[Rule]:
-        """Returns all rules for a server, also if its database is the alias of a pooler."""
+        """Returns all rules for a server, also for a pooler's alias and an adopted database."""
         real = self.real_names.get(server, server)
-        return [rule for rule in self.rules if rule.serves(real)]
+        served = [rule for rule in self.rules if rule.serves(real)]
+        return self._adopting() if not served and self._is_adopted(server) else served
+
+    def may_adopt(self, server: str) -> bool:
+        """Returns whether to look for the marker table in a database, and then to call `adopt`.
+
+        `init` writes `servers = ["*/shop"]`, but the data may have another name in production, or
+        on a logical replica. Only the user creates a marker table, so a database that has one is
+        meant to be protected. A rule that names no host then *adopts* that database.
+        """
+        if (at_s := self._examined_s.get(server)) and clock.monotonic() < at_s + REFUSAL_S:
+            return False
+        if not self.rules_of(server) and self._adopting():
+            return True
+        self.adopt(server, has_table=False)  # This only spares later calls the comparisons.
+        return False
+
+    def adopt(self, server: str, *, has_table: bool) -> None:
+        """Notes whether a database has the marker table. If it has, the rules cover its name."""
+        if len(self._examined_s) >= SERVERS_MAX:
+            self._examined_s = {}
+        if has_table:
+            self._adopted.add(name := self.real_names.get(server, server).rpartition("/")[2])
+            self._served, self._whole = {}, {}
+            if not self.reader.is_standalone:
+                _log.warn_once(
+                    "No rule names the database %r, which has the marker table. Its reads are"
+                    " protected, but the cluster does not learn of its writes. If a monitor watches"
+                    " it, add it to the rule's `servers`",
+                    name,
+                )
+        self._examined_s[server] = clock.monotonic()
+
+    def _adopting(self) -> list[Rule]:
+        """Returns the rules that adopt. Each does, because nothing says whose data it is."""
+        return [
+            rule
+            for rule in self.rules
+            if rule.trust_connection and any(one.startswith("*/") for one in rule.servers)
+        ]
+
+    def _is_adopted(self, server: str) -> bool:
+        real = self.real_names.get(server, server)
+        is_known = real.rpartition("/")[2] in self._adopted
+        return is_known and not any(rule.serves(real) for rule in self.rules)
 
     def note_real_name(self, server: str, real: str) -> None:
         """Notes the real name of a database that a pooler may offer under an alias."""
@@ -154,6 +205,7 @@ class OrderedInstrumentor(Instrumentor):
         rules: Iterable[Rule],
         server: str,
         *,
+        database: str = "",
         origin: str = "",
         is_async: bool = False,
         **details: Any,
@@ -163,6 +215,7 @@ class OrderedInstrumentor(Instrumentor):
         Args:
             rules: The rules for the data. `Write.add` takes more.
             server: The server that executes it.
+            database: The name of the database, unless `server` ends with it.
             origin: The id of the database, which a primary and its replicas share.
             is_async: Whether the driver is one for asyncio.
             details: Further arguments of `Write`.
@@ -171,7 +224,9 @@ class OrderedInstrumentor(Instrumentor):
         assert session is not None  # noqa: S101 - hooks begin a write only with a session
         client = self._async_client if is_async else self._client
         # Without a client, the write registers no branch with the cluster.
-        client = None if session.is_lasting else client
+        # No monitor may watch an adopted database, so its branches could stay open forever.
+        is_adopted = self._adopted and self._is_adopted(f"{server}/{database}".rstrip("/"))
+        client = None if session.is_lasting or is_adopted else client
         write = Write(client, session, server, origin, is_async=is_async, **details)
         write.add(rules)
         return write

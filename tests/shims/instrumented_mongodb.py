@@ -429,6 +429,22 @@ class InstrumentationContract:
         assert moved_reads()["posts"] == before + 1
 
     @in_thread
+    def test_only_a_prepared_database_is_protected_under_another_name(self, servers, members):
+        rule = replace(POSTS, when_late="primary", patterns=["*"], servers=["*/development"])
+        both = type(members.clients[0])(servers.uri("eu"), readPreference="secondary")
+        other = members.admins[0].cache
+        patches = MongoDbInstrumentor([rule], standalone=True).instrument()
+        try:
+            with members.paused(), use_session(new_request()):
+                members.run(both.blog.items.insert_one({"_id": 5}))
+                assert members.run(both.blog.items.find_one(5))
+                members.run(other.items.insert_one({}))
+        finally:
+            patches.uninstrument()
+            members.run(both.close())
+        assert members.run(other.list_collection_names()) == ["items"]
+
+    @in_thread
     def test_the_fallbacks_of_a_request_share_one_ping(self, servers, members, monkeypatch):
         def pings():
             status = members.run(members.admins[0].admin.command("serverStatus"))

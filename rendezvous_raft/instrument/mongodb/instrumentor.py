@@ -267,6 +267,11 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         if call is None or call.runner != _runner():
             return member
         request, place = current_session(), call.effects.read
+        for database, _ in filter(None, (place, *call.effects.written)):
+            server = f"{_address(member)}/{database}"
+            if database not in _INTERNAL and self.may_adopt(server):
+                has_notes = await MarkerCollection(client, member, database).has_notes()
+                self.adopt(server, has_table=has_notes)
         # In observe mode, Rendezvous only reports stale reads. The report names the collection.
         if place and self.reader.observes:
             observations.name_data(".".join(filter(None, place)))
@@ -477,6 +482,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
                 writes.by_database[key] = self.begin_write(
                     (),
                     server,
+                    database=place[0],
                     origin=origin,
                     is_async=isinstance(writes.client, AsyncMongoClient),
                     seen_markers=seen,

@@ -160,6 +160,13 @@ class MarkerCollection:
         """Waits for an answer of the member, and logs in if its pool has no idle connection."""
         await self._command({"ping": 1})
 
+    async def has_notes(self) -> bool:
+        """Returns whether `init --apply-schema` or a writer has prepared the database."""
+        try:
+            return bool(await self._notes())
+        except PyMongoError:  # The user may lack the right. The call reports a failed member.
+            return False
+
     async def read_notes(self) -> DatabaseNotes:
         """Reads the notes and the member's clock.
 

@@ -1,10 +1,15 @@
-"""Recognises a database that a pooler offers under another name, such as `shop_readonly`.
+"""Recognises a rule's database under another name, which would otherwise be unprotected.
 
-A rule for the database `shop` would otherwise miss the connections that use the alias. `call.py`
-and `fallback/read.py` call `resolve` before they look up the rules of a new connection.
+`call.py` and `fallback/` call `resolve` before they look up the rules of a new connection. For a
+rule with `servers = ["*/shop"]`, it finds these cases:
 
-A server that matches no rule is asked once for the real name of its database, and only if a rule
-names a database at the same host and port. MySQL's proxies do not rename databases.
+| the connection names | the evidence |
+|---|---|
+| a pooler's alias, such as `shop_readonly` | PostgreSQL says that the database is `shop` |
+| no database, as MySQL allows | the user can see a marker table in `shop` |
+| another database, such as `shop_production` | it has a marker table. See `may_adopt` |
+
+Only a server that matches no rule is asked, and only if a rule could cover its host and port.
 """
 
 from __future__ import annotations
@@ -21,17 +26,37 @@ from rendezvous_raft.instrument.sql.connection.tracked_connection import (
 async def resolve(
     owner: OwningInstrumentor, tracked: TrackedConnection, internal: InternalStatements
 ) -> None:
-    """Tells `owner`, which matches servers to rules, the real name of a connection's database."""
+    """Tells `owner`, which matches servers to rules, what a connection's database holds."""
     server = tracked.address.server
     place = server.rpartition("/")[0]
     is_resolved = internal.dialect.is_mysql or server in owner.real_names or owner.rules_of(server)
     places_of_rules = (one.rpartition("/")[0] for rule in owner.rules for one in rule.servers)
-    if not is_resolved and any(fnmatchcase(place, pattern) for pattern in places_of_rules):
+    needs_name = not is_resolved and any(fnmatchcase(place, one) for one in places_of_rules)
+    if needs_name or owner.may_adopt(server):
         if tracked.state.is_open or not internal.is_free():
             # The connection is busy, or has a transaction that may concern no rule. A later call
             # asks.
             return
-        if rows := await internal.ask("SELECT current_database()::text"):
+        if needs_name and (rows := await internal.ask("SELECT current_database()::text")):
             owner.note_real_name(server, f"{place}/{rows[0][0]}")
-            tracked.rules = None  # The next call looks the rules up again, with the real name.
-    tracked.may_be_alias = False
+        if owner.may_adopt(server):
+            await _find_marker_table(owner, tracked, internal)
+    # The next call looks the rules up again, with what this or another connection has found.
+    tracked.rules, tracked.may_be_alias = None, False
+
+
+async def _find_marker_table(
+    owner: OwningInstrumentor, tracked: TrackedConnection, internal: InternalStatements
+) -> None:
+    address, facts = tracked.address, await internal.facts()
+    schemas = facts.schemas if facts.may_mark or facts.is_read_only else ()
+    if not internal.dialect.is_mysql:
+        has_table = bool(schemas)
+    else:  # MySQL lists the marker tables of all databases, and may ignore the case of their names.
+        has_table = address.database.lower() in map(str.lower, schemas)
+        for real in () if address.database else (address.server + one for one in schemas):
+            if owner.rules_of(real):
+                owner.note_real_name(address.server, real)
+                break
+    if internal.fatal is None:
+        owner.adopt(address.server, has_table=has_table)

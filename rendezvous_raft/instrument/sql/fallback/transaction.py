@@ -33,6 +33,7 @@ from dataclasses import dataclass, replace
 
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.sql.connection import database_aliases
 from rendezvous_raft.instrument.sql.connection.driver_interface import Status
 from rendezvous_raft.instrument.sql.fallback import read
 from rendezvous_raft.instrument.sql.fallback.attempt import Attempt, Limits, warn_of_wait
@@ -111,6 +112,8 @@ class TransactionRead(read.FallbackRead):
         # Only the end of its request limits the time for which a transaction burdens the primary.
         if request is None or request.is_lasting or request.handling.has_ended:
             return False
+        if tracked.may_be_alias:
+            await database_aliases.resolve(self._owner, tracked, internal)
         is_first = state.is_pristine if state.is_open else not self._link.has_autocommit()
         return bool(
             is_first

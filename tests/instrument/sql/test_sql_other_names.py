@@ -1,0 +1,65 @@
+"""A rule of `init` protects its data under any name, and leaves other databases alone.
+
+`rig.connect("us")` leads to a replica that gets no new writes.
+"""
+
+from __future__ import annotations
+
+import pytest
+import sql_rig
+from sql_applications import request
+from sql_rig import BOTH, INSERT, READ, ROWS, long, mysql_options, using
+from support.generated_rules import generated
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+
+
+def start(rig, servers, *, standalone=True):
+    rule = generated() | {"timeout": 0.1, "servers": servers, "pairs": rig.servers.needed_pairs}
+    rig.instrument(standalone=standalone, is_in_driver=True, **rule)
+
+
+@pytest.mark.parametrize("standalone", [True, False])
+@using([*BOTH, long("asyncpg"), long("postgresql+psycopg"), long("mysql+pymysql")])
+def test_a_database_with_the_marker_table_is_protected_under_any_name(rig, standalone):
+    start(rig, ["*/development"], standalone=standalone)
+    with request() as counts:
+        rig.connect().execute(INSERT)
+        assert rig.connect("us", autocommit=False).execute(READ) == ROWS
+    assert counts == {"moved": 1}
+    assert not rig.node.open_branches(), "no monitor may watch that database"
+
+
+@using(BOTH)
+def test_a_rule_with_a_host_covers_only_what_it_names(rig):
+    start(rig, ["*:*/development"])
+    with request():
+        rig.connect().execute(INSERT)
+    assert not rig.servers.markers()
+
+
+@using(BOTH)
+def test_a_database_without_the_table_gets_no_marker(rig, caplog):
+    rig.sql("CREATE DATABASE tenant" + " OWNER app" * (not rig.servers.is_mysql))
+    rig.callback(rig.sql, "DROP DATABASE tenant")
+    start(rig, ["*/development"])
+    other = rig.connect(url=rig.servers.urls["eu"].rpartition("/")[0] + "/tenant")
+    if rig.servers.is_mysql:
+        other.execute("USE tenant")
+    with request() as counts:
+        for text in "CREATE TABLE items (id int, n int)", INSERT:
+            other.execute(text)
+        assert other.execute(READ) == ROWS
+    assert (counts, rig.servers.markers(), caplog.messages) == ({}, set(), [])
+
+
+@using(["pymysql"])
+def test_a_connection_without_a_database_is_protected(rig, monkeypatch):
+    monkeypatch.setattr(
+        sql_rig, "mysql_options", lambda url: mysql_options(url) | {"database": None}
+    )
+    start(rig, ["*/app"])
+    with request() as counts:
+        rig.connect().execute("INSERT INTO app.items VALUES (1, 0)")
+        assert rig.connect("us").execute("SELECT id, n FROM app.items") == ROWS
+    assert counts == {"moved": 1}
