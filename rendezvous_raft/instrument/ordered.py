@@ -34,6 +34,9 @@ from rendezvous_raft.tracking.writes import Write
 
 SERVERS_MAX = 1_000
 """For how many servers an instrumentor caches the rules. This bounds its memory."""
+QUEUE_PAUSE_S = 0.003
+"""How often a fallback read checks for a free connection to the primary. Polling works alike for
+threads and for several event loops, and a quick query takes about this long."""
 
 _LOOPBACK = re.compile(r"^(localhost|127\.0\.0\.1):")
 _instrumented: dict[OrderedInstrumentor, None] = {}

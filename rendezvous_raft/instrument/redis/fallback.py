@@ -29,6 +29,7 @@ from typing import Any
 import redis
 
 from rendezvous_raft.context import Session
+from rendezvous_raft.instrument.ordered import QUEUE_PAUSE_S
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.redis.commands import Command
 from rendezvous_raft.instrument.redis.markers import describe
@@ -52,11 +53,6 @@ from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
 
 STAYS = object()
 """Replaces the result of a read that is left to its replica. None would be a valid result."""
-PROBE_S = 0.25
-"""How long one read waits for a login at a server that was silent. The login then continues in the
-background, and all other reads skip that server until it answers."""
-QUEUE_PAUSE_S = 0.002
-"""The pause of a read that waits for a busy connection."""
 ROUTES_MAX = 1_000
 """The routes that a process remembers. This bounds the memory."""
 
@@ -211,7 +207,7 @@ class FallbackRead:
         is_new = False
         if route.is_silent:
             route.backoff.note_timeout()  # Other reads leave the attempt to this one.
-            is_new = await self._log_in(login, route, min(clock.monotonic() + PROBE_S, end_s))
+            is_new = await self._log_in(login, route, end_s)
         while not route.backoff.is_active:
             if (primary := pool.take(login)) is not None:
                 try:

@@ -36,13 +36,13 @@ from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import asking_primary
 from rendezvous_raft.tracking.primary_liveness import start_work
 from rendezvous_raft.tracking.sync_async import resolved, run_now
+from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
 
 CONNECTIONS_MAX = 32
 """The connections of one pool. They serve 400 commands a second from a primary 80 ms away."""
-ANSWER_S = 1.0
-"""How long a connection waits for each answer. A primary that takes longer counts as silent."""
 IDLE_S = 10.0
-"""How long an unused connection is kept, so that recurring lag does not cause a login each time."""
+"""How long an unused connection keeps its place on the primary. Closing it at once would cost the
+primary a login for each fallback read."""
 FIRST_SHARE = 0.8
 """The share of a server's `maxclients` up to which a login gets its first connection there."""
 FURTHER_SHARE = 0.5
@@ -97,7 +97,7 @@ class Login:
         if kind in {module.Connection, module.UnixDomainSocketConnection}:
             kind = module.Connection if port.isdigit() else module.UnixDomainSocketConnection
         options |= {"host": host, "port": int(port)} if port.isdigit() else {"path": address}
-        options |= {"socket_timeout": ANSWER_S, "socket_connect_timeout": ANSWER_S}
+        options |= {"socket_timeout": ATTEMPT_S_MIN, "socket_connect_timeout": ATTEMPT_S_MIN}
         return cls(address, kind, identity, options)
 
 
@@ -139,7 +139,7 @@ class PrimaryConnection(BorrowedConnection):
                 if left_s <= 0:
                     raise TimeoutError
                 if not self._is_async:
-                    socket.settimeout(min(left_s, ANSWER_S))
+                    socket.settimeout(min(left_s, ATTEMPT_S_MIN))
                     return await resolved(step())
                 async with asyncio.timeout(left_s if end_s < float("inf") else None):
                     return await resolved(step())
@@ -149,7 +149,7 @@ class PrimaryConnection(BorrowedConnection):
                 self.loss = error
                 await self.close()
                 is_timeout = isinstance(error, TimeoutError | redis.TimeoutError)
-                if is_timeout and (isinstance(error, TimeoutError) or left_s < ANSWER_S):
+                if is_timeout and (isinstance(error, TimeoutError) or left_s < ATTEMPT_S_MIN):
                     self.loss = NoFallback("the caller's deadline allows no longer wait for it")
                     raise self.loss from None
                 raise

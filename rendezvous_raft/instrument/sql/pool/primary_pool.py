@@ -32,6 +32,7 @@ from contextvars import Context
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from rendezvous_raft.instrument.ordered import QUEUE_PAUSE_S
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Status
 from rendezvous_raft.instrument.sql.pool import connection_budget, policy
 from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted, ConnectionBudget
@@ -46,9 +47,6 @@ BUDGETS_MAX = 1_000
 SWEEP_S = 0.05
 """How often the pool applies the policy to its idle connections. The interval is short, because a
 refused login of the application may be waiting for one of them to close."""
-QUEUE_PAUSE_S = 0.003
-"""How often a waiting read checks for a free connection. Polling works alike for threads and for
-several event loops, and a quick query takes about this long."""
 
 
 class Wanted(NamedTuple):
