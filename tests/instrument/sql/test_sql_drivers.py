@@ -356,7 +356,7 @@ def test_patterns_leave_out_only_what_cannot_reach_their_tables(rig):
 
 @using(BOTH)
 def test_a_rule_leaves_other_databases_alone(rig):
-    rig.instrument(servers=["*/other"])
+    rig.instrument(servers=["*:*/other"])
     rig.instrument(patterns=["elsewhere"])
     with rig.client.request():
         rig.connect().execute("SELECT bump()")
