@@ -153,16 +153,26 @@ def test_each_read_is_fresh_in_a_server_without_requests(command, serve, stores)
             assert (user.get(path).text, user.get(other).text) == ("found", "found")
 
 
-def test_a_consumer_stops_being_a_script_only_when_it_consumes(stores, tmp_path):
-    generate_rules(tmp_path, stores)
-    program = """
-import aiohttp.web, kombu, kombu.mixins, uvicorn
+CONSUMER = """
+import os, aiohttp.web, kombu, kombu.mixins, redis, uvicorn
 from rendezvous_raft.context import workload
-print(workload.is_server())
-consumer = kombu.mixins.ConsumerMixin()
+store, consumer = redis.Redis("127.0.0.1", int(os.environ["PORT"])), kombu.mixins.ConsumerMixin()
 consumer.connection, consumer.should_stop = kombu.Connection("memory://"), True
-consumer.run()
+store.rpush("jobs", 1), (channel := store.pubsub()).subscribe("news")
+print(workload.is_server())
+{}
 print(workload.is_server())
 """
-    command = [sys.executable, "-m", "rendezvous_raft", "run", sys.executable, "-c", program]
-    assert subprocess.check_output(command, cwd=tmp_path, text=True).split() == ["False", "True"]
+
+
+@pytest.mark.parametrize(
+    "start", ["store.blpop(['jobs'])", *long(["consumer.run()", "next(channel.listen())"])]
+)
+def test_a_consumer_stops_being_a_script_only_when_it_consumes(start, stores, tmp_path):
+    generate_rules(tmp_path, stores)
+    command = [sys.executable, "-m", "rendezvous_raft", "run", sys.executable, "-c"]
+    variables = os.environ | {"PORT": str(stores[0])}
+    output = subprocess.check_output(
+        [*command, CONSUMER.format(start)], cwd=tmp_path, env=variables
+    )
+    assert output.split() == [b"False", b"True"]

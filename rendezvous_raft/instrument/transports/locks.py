@@ -5,6 +5,9 @@ got a lock, the request's reads need all that was committed until then. For exam
 each take a lock, count the orders on a replica, and insert the next number. The second request must
 see the first one's order, although that order is newer than the second request.
 
+An item from a Redis list or stream is handed on in the same way. A process that waits for such
+items is a worker, and no script (`servers.py`).
+
 A lock's server needs no rule: many applications lock in Redis, and keep their data elsewhere.
 `sql/call.py` does the same for the locks of SQL. The locks of threads are written in C, and have no
 hooks. A call that only looks like a lock costs one checkpoint, and only if a read of a replica
@@ -19,7 +22,7 @@ from functools import partial
 from inspect import isawaitable
 from typing import Any
 
-from rendezvous_raft.context import current_session
+from rendezvous_raft.context import current_session, workload
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks, Library
 from rendezvous_raft.tracking.blocks import is_suppressed
 
@@ -28,11 +31,14 @@ SCRIPTS_MAX = 1_000
 
 _IF_ABSENT = frozenset({"HSETNX", "MSETNX", "SETNX"})
 _SCRIPTS = frozenset({"EVAL", "EVALSHA", "FCALL"})
-_NAMES = (*_IF_ABSENT, *_SCRIPTS, "SET")
+_WAITS_FOR_ITEM = frozenset(
+    {"BLMOVE", "BLMPOP", "BLPOP", "BRPOP", "BRPOPLPUSH", "BZMPOP", "BZPOPMAX", "BZPOPMIN"}
+) | {"XREAD", "XREADGROUP"}
+_NAMES = (*_IF_ABSENT, *_SCRIPTS, *_WAITS_FOR_ITEM, "SET")
 _CANDIDATES = frozenset(
     spelling for one in _NAMES for name in (one, one.lower()) for spelling in (name, name.encode())
 )
-"""The commands of Redis that can take a lock, as applications spell them."""
+"""The commands of Redis that can take a lock or an item, as applications spell them."""
 _names_lock = re.compile(r"(?<![bc])lock|mutex|semaphore", re.IGNORECASE).search
 _sets_lock = re.compile(r"""setnx|['"][np]x['"]""", re.IGNORECASE).search
 _locking_scripts: set[str] = set()
@@ -98,7 +104,11 @@ def _redis_hooks(package: str, client: str) -> Hooks:
 
 def _execute_command(original: Hook, /, *arguments: Any, **options: Any) -> Any:
     result, words = original(*arguments, **options), arguments[1:]
-    return _noting(result, partial(_has_lock, words)) if _is_candidate(words) else result
+    if not _is_candidate(words):
+        return result
+    if _text(words[0]).upper() in _WAITS_FOR_ITEM and not is_suppressed():
+        workload.note_server()
+    return _noting(result, partial(_has_lock, words))
 
 
 def _execute_pipeline(original: Hook, pipeline: Any, /, *arguments: Any, **options: Any) -> Any:
@@ -133,7 +143,7 @@ def _has_lock(words: Sequence[Any], answer: object) -> bool:
         keys = words[3 : 3 + int(count)] if count.isdecimal() else ()
         is_known = script in _locking_scripts or _is_locking(script)
         return is_known or any(_names_lock(_text(key)) for key in keys)
-    if name in _IF_ABSENT:
+    if name in _IF_ABSENT or name in _WAITS_FOR_ITEM:
         return bool(answer)
     flags = {_text(word).upper() for word in words[3:]}
     # With GET, the answer is the old value, and so is empty after a success.

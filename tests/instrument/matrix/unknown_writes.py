@@ -76,6 +76,8 @@ def locks():
     yield "flock", True, lambda: on_file(fcntl.flock, fcntl.LOCK_EX)
     yield "lockf", True, lambda: on_file(fcntl.lockf, fcntl.LOCK_SH)
     yield "memcached", True, django_add
+    yield "item", True, lambda: store.rpush(name := key(), 1) and store.blpop([name])
+    yield "no item", False, lambda: store.xread({key(): 0})
     yield "unlock", False, lambda: on_file(fcntl.flock, fcntl.LOCK_UN)
     yield "SET", False, lambda: store.set(key(), "NX")
     yield "refused", False, lambda: store.set("taken", 1, nx=True)

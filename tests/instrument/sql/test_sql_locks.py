@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from sql_rig import READ, long, using
 
-from rendezvous_raft.context import serving
+from rendezvous_raft.context import serving, workload
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sql.language.statements import describe
 
@@ -32,6 +32,17 @@ def test_only_a_read_of_a_replica_after_a_lock_takes_a_checkpoint(rig):
             assert rig.servers.markers() == before
             replica.execute(READ)
         assert len(rig.servers.markers() - before) == checkpoints, text
+
+
+@using(["psycopg"])
+def test_a_process_that_listens_is_no_script(rig, monkeypatch):
+    monkeypatch.setattr(workload, "_is_server", False)
+    rig.instrument(standalone=True)
+    with serving(new_request()):
+        rig.connect().execute("SELECT 1 AS listen")
+        assert not workload.is_server()
+        rig.connect().execute("LISTEN orders")
+    assert workload.is_server()
 
 
 @pytest.mark.parametrize(
