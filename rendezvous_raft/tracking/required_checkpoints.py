@@ -111,7 +111,9 @@ def required_checkpoint(
         wanted.append(RequiredCheckpoint(CheckpointCause.FRESH, session.fresh_block.began_s))
     elif rule.fresh and rule.is_fresh_for(session):
         wanted.append(RequiredCheckpoint(CheckpointCause.FRESH, session.handling.began_s))
-    if needs.since_s is not None and (session.fresh_block or not session.is_lasting):
+    # A script's reads have their own moments in `found`, as long as their budget lasts.
+    is_script = session.is_lasting and session.handling.quiet_s == 0 and not session.fresh_block
+    if needs.since_s is not None and not is_script:
         is_cut = needs.earlier and needs.earlier.is_cut
         cause = CheckpointCause.COOKIE if is_cut else CheckpointCause.NO_CONTEXT
         wanted.append(RequiredCheckpoint(cause, needs.since_s))

@@ -8,7 +8,7 @@ import threading
 import pytest
 from support.browsers import PAGE_HEADERS
 
-from rendezvous_raft.context import RendezvousContext, Session, current_session
+from rendezvous_raft.context import RendezvousContext, Session, current_session, entered_session
 from rendezvous_raft.instrument import Rule
 from rendezvous_raft.instrument.outside_requests import OutsideInstrumentor
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
@@ -128,6 +128,17 @@ def test_an_api_client_that_returns_the_token_or_the_cookie_pays_nothing(caller)
 def test_a_call_with_a_complete_context_pays_nothing(caller):
     headers = RendezvousContext("r").to_headers()
     assert not caller.call("POST", headers, policy=IncomingPolicy())[0]
+
+
+def test_an_internal_service_covers_a_call_whose_context_was_stripped(caller):
+    def work():
+        assert entered_session() is None, "an explicit wait must still report the missing context"
+
+    instrumentor = OutsideInstrumentor(()).instrument()
+    try:
+        assert caller.call("GET", {}, work, policy=IncomingPolicy())[0]
+    finally:
+        instrumentor.uninstrument()
 
 
 def write_and_send_task():
