@@ -124,6 +124,7 @@ def test_a_write_or_a_fresh_block_after_the_snapshot_is_counted(rig, costs):
         with fresh():
             assert reader.execute(COUNT) == reader.execute(COUNT) == [(2,)]
         assert costs.counted.total() == 1
+        assert snapshots(rig), "the snapshot outlasts the block"
         rig.sql("INSERT INTO items VALUES (3, 0)")
         with fresh():
             assert reader.execute(COUNT) == [(2,)]

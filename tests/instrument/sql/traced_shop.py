@@ -50,8 +50,10 @@ from django.core.wsgi import get_wsgi_application
 from django.db import connections
 from django.http import JsonResponse
 from django.urls import path
+from rendezvous_raft.instrument.sql.fallback import driver_calls
 
-driver = psycopg.connect(os.environ["REPLICA"], autocommit=True)  # It cannot fall back.
+driver_calls.may_fall_back = lambda *_: False  # `driver` stands in for a read that has to wait.
+driver = psycopg.connect(os.environ["REPLICA"], autocommit=True)
 
 def order(request, n):
     if request.method == "POST":

@@ -198,7 +198,7 @@ class TransactionRead(read.FallbackRead):
         if result.error is not None:
             await super()._release(attempt, primary, result)
             return
-        state, hold = self._reader.tracked.state, Hold(primary)
+        state, hold = self._reader.tracked.state, Hold(primary, attempt.request.handling)
         state.fallback = _PrimarySnapshot(
             hold,
             attempt.rule,

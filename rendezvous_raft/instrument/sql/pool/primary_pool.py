@@ -32,6 +32,7 @@ from contextvars import Context
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from rendezvous_raft.context.handling import Handling
 from rendezvous_raft.instrument.ordered import QUEUE_PAUSE_S
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Status
 from rendezvous_raft.instrument.sql.pool import connection_budget, policy
@@ -76,6 +77,8 @@ class Hold:
     """
 
     primary: PrimaryConnection
+    request: Handling
+    """Not the `Session`, which may be that of a block within the request."""
     until_s: float = math.inf
     """When the pool takes the connection back at the latest, unless a query comes first."""
     has_ended: bool = False
@@ -346,7 +349,7 @@ class PrimaryPool:
         """Takes back the connections whose holds have ended. The upkeep then rolls them back."""
         for hold in self._holds.copy():
             primary = hold.primary
-            is_over = hold.has_ended or primary.has_yielded or not _serves_request(primary)
+            is_over = hold.has_ended or primary.has_yielded or hold.request.has_ended
             if (is_over or clock.monotonic() >= hold.until_s) and self.resume(hold):
                 primary.request = lambda: None
                 self.give_back(primary)
