@@ -8,12 +8,12 @@ names become *claims*.
 The invariant: a claim never becomes a marker or a branch of the request. So nobody releases it,
 registers it or reports it as lost, here or in the tasks and services that get the claim next.
 
-A read whose server shows all claimed markers needs nothing more. Otherwise one checkpoint stands
-for the claims, because it covers every true one that is committed. A wait at a node has no
-checkpoints. It gives the claimed branches `PATIENCE_S` to be registered, and then ignores them.
+One checkpoint stands for the claims, because it covers every true one that is committed. If that
+fails, a read waits for the claimed markers instead. A wait at a node has no checkpoints. It gives
+the claimed branches `PATIENCE_S` to be registered, and then ignores them.
 
 For example, a visitor sends `1;r=x;v=900;m=!shop-01J…`. The request is `x`, without a revision or a
-marker. Its first read misses `shop-01J…` and takes a checkpoint. Its tasks get `d=shop-01J…`.
+marker. Its first read takes a checkpoint. Its tasks get `d=shop-01J…`.
 """
 
 from __future__ import annotations
@@ -52,8 +52,7 @@ def unverified_session(context: RendezvousContext, request_id: str) -> Session:
     )
     session = Session(RendezvousContext(request_id, context.zone))
     note_claims(session, *claims)
-    if context.lineage and context.lineage.needs_checkpoint:
-        session.needs.note_unknown_writes(are_own=False)
+    session.needs.note_unknown_writes(are_own=False)
     return session
 
 

@@ -34,7 +34,7 @@ class CheckpointCause(Enum):
     CONTEXT = auto()
     """A full or unreadable context has arrived."""
     CLAIM = auto()
-    """The server lacks a write that an unverified caller has named (`context/claims.py`)."""
+    """An unverified caller has named a write (`context/claims.py`)."""
     COOKIE = auto()
     """The user's cookie is known to lack writes."""
     NO_CONTEXT = auto()

@@ -17,6 +17,7 @@ read beyond the budget may be stale, and increments `rendezvous_reads_without_ev
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from contextvars import ContextVar
 from typing import NamedTuple
@@ -69,13 +70,14 @@ class ReadStart:
     _script: ScriptSession | None = None
     """The session, if its checkpoints have a budget."""
     _refusal: Reason | None = None
-    """Why a script's read gets no checkpoint although it needs one, as a label for the metric."""
+    """Why the read gets no checkpoint although it needs one, as a label for the metric."""
     _since_s: float | None = None
     is_counted = False
     """Whether the wait has failed, and the caller has counted the read."""
 
     def __init__(self, session: Session, source: Source | None) -> None:
         self._session, self._source, self._began_s = session, source, clock.monotonic()
+        self._server = source.server if source else ""
 
     async def examine(self, rules: Sequence[RuleSettings]) -> bool:
         """Returns whether the read needs a checkpoint of its own. Call it before the wait."""
@@ -98,13 +100,17 @@ class ReadStart:
             if await resolved(source.is_replica()):
                 self._refusal = Reason.NO_REQUEST if is_too_late else self._refusal_of(session)
                 self._cause = None if self._refusal else CheckpointCause.STARTUP
-        elif not is_too_late and await resolved(source.may_lag(rules[0])):
-            self._cause = CheckpointCause.NO_REQUEST
+        elif any(one.fresh is not False for one in rules) and await resolved(
+            source.may_lag(rules[0])
+        ):
+            is_known = is_too_late and await resolved(source.is_replica())
+            self._refusal = Reason.NO_REQUEST if is_known else None
+            self._cause = None if is_too_late else CheckpointCause.NO_REQUEST
         return self._cause is not None
 
     @property
     def is_refused(self) -> bool:
-        """Whether the read of a script needs a checkpoint, and gets none."""
+        """Whether the read needs a checkpoint, and gets none."""
         return self._refusal is not None
 
     def moment_s(self) -> float:
@@ -141,17 +147,14 @@ class ReadStart:
         if self._since_s is not None and (is_final or has_fallen_back):
             _first_wait.set(None)
         if is_final and not (has_fallen_back or self.is_counted):
-            if script and self._refusal:
-                self._count(script, self._refusal, rules[0].service, source.server)
+            if self._refusal:
+                self._count(self._refusal, rules[0].service)
             elif self._cause and source.snapshot:
                 source.snapshot.is_current = True
 
     def _first_wait_s(self) -> float | None:
-        first = _first_wait.get()
-        is_same = first and self._source and first.server == self._source.server
-        return (
-            first.began_s if first and is_same and self._began_s < first.reusable_until_s else None
-        )
+        server, began_s, until_s = _first_wait.get() or ("", None, 0.0)
+        return began_s if server == self._server and self._began_s < until_s else None
 
     def _refusal_of(self, script: ScriptSession) -> Reason | None:
         if self._first_wait_s():
@@ -159,18 +162,17 @@ class ReadStart:
         return self._budget(script).refusal(self._began_s, is_script=script.is_script)
 
     def _budget(self, script: ScriptSession) -> ScriptBudget:
-        budgets, server = script.budgets, self._source.server if self._source else ""
-        if server not in budgets and len(budgets) >= SERVERS_MAX:
+        budgets, key = script.budgets, (os.getpid(), self._server)
+        if key not in budgets and len(budgets) >= SERVERS_MAX:
             budgets.clear()
-        return budgets.setdefault(server, ScriptBudget(self._began_s, self._began_s))
+        return budgets.setdefault(key, ScriptBudget(self._began_s, self._began_s))
 
-    def _count(self, script: ScriptSession, reason: Reason, service: str, server: str) -> None:
-        """Counts a read without a checkpoint. All four cases do so, but each logs differently."""
-        if (
-            budget := self._budget(script)
-        ).has_failed:  # The read whose checkpoint failed has logged the cause.
+    def _count(self, reason: Reason, service: str) -> None:
+        """Counts a read without a checkpoint. All cases do so, but each logs differently."""
+        script, server = self._script, self._server
+        if script and self._budget(script).has_failed:  # That checkpoint has logged the cause.
             evidence.count(Reason.NO_REQUEST)
-        elif not (script.is_script or budget.has_expired(self._began_s)):
+        elif script and not (script.is_script or self._budget(script).has_expired(self._began_s)):
             # A healthy server must start without a warning, however much it reads. That includes
             # a migration on Galera, whose reads follow a write and so may have an old snapshot.
             evidence.count_silently(reason)

@@ -87,7 +87,9 @@ async def test_no_carrier_makes_a_marker_or_a_revision_of_a_visitors_header(name
         scope = {"type": kind, "headers": [(name.encode(), value.encode())]}
         await asgi.ContextMiddleware(app_async, admission=EDGE)(scope, None, None)
     assert seen == [RendezvousContext("sent")] * 3
-    assert [one.lineage for one in seen] == [Lineage(claims=(f"!{MARKER}",))] * 3
+    assert [one.lineage for one in seen] == [
+        Lineage(claims=(f"!{MARKER}",), needs_checkpoint=True)
+    ] * 3
 
 
 def test_an_unsigned_caller_learns_of_the_writes_but_gets_no_signature():
@@ -112,7 +114,9 @@ def test_a_gateway_that_copies_a_visitors_header_passes_on_only_claims():
 
     with use_session(call({CONTEXT_HEADER: TEXT}).session), pytest.raises(ConnectionError):
         ClientInterceptor().intercept_unary_unary(send_grpc, Call(), b"")
-    assert RendezvousContext.from_headers(sent[0]).lineage == Lineage(claims=(f"!{MARKER}",))
+    assert RendezvousContext.from_headers(sent[0]).lineage == Lineage(
+        claims=(f"!{MARKER}",), needs_checkpoint=True
+    )
 
 
 def test_an_invented_shard_causes_no_failed_call_to_the_cluster(rendezvous_server):

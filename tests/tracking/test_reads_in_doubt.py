@@ -11,7 +11,7 @@ import pytest
 from tracking_bench import FALLBACK, HERE, STRICT, Server, answering, context, request
 
 from rendezvous_raft.context import RendezvousContext, Session
-from rendezvous_raft.tracking.read_source import AbsenceReason, NoCheckpoint, SeenMarkers
+from rendezvous_raft.tracking.read_source import AbsenceReason, NoCheckpoint, SeenMarkers, Snapshot
 from rendezvous_raft.tracking.script_session import ScriptSession
 
 
@@ -79,6 +79,13 @@ def test_a_doubt_fails_no_read_and_tries_the_primary_first(server, make, reason)
     server.commit = answering(NoCheckpoint("no privilege"))
     assert server.read(make(), STRICT)[0] == reason
     assert server.read(make(), FALLBACK, fall_back=answering(True))[0] == "fallback"
+
+
+@pytest.mark.parametrize(("is_taken", "outcome"), [(False, "read"), (True, "no_request")])
+def test_a_snapshot_needs_one_checkpoint_before_its_first_read(server, world, is_taken, outcome):
+    (snapshot := Snapshot()).taken_s = world.now_s if is_taken else None
+    assert reads(server, world, in_server(), 3, snapshot=snapshot) == [(outcome, 0)] * 3
+    assert len(server.checkpoints) == (not is_taken)
 
 
 def test_each_new_doubt_costs_one_more_checkpoint(server, world):

@@ -80,9 +80,9 @@ def test_a_visitors_short_timeout_fires_no_alert(server):
     assert server.read(session, replace(LENIENT, timeout=3))[0] == "context_lost"
 
 
-def test_a_claim_that_the_replica_has_costs_no_checkpoint(server):
-    assert server.read(call(context(server.write()).encode())) == ("read", 0)
-    assert server.checkpoints == []
+def test_an_unsigned_context_is_never_taken_for_complete(server):
+    assert server.read(call("1;r=r;m=")) == ("read", 0)
+    assert len(server.checkpoints) == 1
 
 
 @pytest.mark.parametrize("is_task", [False, True])
