@@ -40,7 +40,7 @@ async def test_two_processes_fit_the_limit_that_they_fit_without_a_replica(postg
 
 
 class FitTrackeeWithoutCookies(FitTrackee):
-    """Its client forgets the cookies of each write, so only a fresh read can see that write."""
+    """Its client forgets the cookies of each write, so only a checkpoint can show that write."""
 
     def edit(self, browser, path, word, padding):
         accepted(browser.patch(path, json={"label": word}))
@@ -54,7 +54,7 @@ async def test_pages_are_fresh_far_from_the_primary(postgres, tmp_path):
         await crowd.without_replica(edits=1)
         await asyncio.to_thread(postgres.require_tls_and_password)
         link.one_way_s = ROUND_TRIP_S / 2
-        async with crowd.standalone(fresh=True):
+        async with crowd.standalone(fresh=False):
             await asyncio.to_thread(postgres.make_replica_stuck)
             await crowd.edit(edits=2)  # raises if a page is stale
             assert "data may be missing" not in crowd.installation.output()

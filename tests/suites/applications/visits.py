@@ -36,7 +36,7 @@ class Application:
     varying: tuple[str, ...] = ()
     """Patterns for the times and random values in its pages."""
     checkpoints = 0
-    """How many of its processes read the replica while they start. Each connects to the primary."""
+    """How many of its processes take checkpoints, for which each connects to the primary."""
     headers = SCRIPT_HEADERS
     """What the user's browser sends with each request. Empty: the user is an API client, which
     keeps no cookies."""
@@ -79,6 +79,7 @@ class Application:
 
 class Pretix(Application):
     name = "pretix"
+    checkpoints = 2  # A form reads the replica, and so does the task that it sends.
     headers = PAGE_HEADERS
     set_up = ("python -m pretix_event",)
     commands = (
@@ -279,6 +280,7 @@ class IHateMoneyApi(IHateMoney):
 
 class Prefect(Application):
     name = "prefect"
+    checkpoints = 1  # Its searches are POST requests.
     set_up = ("prefect server database upgrade --yes",)
     # The lifespan starts services that open connections at times of their own.
     commands = (f"{UVICORN} --lifespan off --factory replica_routing:prefect",)
@@ -317,7 +319,7 @@ class MLflow(Application):
     set_up = ("mlflow experiments search",)  # It creates the tables.
     commands = ("mlflow server --port {port} --workers 1 --uvicorn-opts=--timeout-keep-alive=900",)
     varying = (r"\b\d{13}\b", r"\b[0-9a-f]{32}\b")
-    checkpoints = 1
+    checkpoints = 1  # It reads the replica while it starts.
     api = "/api/2.0/mlflow"
 
     def settings(self, installation, addresses):
