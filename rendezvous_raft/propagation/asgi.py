@@ -10,7 +10,7 @@ ones pass the call on. See `nested_applications.py`.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, MutableMapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableMapping
 from typing import Any
 
 from rendezvous_raft.context import serving, workload
@@ -128,7 +128,7 @@ def _size_of(scope: Scope, cookies: str) -> RequestSize:
     return RequestSize(url_bytes + header_bytes, cookies, buffer_bytes)
 
 
-def _decoded(headers: list[tuple[bytes, bytes]]) -> Iterator[tuple[str, str]]:
+def _decoded(headers: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[str, str]]:
     return ((name.decode("latin-1"), value.decode("latin-1")) for name, value in headers)
 
 
