@@ -38,6 +38,7 @@ from rendezvous_raft.errors import (
     Disconnected,
     Draining,
     InternalError,
+    LeaderChanged,
     NoLeader,
     NotReady,
     Overloaded,
@@ -343,7 +344,8 @@ class Retries:
             raise final
         # Leave time for another node, if there may be one and the call can be repeated there.
         # Shed calls then have equal timeouts too, so that they can share a command again.
-        may_move = len(endpoints.names) > 1 or is_node_unready(error)
+        may_move = is_node_unready(error) or isinstance(error, LeaderChanged)
+        may_move |= len(endpoints.names) > 1
         if (may_move or error.retry_after) and kind is not _NON_IDEMPOTENT:
             deadline = self._attempt_deadline(now + pause_s, deadline, blocked_until)
         return Attempt(endpoint, deadline, pause_s, failed.number + 1, final, tried, pauses)

@@ -55,15 +55,16 @@ class Pace:
         return True
 
 
-def ask_if_ready(channel: grpc.Channel, end: Callable[[bool], None], **options: Any) -> None:
-    """Asks whether the node of a channel is ready, and passes the answer to `end` in the timer.
+def ask_if_ready(channel: grpc.Channel, end: Callable[..., None], **options: Any) -> None:
+    """Asks whether the node of a channel is ready, and calls `end(is_ready=…)` in the timer.
 
     `options` are those of a gRPC call.
     """
 
     def finish(answer: grpc.Future[bytes]) -> None:
         _asking().discard(answer)
-        end(not answer.cancelled() and not answer.exception() and answer.result() == _SERVING)
+        has_answered = not (answer.cancelled() or answer.exception())
+        end(is_ready=has_answered and answer.result() == _SERVING)
 
     def finish_soon(answer: grpc.Future[bytes]) -> None:
         with suppress(RuntimeError):  # the process is about to exit
@@ -74,7 +75,7 @@ def ask_if_ready(channel: grpc.Channel, end: Callable[[bool], None], **options: 
         check = channel.unary_unary(_HEALTH_PATH)
         answer = check.future(b"", **options)
     except (RuntimeError, ValueError):  # no thread can start, or the client was closed
-        end(False)
+        end(is_ready=False)
         return
     _asking().add(answer)
     answer.add_done_callback(finish_soon)

@@ -10,6 +10,7 @@ import asyncio
 import socket
 import time
 from contextlib import aclosing, suppress
+from types import SimpleNamespace
 
 import pytest
 from routing_world import id_in, waits_at
@@ -21,6 +22,7 @@ from rendezvous_raft import (
     Client,
     Consistency,
     Hooks,
+    RetryPolicy,
     Status,
     SubscriptionEventKind,
     WaitOutcome,
@@ -243,6 +245,25 @@ async def test_a_write_finds_the_ready_node_behind_one_address(world, error, is_
     else:
         await client_of(world, balancer, timeout=60).register_request("r")
     assert far.node.statistics().requests == 1
+
+
+async def test_a_write_that_an_unready_node_keeps_moves_with_the_other_calls(world):
+    near, far = await member(world), await member(world, is_closed=True)
+    balancer = await balancer_of(world, near, far)
+    client = client_of(world, balancer, timeout=300, retry=RetryPolicy(attempt_s_max=300))
+    kept = asyncio.Event()
+
+    def keep(*_, **__):
+        kept.set()
+        return SimpleNamespace(answer=asyncio.Future())
+
+    near.node.replicator.submit = keep
+    write = asyncio.create_task(client.register_request("kept"))
+    await kept.wait()
+    cut(near)
+    assert await granted(wait(client))
+    await asyncio.wait_for(write, 60)
+    assert far.node.statistics().requests == 2
 
 
 @pytest.mark.parametrize("way", ["stream", "one gateway"])
