@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
+import shutil
 import tempfile
 import time
 from collections.abc import Iterator
@@ -76,6 +77,38 @@ async def save_backup(
             effect="the backup was not saved",
         ) from None
     return {"file": str(file), **fields}
+
+
+async def stream_backup(
+    target: Target, output: BinaryIO, *, local: bool, note: Note
+) -> dict[str, object]:
+    """Writes the backup of a cluster without shards to a stream, and returns what it contains.
+
+    A temporary file keeps the backup until it is verified, because a stream can take nothing back.
+
+    Raises:
+        OperationFailed: The cluster has shards, or the backup cannot be written.
+        RendezvousError: No node has sent the whole backup.
+    """
+    if len(await shards_at(target)) > 1:
+        raise OperationFailed(
+            "each shard needs a file, so standard output cannot take this cluster's backup",
+            next_step="give the name of a file",
+            cause=Cause.USAGE,
+        )
+    try:
+        with tempfile.TemporaryFile() as part:
+            fields = await _receive(target, part, local=local, note=note)
+            part.seek(0)
+            shutil.copyfileobj(part, output)
+            output.flush()
+    except OSError as error:
+        raise OperationFailed(
+            f"the backup cannot be written: {error.strerror or error}",
+            next_step="check the reader of standard output, and the space in TMPDIR",
+            effect="the backup was not saved",
+        ) from None
+    return fields
 
 
 def _refuse_existing(file: Path, *, force: bool) -> None:

@@ -6,6 +6,7 @@ need the packages that a node needs.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -13,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rendezvous_raft.admin.backups import backup_files, save_backup
+from rendezvous_raft.admin.backups import backup_files, save_backup, stream_backup
 from rendezvous_raft.cli.invocation import (
     confirm,
     fail,
@@ -90,7 +91,7 @@ SAVE_EPILOG = examples(
 
 
 @snapshot.command(epilog=SAVE_EPILOG)
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
 @click.option(
     "--local",
@@ -99,15 +100,20 @@ SAVE_EPILOG = examples(
 )
 @shared_options
 @click.pass_context
-def save(ctx: click.Context, /, *, file: Path, force: bool, local: bool) -> None:
+def save(ctx: click.Context, /, *, file: str, force: bool, local: bool) -> None:
     """Save a backup of the running cluster to FILE.
 
     The backup contains every write that was acknowledged before the command began. FILE appears
     only when it is complete and on disk. `sha256sum FILE` prints the digest that this command
     prints. With shards, FILE has the home shard, and FILE.NAME each other one.
+
+    If FILE is -, the backup goes to standard output, and its description to standard error.
     """
     session = session_of(ctx)
-    shards = run(session, lambda: backup_files(session, file, force=force), writes=False)
+    if file == "-":
+        _save_to_output(session, local=local)
+        return
+    shards = run(session, lambda: backup_files(session, Path(file), force=force), writes=False)
     saved: list[dict[str, object]] = []
     missing: list[str] = []
     for name, nodes, own in shards:
@@ -134,6 +140,20 @@ def save(ctx: click.Context, /, *, file: Path, force: bool, local: bool) -> None
             exit_code=ExitCode.FAILED,
             effect=f"{len(saved)} of {len(shards)} shards were saved",
         )
+
+
+def _save_to_output(session: Session, *, local: bool) -> None:
+    output = sys.stdout.buffer
+    if output.isatty():
+        raise fail(
+            session,
+            "a terminal would garble the backup",
+            next_step="redirect standard output to a file, and run `kubectl exec` without -t",
+            exit_code=ExitCode.USAGE,
+        )
+    work = partial(stream_backup, session, output, local=local, note=session.note)
+    fields = run(session, work, writes=False)
+    session.note("revision {revision}, {size_bytes} bytes, sha256 {sha256}".format_map(fields))
 
 
 # Without a running node
