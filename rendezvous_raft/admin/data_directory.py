@@ -33,6 +33,8 @@ from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.types import NodeName, Region
 
 KINDS: tuple[AnyKind, ...] = (STORE, HISTORY)
+COMMAND_VERSION = STORE.command_version
+"""The newest format of a node's log that this release can read."""
 
 
 def kind_at(path: Path) -> AnyKind:

@@ -311,6 +311,8 @@ class ClusterDescription:
     """The services whose registrations the node has refused in the last seconds to shed load, each
     with the cause: `queue` or `memory`. An empty name: services that it does not count separately.
     """
+    command_version: int = 0
+    """The format of the log's commands that the cluster has activated. 0: the node does not say."""
 
 
 @dataclass(frozen=True, slots=True)

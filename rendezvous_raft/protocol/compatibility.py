@@ -17,7 +17,7 @@ USER_AGENT = f"rendezvous-raft/{RELEASE}"
 def why_caller_is_too_old(user_agent: str) -> str | None:
     """Returns the refusal for a caller that names a release before the previous one, or None."""
     named = re.match(r"rendezvous-raft/(\d{1,9}\.\d{1,9}\.\d{1,9})", user_agent)
-    if named is None or _numbers(named[1]) >= _numbers(PREVIOUS_RELEASE):
+    if named is None or not is_too_old(named[1]):
         return None
     return (
         f"the caller runs Rendezvous {named[1]}, and nodes of {RELEASE} serve {PREVIOUS_RELEASE} or"
@@ -26,5 +26,10 @@ def why_caller_is_too_old(user_agent: str) -> str | None:
     )
 
 
+def is_too_old(release: str) -> bool:
+    """Returns whether a release is older than the previous one."""
+    return _numbers(release) < _numbers(PREVIOUS_RELEASE)
+
+
 def _numbers(release: str) -> list[int]:
-    return [int(number) for number in release.split(".")]
+    return [int(number) for number in re.findall(r"\d+", release)[:3]]

@@ -114,7 +114,7 @@ RULES: dict[str, dict[str, Rule]] = {
         ),
     },
     "rendezvous.v1.AdminService": {
-        "GetClusterStatus": _STATUS,
+        "GetClusterStatus": Rule(Permission.STATUS, _is_member),
         "GetDigest": _STATUS,
         "ListServices": Rule(Permission.CONNECT),
         "TakeSnapshot": _ADMINISTER,

@@ -119,6 +119,7 @@ class AdminService:
             security=security.status() if security else None,
         )
         answer.memory_problem = memory_problem(status, statistics, self._node.limits)
+        answer.command_version = statistics.command_version
         answer.shed_services.update(statistics.shed_services)
         answer.call_warnings.extend(self._checks.failing_calls())
         for one in self._store.overview.services().places if self._store else ():

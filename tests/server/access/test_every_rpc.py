@@ -37,8 +37,8 @@ ALLOWED = {
         "Subscribe SubscribeBranches": {"monitor"},
         "CheckRequest CheckRequestByRegions CheckStatus FetchDependencies DescribeRequest"
         " WatchRequest GetNumPreventedInconsistencies": {"client", "viewer"},
-        "ListRequests GetClusterStatus GetDigest DescribeShard": {"viewer"},
-        "GetConsoleView": {"viewer", "member"},
+        "ListRequests GetDigest DescribeShard": {"viewer"},
+        "GetConsoleView GetClusterStatus": {"viewer", "member"},
         "TakeSnapshot SaveSnapshot TransferLeadership InitCluster AddMember RemoveMember"
         " ForgetService PutShard SetShardNote CopyShardMap HandOverShard AdoptShard": set(),
     }.items()

@@ -19,6 +19,7 @@ PUBLIC = tuple(
     for name in (
         *("", ".__main__", ".errors", ".testing", ".core.invariants", ".serverless"),
         ".admin.readiness",  # install.sh and the image run it
+        ".admin.rollout",  # the Helm chart runs it
     )
 )
 

@@ -215,6 +215,7 @@ class GetClusterStatusResponse(_message.Message):
     CALL_WARNINGS_FIELD_NUMBER: _builtins.int
     LAG_WARNINGS_FIELD_NUMBER: _builtins.int
     SHED_SERVICES_FIELD_NUMBER: _builtins.int
+    COMMAND_VERSION_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the answering node."""
     region: _builtins.str
@@ -266,6 +267,10 @@ class GetClusterStatusResponse(_message.Message):
     memory_problem: _builtins.str
     """Why the state is too large for the cluster or for this node; empty: it fits. The node stays
     ready, because closes and waits continue.
+    """
+    command_version: _builtins.int
+    """The format of the log's commands that the cluster has activated. A release that knows only
+    older formats cannot read this node's data. 0: the node does not say.
     """
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
@@ -344,10 +349,11 @@ class GetClusterStatusResponse(_message.Message):
         call_warnings: _abc.Iterable[_builtins.str] | None = ...,
         lag_warnings: _abc.Iterable[_builtins.str] | None = ...,
         shed_services: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        command_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["security", b"security"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "branches_open", b"branches_open", "call_warnings", b"call_warnings", "cluster_identity", b"cluster_identity", "commit_index", b"commit_index", "disk_warnings", b"disk_warnings", "diverged", b"diverged", "durability", b"durability", "failed_checks", b"failed_checks", "halted", b"halted", "lag_warnings", b"lag_warnings", "leader", b"leader", "log_entries", b"log_entries", "members", b"members", "memory_problem", b"memory_problem", "name", b"name", "not_member", b"not_member", "pid", b"pid", "preferred_leader_notes", b"preferred_leader_notes", "preferred_leader_regions", b"preferred_leader_regions", "read_only", b"read_only", "ready", b"ready", "region", b"region", "requests", b"requests", "revision", b"revision", "role", b"role", "security", b"security", "shed_services", b"shed_services", "term", b"term", "unneeded_elections", b"unneeded_elections", "version", b"version", "waiting", b"waiting", "waits_in_progress", b"waits_in_progress"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "branches_open", b"branches_open", "call_warnings", b"call_warnings", "cluster_identity", b"cluster_identity", "command_version", b"command_version", "commit_index", b"commit_index", "disk_warnings", b"disk_warnings", "diverged", b"diverged", "durability", b"durability", "failed_checks", b"failed_checks", "halted", b"halted", "lag_warnings", b"lag_warnings", "leader", b"leader", "log_entries", b"log_entries", "members", b"members", "memory_problem", b"memory_problem", "name", b"name", "not_member", b"not_member", "pid", b"pid", "preferred_leader_notes", b"preferred_leader_notes", "preferred_leader_regions", b"preferred_leader_regions", "read_only", b"read_only", "ready", b"ready", "region", b"region", "requests", b"requests", "revision", b"revision", "role", b"role", "security", b"security", "shed_services", b"shed_services", "term", b"term", "unneeded_elections", b"unneeded_elections", "version", b"version", "waiting", b"waiting", "waits_in_progress", b"waits_in_progress"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
