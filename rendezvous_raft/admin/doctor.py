@@ -10,6 +10,7 @@ from rendezvous_raft import AsyncClient, RendezvousError
 from rendezvous_raft.admin.diagnosis import Diagnosis, Route, announced_names
 from rendezvous_raft.admin.findings import Finding
 from rendezvous_raft.admin.libraries import check_adapters
+from rendezvous_raft.admin.monitors import watches_for
 from rendezvous_raft.admin.rules import is_standalone
 from rendezvous_raft.admin.servers import Server
 from rendezvous_raft.admin.standalone import read_rules
@@ -29,6 +30,8 @@ def compare_settings(
     primaries: Sequence[str],
     region: str | None,
     servers: Sequence[Server] = (),
+    *,
+    are_assumed: bool = False,
 ) -> tuple[list[Finding], list[Route]]:
     """Returns what the settings show without a connection, and the routes to try.
 
@@ -38,18 +41,37 @@ def compare_settings(
         primaries: Each is `[SERVICE=]URL`, and overrides `primary_url` of the monitors.
         region: The region of the application, if it is known.
         servers: A primary and its replicas, as the application has them.
+        are_assumed: Whether the watches come from `assumed_watches`, and so lack other services.
 
     Raises:
         ValueError: The URL of a primary is malformed, or does not fit its service.
     """
     urls = _primary_urls(watches, primaries)
     findings, found_rules = _read_rules(rules, watches)
+    if are_assumed:
+        found_rules = [one for one in found_rules if one[1].service == watches[0].service]
     routes = list(_routes(found_rules, watches, urls, servers))
     if servers and found_rules and all(one.primary is not servers[0] for one in routes):
         raise ValueError(f"no rule with a monitor covers {servers[0].name}")
     for route in routes:
         findings += _compare(route, region)
     return findings, routes
+
+
+def assumed_watches(rules: Path, servers: Sequence[Server]) -> list[dict[str, object]]:
+    """Returns what monitors should watch, for an application that lacks their settings.
+
+    Raises:
+        ValueError: The rules are unusable, or none covers the primary.
+    """
+    findings, found = read_rules(rules)
+    for failure in (one for one in findings if one.result == "failed" and not found):
+        raise ValueError(failure.detail)
+    primary = servers[0]
+    for kind, rule in found:
+        if kind in {None, primary.kind} and rule.serves(primary.name):
+            return watches_for(rule.service, servers)
+    raise ValueError(f"no rule in {rules} covers {primary.name}")
 
 
 async def try_routes(

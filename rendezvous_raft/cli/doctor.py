@@ -3,12 +3,13 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from rendezvous_raft.admin.failures import Cause, OperationFailed
 from rendezvous_raft.admin.findings import Finding, as_lines
 from rendezvous_raft.admin.rules import is_standalone
-from rendezvous_raft.admin.servers import parse_servers
+from rendezvous_raft.admin.servers import DEFAULT_REGION, parse_servers
 from rendezvous_raft.admin.standalone import diagnose
 from rendezvous_raft.cli.declaration import Command, parameter
 from rendezvous_raft.cli.output import Table
@@ -26,10 +27,13 @@ class Doctor(Command):
     each installed driver, it then tests a write, a read and primary fallback, and times a
     checkpoint.
 
-    With a cluster, the URLs default to those in the monitors' settings. For each service, the
-    command also registers a branch, writes its marker on the primary, finds the marker on every
-    replica, and waits until the monitors close the branch. It changes no other data. For DynamoDB
-    and S3, whose markers are on the data, it only checks access and names.
+    With a cluster, the URLs default to those in the monitors' settings. Without that file, as in
+    an application's pod, give the URLs of the primary and this region's replicas.
+
+    For each service of a cluster, the command also registers a branch, writes its marker on the
+    primary, finds the marker on every replica, and waits until the monitors close the branch. It
+    changes no other data. For DynamoDB and S3, whose markers are on the data, it only checks access
+    and names.
     """
 
     epilog = examples(
@@ -90,23 +94,29 @@ class Doctor(Command):
 
     def _check_cluster(self) -> list[Finding]:
         session, config = self.session, Path(self.config)
-        if not config.exists():
+        urls = self.urls or tuple(re.sub(r"^[^=:]+=", "", one) for one in self.primaries[:1])
+        are_assumed = not config.exists()
+        if are_assumed and ("config" in self.given or not urls):
             raise OperationFailed(
                 f"there is no {config}",
-                next_step="run `rendezvous init`, or give --config",
+                next_step="run `rendezvous init`, or give --config or the URLs of the servers",
                 cause=Cause.USAGE,
             )
-        from rendezvous_raft.admin.doctor import compare_settings, try_routes
+        from rendezvous_raft.admin.doctor import assumed_watches, compare_settings, try_routes
         from rendezvous_raft.cli.invocation import outside_click, run
         from rendezvous_raft.cli.monitor import load_settings, usable_settings
 
-        with outside_click():
-            settings = load_settings(session, config, {})
         rules = Path(self.rules) if "rules" in self.given else None
         try:
             servers = parse_servers(self.urls) if self.urls else []
+            more = {}
+            if are_assumed:
+                local = parse_servers(urls, self.region or DEFAULT_REGION)
+                more["watch"] = assumed_watches(Path(self.rules), local)
+            with outside_click():
+                settings = load_settings(session, None if are_assumed else config, {}, more)
             findings, routes = compare_settings(
-                rules, settings.watch, self.primaries, self.region, servers
+                rules, settings.watch, self.primaries, self.region, servers, are_assumed=are_assumed
             )
         except ValueError as error:
             raise OperationFailed(str(error), cause=Cause.USAGE) from None

@@ -321,7 +321,7 @@ def load_settings(
     """
     selects = config is not None and [name for name in flags if flags[name]] == ["region"]
     watch = None if selects else _single_watch(flags)
-    if config is None and watch is None and not os.environ.get("RENDEZVOUS_WATCH"):
+    if not (config or watch or (more or {}).get("watch") or os.environ.get("RENDEZVOUS_WATCH")):
         raise click.UsageError("give --config FILE, or --service, --region and --datastore")
     shared = {**dataclasses.asdict(session.tls), "endpoints": session.endpoint_list}
     overrides = {

@@ -92,6 +92,19 @@ def replace_files(url: str, replace: Callable[[str, str], str | None]) -> str:
     return re.sub(rf"(?i)(?<=[?&;])({_FILE_OPTIONS})=([^&;#]+)", replaced, url)
 
 
+def replace_passwords(url: str, replace: Callable[[str], str]) -> str:
+    """Returns a URL of `normalize_url` in which `replace` has replaced each escaped password."""
+    # Redis also takes a password that stands alone.
+    in_login = r"(?:^[^/?#]*//[^:/?#@]*:|^rediss?://(?![^/?#@]*:))(?=[^/?#@]+@)"
+    pattern = rf"(?i)(?P<before>{in_login})[^@]+|(?P<name>[?&]\w*(?:{_HIDDEN_NAME})=)[^&]+"
+
+    def replace_one(found: re.Match[str]) -> str:
+        before = found["before"] or found["name"]
+        return before + replace(found[0].removeprefix(before))
+
+    return re.sub(pattern, replace_one, url)
+
+
 def unreadable_files(url: str) -> str:
     """Returns an addition to an error that names the URL's unreadable files, if it has any.
 

@@ -626,3 +626,19 @@ async def test_doctor_does_not_claim_a_checkpoint_that_a_fresh_read_skips(store)
     await primary.close()
     said = await command("doctor", "--timeout", "60", *urls)
     assert re.search("warning.*takes no checkpoint, and may be stale.*`pairs`", said), said
+
+
+@pytest.mark.parametrize("store", ["redis"], indirect=True)
+async def test_an_application_checks_a_cluster_without_the_settings_of_its_monitors(
+    store, monkeypatch
+):
+    primary, replica = urls_of(store)
+    await command("init", f"us={primary}", replica)
+    async with dev(monkeypatch):
+        await command("init", "us=redis://127.0.0.1:1", "redis://127.0.0.1:2", "--service=other")
+        Path(MONITOR).unlink()
+        monkeypatch.setenv("RENDEZVOUS_REGION", "us")
+        for urls in ((primary, replica), ("--primary", primary)):
+            assert "a monitor closed the branch" in await command("doctor", *urls)
+        assert "no rule in" in await command("doctor", "redis://127.0.0.1:3", status=2)
+        assert "the URLs of the servers" in await command("doctor", status=2)
