@@ -20,19 +20,25 @@ memberServices:
   annotations: {}
 
 # A Secret with ca.pem, and with POD.pem and POD-key.pem for each pod. Monitors use monitor.pem and
-# monitor-key.pem; commands in pods and `helm test` use operator.pem and operator-key.pem. If
+# monitor-key.pem. The pod RELEASE-admin, backups and checks use operator.pem and operator-key.pem. If
 # settings.authorization is neither audit nor enforce, they all use client.pem and client-key.pem.
 tls:
   secretName: ""
   # Nodes and gateways refuse the certificates in ca.crl if the Secret has it when they start.
   # With true, they do not start without it.
   revocationList: false
+  # Instead of secretName: the issuer with which cert-manager issues and renews all certificates,
+  # such as {name: rendezvous-ca, kind: Issuer}.
+  issuerRef: {}
+  # With issuerRef: the applications that get a certificate, in the Secret RELEASE-client-NAME-tls.
+  clients: []
 # Runs without certificates. Everybody who reaches a node can then change its data.
 insecure: false
 
 image:
   repository: rendezvous-raft
   tag: ""  # by default, the version of the chart
+  digest: ""  # such as sha256:…; it replaces the tag
   pullPolicy: IfNotPresent
   pullSecrets: []
 
@@ -52,16 +58,39 @@ resources:
   requests: {cpu: 500m, memory: 1Gi}
   limits: {memory: 1Gi}
 
+# Saves backups of all shards to the volume RELEASE-backups.
+backups:
+  schedule: ""  # such as "0 * * * *"; empty: none
+  keep: 24
+  size: 10Gi
+  className: ""  # by default, storage.className
+  # With podMonitor or prometheusRule, an alert fires when the newest backup is older.
+  alertAfterHours: 25
+
+# For all objects and pods.
+commonLabels: {}
+# For all pods.
+podLabels: {}
+podAnnotations: {}
+priorityClassName: ""
 nodeSelector: {}
 tolerations: []
+# Where the platform assigns the ids, as OpenShift does, set all three to null.
+podSecurityContext: {runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001}
+# For the nodes' pods. These constraints replace the default, which spreads the pods evenly over
+# machines, and over zones if possible. Without a labelSelector, a constraint counts the nodes' pods.
+affinity: {}
+topologySpreadConstraints: []
 
 monitors:
   replicas: 2
-  # What to watch in this region. Each entry has the settings of a `watch` table, except `region`
-  # and `group`.
+  # What to watch. Each entry has the settings of a `watch` table, except `group`. An entry with
+  # another `region` is ignored. `rendezvous init --helm` writes this value and the next one.
   watch: []
   #   - service: post-storage
-  #     probe: {kind: redis, endpoints: ["redis://redis:6379"]}
+  #     probe: {kind: redis, endpoints: ["redis://:$(REDIS_PASSWORD)@redis:6379"]}
+  # A Secret whose entries replace each $(NAME) in `watch`. Percent-encode them, as in a URL.
+  passwordsSecret: ""
 
   # How monitors get access to datastores: an existing ServiceAccount, for example one with a role
   # of AWS, and the `env`, `volumeMounts` and `volumes` of a pod, for credentials and certificates.

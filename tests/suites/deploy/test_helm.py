@@ -1,4 +1,4 @@
-"""The chart works: its pods form a cluster, and a Kubernetes API server accepts its objects."""
+"""What the chart renders, and that an API server accepts it. `suites/pods` runs its pods."""
 
 from __future__ import annotations
 
@@ -7,12 +7,10 @@ import os
 import re
 import shlex
 import shutil
-import sqlite3
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import closing
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 from typing import Any
@@ -21,18 +19,16 @@ import pytest
 import requests
 import yaml
 from click.testing import CliRunner
-from containers import IMAGE_COMMAND, IMAGE_ENTRYPOINT, Container, Machine
-from cryptography import x509
 
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.monitor.settings import load_monitor_config
 from rendezvous_raft.settings.node import load_node_config
 from rendezvous_raft.tls.authority import Authority
+from rendezvous_raft.tls.identity import ClientRole, role_uri
 
 HELM = Path(__file__).resolve().parents[3] / "deploy" / "helm"
 GUIDE = (HELM / "README.md").read_text(encoding="utf-8")
-REGIONS = ("eu", "us", "ap")
 SECONDS = 90.0
 MONITORS = """
 monitors:
@@ -45,6 +41,7 @@ EVERYTHING = f"""
 tls: {{secretName: certificates}}
 memberServices: {{enabled: true, annotations: {{internal: "true"}}}}
 dashboards: true
+backups: {{schedule: "@hourly"}}
 gateways: {{enabled: true}}
 image: {{pullSecrets: [{{name: registry}}]}}
 nodeSelector: {{disk: ssd}}
@@ -68,7 +65,8 @@ pytestmark = [
 
 def helm(*arguments: str, values: str = "", check: bool = True) -> subprocess.CompletedProcess[str]:
     """Runs helm with a file of values on standard input."""
-    command = ["helm", *arguments, "--values", "-"]
+    hooks = ["--no-hooks"] * (arguments[0] == "upgrade")  # no pod runs here
+    command = ["helm", *arguments, *hooks, "--values", "-"]
     done = subprocess.run(command, input=values, capture_output=True, text=True, check=False)
     assert not check or done.returncode == 0, done.stderr
     return done
@@ -145,7 +143,9 @@ def test_the_settings_of_nodes_and_monitors_are_accepted(
         " preferred_leader_regions: [local]}"
     )
     objects = render("shop", values + MONITORS)
-    file = settings_in(tmp_path, objects["ConfigMap/shop"]["data"]["rendezvous.toml"])
+    annotations = objects["StatefulSet/shop"]["spec"]["template"]["metadata"]["annotations"]
+    file = settings_in(tmp_path, annotations["rendezvous/settings"])
+    monkeypatch.setenv("RENDEZVOUS_MEMBERS", objects["ConfigMap/shop"]["data"]["members"])
     for number in range(3):
         monkeypatch.setenv("RENDEZVOUS_NAME", f"shop-{number}")
         monkeypatch.setenv("RENDEZVOUS_DATA_DIR", str(tmp_path))
@@ -154,6 +154,7 @@ def test_the_settings_of_nodes_and_monitors_are_accepted(
         assert config.own_member.raft_address == f"shop-{number}.shop-nodes.default.svc:7602"
         assert (config.drain_timeout_s, config.timers.rtt_max_ms) == (3.0, 9.0)
         assert config.preferred_leader_regions == ("local",)
+    monkeypatch.delenv("RENDEZVOUS_MEMBERS")
     file = settings_in(tmp_path, objects["Secret/shop-monitor"]["stringData"]["monitor.toml"])
     watches = load_monitor_config(file).watch
     assert [(watch.service, watch.region, watch.group) for watch in watches] == [
@@ -220,6 +221,7 @@ def test_the_network_policy_admits_the_pods_of_all_releases() -> None:
         objects["StatefulSet/shop"]["spec"]["template"],
         objects["Deployment/shop-monitor"]["spec"]["template"],
         objects["Pod/shop-test"],
+        objects["Job/shop-check"]["spec"]["template"],
     ]
     rules = objects["NetworkPolicy/shop"]["spec"]["ingress"]
     peers = {rule["ports"][0]["port"]: rule["from"] for rule in rules}
@@ -249,12 +251,13 @@ def test_the_autoscaler_owns_the_number_of_gateways() -> None:
 def test_a_shard_has_only_nodes_and_all_parts_reach_each_other() -> None:
     home = render("shop", EVERYTHING)
     shard = render("shop-s2", EVERYTHING + "shardOf: shop\npodMonitor: true")
-    assert not [name for name in shard if name.startswith(("Deployment", "Horizontal"))]
+    others = [name for name in shard if name.startswith(("Deployment", "Horizontal", "CronJob"))]
+    assert others == ["Deployment/shop-s2-admin"]
     (scraped,) = shard["PodMonitor/shop-s2"]["spec"]["podMetricsEndpoints"]
     assert scraped["relabelings"][0] == {"targetLabel": "cluster", "replacement": "rendezvous/s2"}
     assert 4 * int(scraped["interval"].removesuffix("s")) <= 60, "the scaler's default --window"
     owners = [one for name, one in (home | shard).items() if name.startswith(("Depl", "Stateful"))]
-    assert len(owners) == 4
+    assert len(owners) == 6
     for policy in (home["NetworkPolicy/shop"], shard["NetworkPolicy/shop-s2"]):
         peers = policy["spec"]["ingress"][1]["from"]
         admitted = [one["podSelector"]["matchLabels"] for one in peers if "podSelector" in one]
@@ -279,127 +282,130 @@ def test_pods_listen_where_port_forward_connects(own: str) -> None:
         assert flags in subprocess.check_output(command, env=variables, text=True)
 
 
-def container(host: str, pod: dict[str, Any], objects: dict[str, Any], tls: Path) -> Container:
-    """Returns what a machine of Kubernetes would run for the only container of a pod."""
-    (spec,) = pod["containers"]
-    variables: dict[str, str] = {}
-    for variable in spec.get("env", ()):
-        path = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
-        fields = {"metadata.name": host.partition(".")[0], "status.podIP": "127.0.0.1"}
-        text = fields[path] if path else variable["value"]
-        variables[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda v: variables[v[1]], text)
-    files, directories = {}, []
-    volumes = {volume["name"]: volume for volume in pod["volumes"]}
-    for mount in spec["volumeMounts"]:
-        path, volume = mount["mountPath"], volumes.get(mount["name"])
-        if volume is None or "emptyDir" in volume:
-            directories.append(path)
-        elif mount["name"] == "settings" and "configMap" in volume:
-            name = volume["configMap"]["name"]
-            files[path] = objects[f"ConfigMap/{name}"]["data"][mount["subPath"]]
-        elif mount["name"] == "settings":
-            name = volume["secret"]["secretName"]
-            files[path] = objects[f"Secret/{name}"]["stringData"][mount["subPath"]]
-        else:
-            keys = [item["key"] for item in volume["secret"].get("items", ())]
-            if volume["secret"].get("optional"):
-                keys = [key for key in keys if (tls / key).exists()]
-            for key in keys or [file.name for file in tls.iterdir()]:
-                files[f"{path}/{key}"] = (tls / key).read_text(encoding="utf-8")
-    command = spec.get("command") or [*IMAGE_ENTRYPOINT, *spec.get("args", IMAGE_COMMAND)]
-    return Container(host, command, variables, files, directories)
+def pods_of(objects):
+    """Returns the template of each pod, by its component."""
+    found = []
+    for one in objects.values():
+        owner = one.get("spec", {}).get("jobTemplate", one).get("spec", {})
+        if one["kind"] == "Pod" or "template" in owner:
+            found.append(owner.get("template", one))
+    return {pod["metadata"]["labels"]["app.kubernetes.io/component"]: pod for pod in found}
 
 
-def create_secrets(directory: Path, hosts: list[str]) -> None:
-    """Runs the commands of the guide for the addresses of this test: one folder for each Secret."""
-    section = GUIDE.partition("## Several regions")[2].replace("\\\n", " ")
-    members, monitor = re.findall(r"^ *rendezvous (cert create .*)$", section, re.MULTILINE)
-    for address in Machine(directory, [Container(host, []) for host in hosts]).addresses.values():
-        members += f" --host {address}"
-    gateway = "cert create --out certs --client gateway --role gateway"
-    stolen = (
-        "cert create --out certs --client stolen --role operator",
-        "cert revoke --out certs certs/stolen.pem",
+def test_every_pod_follows_the_rules_of_a_platform():
+    digest = "sha256:" + "a" * 64
+    rules = {
+        "commonLabels": {"owner": "data"},
+        "podLabels": {"team": "shop", "app.kubernetes.io/name": "would break the selectors"},
+        "podAnnotations": {"sidecar.istio.io/inject": "false"},
+        "priorityClassName": "datastores",
+        "podSecurityContext": {"runAsUser": 654321, "runAsGroup": None, "fsGroup": None},
+        "image": {"digest": digest},
+        "affinity": {"nodeAffinity": {}},
+        "topologySpreadConstraints": [{"topologyKey": "rack"}],
+    }
+    objects = render("shop", json.dumps(yaml.safe_load(EVERYTHING) | rules))
+    assert all(one["metadata"]["labels"]["owner"] == "data" for one in objects.values())
+    pods = pods_of(objects)
+    assert set(pods) == {"node", "monitor", "gateway", "admin", "backup", "check", "test"}
+    for pod in pods.values():
+        labels, spec = pod["metadata"]["labels"], pod["spec"]
+        assert (labels["team"], labels["app.kubernetes.io/name"]) == ("shop", "rendezvous")
+        assert pod["metadata"]["annotations"]["sidecar.istio.io/inject"] == "false"
+        assert spec["priorityClassName"] == "datastores"
+        assert spec["securityContext"]["runAsUser"] == 654321
+        assert "fsGroup" not in spec["securityContext"]
+        assert spec["containers"][0]["image"] == f"rendezvous-raft@{digest}"
+    node = pods["node"]["spec"]
+    assert node["affinity"] == rules["affinity"]
+    (spread,) = node["topologySpreadConstraints"]
+    assert spread["labelSelector"] == objects["StatefulSet/shop"]["spec"]["selector"]
+    assert "startupProbe" in pods["monitor"]["spec"]["containers"][0]
+    budget = objects["PodDisruptionBudget/shop-monitor"]["spec"]
+    assert budget["selector"] == objects["Deployment/shop-monitor"]["spec"]["selector"]
+
+
+@pytest.mark.parametrize("tls", [{"secretName": "certificates"}, {"issuerRef": {"name": "ca"}}])
+def test_a_pod_has_only_the_keys_of_its_kind_and_growth_restarts_no_server(tls):
+    three, five = (
+        pods_of(
+            render("shop", json.dumps(yaml.safe_load(EVERYTHING) | {"tls": tls, "replicas": n}))
+        )
+        for n in (3, 5)
     )
-    monitors = (monitor.replace("$region", region) for region in REGIONS)
-    for command in (members, gateway, *stolen, *monitors):
-        done = CliRunner().invoke(app, shlex.split(command.replace("certs", str(directory))))
-        assert done.exit_code == 0, done.output
-    for region in REGIONS:
-        (directory / region).mkdir()
-        files = re.findall(
-            r"--from-file=(?:(\S+)=)?certs/(\S+)", section.replace("$region", region)
+    for component, owner in (("node", "shop"), ("monitor", "monitor"), ("gateway", "gateway")):
+        assert three[component] == five[component]
+        keys = re.findall(
+            r"(\w+)(?:-\d+)?-key.pem", json.dumps(three[component]["spec"]["volumes"])
         )
-        for key, name in files:
-            shutil.copy(directory / name, directory / region / (key or name))
+        assert set(keys) == {owner}
 
 
-def probe(machine: Machine, host: str, check: dict[str, Any]) -> requests.Response:
-    """Returns how a container answers a probe."""
-    url = f"http://{machine.addresses[host]}:7601{check['httpGet']['path']}"
-    return requests.get(url, timeout=SECONDS)
+def test_cert_manager_is_asked_for_the_roles_and_the_usual_names_of_the_services():
+    watch = [{"service": name, "probe": {"kind": "redis"}} for name in ("a b", "c")]
+    tls = {"issuerRef": {"name": "ca"}, "clients": ["orders"]}
+    values = {"tls": tls, "gateways": {"enabled": True}, "monitors": {"watch": watch}}
+    objects = render("shop", json.dumps(values))
+    specs = {name: one["spec"] for name, one in objects.items() if one["kind"] == "Certificate"}
+    role = role_uri("rendezvous", ClientRole.MONITOR, ["a b", "c"], ["local"])
+    assert specs["Certificate/shop-monitor-tls"]["uris"][1] == role
+    assert specs["Certificate/shop-client-orders-tls"]["uris"][0].endswith("/client/orders")
+    for owner, service in (("shop-2", "shop"), ("shop-gateway", "shop-gateway")):
+        ends = "", ".default", ".default.svc", ".default.svc.cluster.local"
+        assert {service + end for end in ends} <= {*specs[f"Certificate/{owner}-tls"]["dnsNames"]}
 
 
-@pytest.mark.timeout(240)
-def test_one_release_in_each_region_makes_a_cluster(tmp_path: Path) -> None:
-    (values,) = re.findall(r"^```yaml\n(members:.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
-    # A revocation list that exists is used even without that value.
-    values = values.replace("ap-0.example.com}", "ap-0.example.com, nonVoter: true}").replace(
-        ", revocationList: true", ""
-    )
-    nodes = [f"rendezvous-{region}-0.example.com" for region in REGIONS]
-    tests = [f"test-{region}" for region in REGIONS]
-    monitors = [f"monitor-{region}" for region in REGIONS]
-    everybody = [*nodes, *tests, *monitors, "gateway"]
-    create_secrets(tmp_path / "tls", everybody)
-    store = tmp_path / "store.sqlite"
-    with closing(sqlite3.connect(store)) as database:
-        database.execute("CREATE TABLE rendezvous_branches (branch_id TEXT PRIMARY KEY)")
-    watch = f"{{service: post-storage, probe: {{kind: embedded, path: {store}}}}}"
-    pods = {}
-    for region, *hosts in zip(REGIONS, nodes, tests, monitors, strict=True):
-        release = f"rendezvous-{region}"
-        objects = render(release, f"{values}region: {region}\nmonitors: {{watch: [{watch}]}}")
-        assert f"Service/{release}" in objects
-        member = x509.load_pem_x509_certificate((tmp_path / f"tls/{release}-0.pem").read_bytes())
-        names = member.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        assert x509.DNSName(f"{release}.default.svc") in names, "the address for clients"
-        node = objects[f"StatefulSet/{release}"]["spec"]["template"]["spec"]
-        test = objects[f"Pod/{release}-test"]["spec"]
-        monitor = objects[f"Deployment/{release}-monitor"]["spec"]["template"]["spec"]
-        for host, pod in zip(hosts, (node, test, monitor), strict=True):
-            pods[host] = container(host, pod, objects, tmp_path / "tls" / region)
-    gateways = render(release, f"{values}region: ap\ngateways: {{enabled: true}}")
-    gateway = gateways[f"Deployment/{release}-gateway"]["spec"]["template"]["spec"]
-    pods["gateway"] = container("gateway", gateway, gateways, tmp_path / "tls")
-    machine = Machine(tmp_path / "pods", [pods[host] for host in everybody])
-    (spec,) = node["containers"]
-    try:
-        machine.start(nodes[0])
-        machine.wait_until_ready(nodes[0], path=spec["startupProbe"]["httpGet"]["path"])
-        assert probe(machine, nodes[0], spec["livenessProbe"]).status_code == 200
-        assert probe(machine, nodes[0], spec["readinessProbe"]).status_code == 503
-        machine.start(*nodes[1:], monitors[0], "gateway")
-        machine.wait_until_ready(*nodes, "gateway")
-        assert machine.execute(tests[1], pods[tests[1]].command).returncode == 0
-        members = machine.execute(nodes[0], "rendezvous cluster members -o json").stdout
-        standings = [member["standing"] for member in json.loads(members)["members"]]
-        assert standings == ["non-voter", "voter", "voter"]
-        machine.wait_until_ready(monitors[0])  # it gets its branches from the nodes
-        (spec,) = monitor["containers"]
-        assert probe(machine, monitors[0], spec["livenessProbe"]).status_code == 200
-        refused = machine.execute(
-            monitors[0], f"rendezvous snapshot take --endpoints {nodes[0]}:7600"
-        )
-        assert "has the role monitor" in refused.stderr
-        revoked = f"--tls-cert {tmp_path}/tls/stolen.pem --tls-key {tmp_path}/tls/stolen-key.pem"
-        assert (
-            "is revoked" in machine.execute(nodes[0], f"rendezvous request list {revoked}").stderr
-        )
-        assert "BEGIN X509 CRL" in pods["gateway"].files["/etc/rendezvous/tls/ca.crl"]
-    finally:
-        statuses = machine.stop()
-    assert set(statuses.values()) == {0}
+def test_the_values_of_init_reach_the_monitors_of_each_region_without_a_password(
+    tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    urls = "eu=redis://:Zq/1@primary", "us=redis://reader:Zq$2@replica"
+    assert CliRunner().invoke(app, ["init", "--helm", *urls]).exit_code == 0
+    values = Path("rendezvous-values.yaml").read_text(encoding="utf-8")
+    assert "Zq" not in values
+    lines = Path("rendezvous-passwords.env").read_text(encoding="utf-8").splitlines()
+    passwords = dict(line.split("=") for line in lines if not line.startswith("#"))
+    for written in load_monitor_config(Path("rendezvous-monitor.toml")).watch:
+        objects = render("shop", f"{values}insecure: true\nregion: {written.region}")
+        text = pods_of(objects)["monitor"]["spec"]["containers"][0]["env"][-1]["value"]
+        resolved = re.sub(r"\$\((\w+)\)", lambda name: passwords[name[1]], text)
+        (watch,) = load_monitor_config(None, {"watch": json.loads(resolved)}).watch
+        assert (watch.probe, watch.checkpoint_url) == (written.probe, written.checkpoint_url)
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
+def test_an_alert_fires_when_the_backups_stop(tmp_path):
+    values = "insecure: true\npodMonitor: true\nbackups: {schedule: '@hourly', alertAfterHours: 2}"
+    rules = render("shop", values)["PrometheusRule/shop-backups"]["spec"]
+    (tmp_path / "rules.yml").write_text(json.dumps(rules), encoding="utf-8")
+
+    def case(firing, **series):
+        job = '{namespace="default", cronjob="shop-backups"}'
+        return {
+            "interval": "1m",
+            "input_series": [
+                {"series": f"kube_cronjob_{name}{job}", "values": one}
+                for name, one in series.items()
+            ],
+            "promql_expr_test": [
+                {
+                    "expr": 'count(ALERTS{alertstate="firing"}) or vector(0)',
+                    "eval_time": "3h",
+                    "exp_samples": [{"labels": "{}", "value": firing}],
+                }
+            ],
+        }
+
+    cases = [
+        case(0, created="0x200", status_last_successful_time="0+60x200"),
+        case(0, created="7200x200"),
+        case(1, created="0x200", status_last_successful_time="60x200"),
+        case(1, created="0x200"),
+        case(1),
+    ]
+    tests = json.dumps({"rule_files": ["rules.yml"], "tests": cases})
+    (tmp_path / "tests.yml").write_text(tests, encoding="utf-8")
+    subprocess.run(["promtool", "test", "rules", "tests.yml"], cwd=tmp_path, check=True)
 
 
 @pytest.mark.parametrize(
@@ -410,6 +416,13 @@ def test_one_release_in_each_region_makes_a_cluster(tmp_path: Path) -> None:
         ("insecure: true\nsettings: {authorization: all}", "must be off, audit or enforce"),
         ("insecure: true\ngateways: {enabled: true, maxReplicas: 1}", "must not be above"),
         ("insecure: true\ntls: {revocationList: true}", "tls.revocationList: needs certificates"),
+        ("tls: {secretName: a, issuerRef: {name: b}}", "either this value or tls.secretName"),
+        ("insecure: true\nimage: {digest: abc}", "does not match pattern"),
+        ("insecure: true\nbackups: {keep: 0}", "/backups/keep"),
+        (
+            "insecure: true\nmonitors: {watch: [{service: a, region: eu, probe: {kind: redis}}]}",
+            "monitors.watch: no entry is for the region local",
+        ),
         ("insecure: true\nreplica: 5", "'replica' not allowed"),
         ("insecure: true\nmonitors: {watch: [{service: posts}]}", "missing property 'probe'"),
         (

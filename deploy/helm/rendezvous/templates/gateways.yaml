@@ -3,48 +3,32 @@
 {{- fail "gateways.minReplicas: must not be above gateways.maxReplicas" }}
 {{- end }}
 {{- $name := printf "%s-gateway" .Release.Name }}
-{{- $labels := merge (dict "app.kubernetes.io/component" "gateway") (include "rendezvous.labels" . | fromYaml) | toJson }}
+{{- $labels := include "rendezvous.selector" (list . "gateway") }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}
-  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+  labels: {{- include "rendezvous.objectLabels" . | nindent 4 }}
 spec:
   # No `replicas`: an upgrade would undo what the autoscaler has chosen.
   selector: {matchLabels: {{ $labels }}}
   template:
     metadata:
-      labels: {{ $labels }}
+      {{- include "rendezvous.podMetadata" (list . "gateway" dict) | nindent 6 }}
     spec:
-      enableServiceLinks: false
-      automountServiceAccountToken: false
-      securityContext: {{- include "rendezvous.podSecurity" . | nindent 8 }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "rendezvous.podSpec" . | nindent 6 }}
       topologySpreadConstraints:
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {{ $labels }}}
+        - {{- include "rendezvous.spread" (list . "gateway" "kubernetes.io/hostname" "ScheduleAnyway") | nindent 10 }}
       containers:
         - name: gateway
-          image: {{ include "rendezvous.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "rendezvous.container" . | nindent 10 }}
           {{- include "rendezvous.command" "gateway --grpc-address $any:7600 --http-address $any:7601" | nindent 10 }}
-          securityContext: {{- include "rendezvous.containerSecurity" . | nindent 12 }}
           env:
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
-            - {name: RENDEZVOUS_ENDPOINTS, value: "{{ include "rendezvous.endpoints" . }}"}
+            - {name: RENDEZVOUS_ENDPOINTS, value: "{{ include "rendezvous.clientEndpoints" . }}"}
             - {name: RENDEZVOUS_REGION, value: {{ quote .Values.region }}}
-            {{- if .Values.tls.secretName }}
+            {{- if include "rendezvous.hasTls" . }}
             - {name: RENDEZVOUS_GRPC_TLS_CLIENT_CA, value: /etc/rendezvous/tls/ca.pem}
             - {name: RENDEZVOUS_GRPC_TLS_CERT, value: /etc/rendezvous/tls/gateway.pem}
             - {name: RENDEZVOUS_GRPC_TLS_KEY, value: /etc/rendezvous/tls/gateway-key.pem}
@@ -57,6 +41,10 @@ spec:
           ports:
             - {name: grpc, containerPort: 7600}
             - {name: http, containerPort: 7601}
+          startupProbe:
+            httpGet: {path: /livez, port: http}
+            periodSeconds: 2
+            failureThreshold: 150
           livenessProbe:
             httpGet: {path: /livez, port: http}
             timeoutSeconds: 5
@@ -67,28 +55,16 @@ spec:
           # The Service needs a moment to stop sending new connections.
           lifecycle: {preStop: {exec: {command: [sleep, "5"]}}}
           resources: {{- toYaml .Values.gateways.resources | nindent 12 }}
-          {{- if .Values.tls.secretName }}
           volumeMounts:
             - {name: tls, mountPath: /etc/rendezvous/tls}
       volumes:
-        - name: tls
-          secret:
-            secretName: {{ .Values.tls.secretName }}
-            defaultMode: 0440
-            # The gateway uses ca.crl if the Secret has it, and names any other file that it lacks.
-            optional: {{ not .Values.tls.revocationList }}
-            items:
-              - {key: ca.pem, path: ca.pem}
-              - {key: gateway.pem, path: gateway.pem}
-              - {key: gateway-key.pem, path: gateway-key.pem}
-              - {key: ca.crl, path: ca.crl}
-          {{- end }}
+        - {{- include "rendezvous.tlsVolume" (list . (list "gateway") true) | nindent 10 }}
 ---
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:
   name: {{ $name }}
-  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+  labels: {{- include "rendezvous.objectLabels" . | nindent 4 }}
 spec:
   scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: {{ $name }}}
   minReplicas: {{ .Values.gateways.minReplicas }}
@@ -104,7 +80,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
-  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+  labels: {{- include "rendezvous.objectLabels" . | nindent 4 }}
 spec:
   selector: {{ $labels }}
   ports:
@@ -114,7 +90,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
-  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+  labels: {{- include "rendezvous.objectLabels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
   selector: {matchLabels: {{ $labels }}}
@@ -125,7 +101,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ $name }}
-  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+  labels: {{- include "rendezvous.objectLabels" . | nindent 4 }}
 spec:
   podSelector: {matchLabels: {{ $labels }}}
   policyTypes: [Ingress]

@@ -9,7 +9,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: {{ .Release.Name }}
-  labels: {{- merge (include "rendezvous.labels" . | fromYaml) .Values.monitoringLabels | toYaml | nindent 4 }}
+  labels: {{- merge (include "rendezvous.objectLabels" . | fromYaml) .Values.monitoringLabels | toYaml | nindent 4 }}
 spec:
   jobLabel: app.kubernetes.io/name
   selector:
@@ -23,10 +23,17 @@ spec:
       tlsConfig:
         # Prometheus connects to the address of the pod, which no certificate names.
         serverName: {{ trimAll "[]" $member.host | quote }}
+        {{- if $.Values.tls.issuerRef }}
+        {{- $secret := include "rendezvous.issuedSecret" (list $ "viewer") }}
+        ca: {secret: {name: {{ $secret }}, key: ca.crt}}
+        cert: {secret: {name: {{ $secret }}, key: tls.crt}}
+        keySecret: {name: {{ $secret }}, key: tls.key}
+        {{- else }}
         ca: {secret: {name: {{ $.Values.tls.secretName }}, key: ca.pem}}
         {{- if eq (include "rendezvous.certificate" (list $ "viewer")) "viewer" }}
         cert: {secret: {name: {{ $.Values.tls.secretName }}, key: viewer.pem}}
         keySecret: {name: {{ $.Values.tls.secretName }}, key: viewer-key.pem}
+        {{- end }}
         {{- end }}
       {{- end }}
       # The scaler needs four scrapes in its --window, which is 1m by default.
@@ -51,7 +58,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ .Release.Name }}
-  labels: {{- merge (include "rendezvous.labels" . | fromYaml) .Values.monitoringLabels | toYaml | nindent 4 }}
+  labels: {{- merge (include "rendezvous.objectLabels" . | fromYaml) .Values.monitoringLabels | toYaml | nindent 4 }}
 spec:
   {{- /* A release has nodes, so a Prometheus that finds none must not take it for standalone. */}}
   {{- .Files.Get "files/rules/rendezvous.yml" | replace "absent(up)" "vector(1)" | nindent 2 }}
@@ -63,7 +70,7 @@ kind: ConfigMap
 metadata:
   name: {{ .Release.Name }}-dashboards
   labels:
-    {{- include "rendezvous.labels" . | nindent 4 }}
+    {{- include "rendezvous.objectLabels" . | nindent 4 }}
     grafana_dashboard: "1"
 data:
   {{- (.Files.Glob "files/dashboards/*.json").AsConfig | nindent 2 }}

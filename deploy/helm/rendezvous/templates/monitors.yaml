@@ -1,18 +1,13 @@
 {{- if and .Values.monitors.watch (not .Values.shardOf) }}
-{{- $watches := list }}
-{{- range .Values.monitors.watch }}
-{{- $place := dict "region" $.Values.region "group" (printf "%s-%s" .service $.Values.region) }}
-{{- $watches = append $watches (merge $place (omit . "primary_url")) }}
-{{- end }}
-{{- $toml := dict
-  "endpoints" (include "rendezvous.endpoints" . | splitList ",")
-  "watch" $watches | toToml }}
+{{- $watches := include "rendezvous.watches" . | fromJson }}
+{{- $toml := dict "endpoints" (include "rendezvous.clientEndpoints" . | splitList ",") | merge $watches | toToml }}
+{{- $selector := include "rendezvous.selector" (list . "monitor") }}
 # A Secret, because the addresses of datastores may contain passwords.
 apiVersion: v1
 kind: Secret
 metadata:
   name: {{ .Release.Name }}-monitor
-  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+  labels: {{- include "rendezvous.objectLabels" . | nindent 4 }}
 stringData:
   monitor.toml: |
     {{- $toml | nindent 4 }}
@@ -21,78 +16,80 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ .Release.Name }}-monitor
-  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+  labels: {{- include "rendezvous.objectLabels" . | nindent 4 }}
 spec:
   replicas: {{ .Values.monitors.replicas }}
   selector:
-    matchLabels: &monitor
-      {{- include "rendezvous.labels" . | nindent 6 }}
-      app.kubernetes.io/component: monitor
+    matchLabels: {{ $selector }}
   template:
     metadata:
-      labels: *monitor
-      annotations:
-        checksum/settings: {{ sha256sum $toml }}
+      {{- include "rendezvous.podMetadata" (list . "monitor" (dict "checksum/settings" (sha256sum $toml))) | nindent 6 }}
     spec:
-      enableServiceLinks: false
-      automountServiceAccountToken: false
+      {{- include "rendezvous.podSpec" . | nindent 6 }}
       {{- with .Values.monitors.serviceAccountName }}
       serviceAccountName: {{ . }}
       {{- end }}
-      securityContext: {{- include "rendezvous.podSecurity" . | nindent 8 }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
       topologySpreadConstraints:
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: *monitor}
+        - {{- include "rendezvous.spread" (list . "monitor" "kubernetes.io/hostname" "ScheduleAnyway") | nindent 10 }}
       containers:
         - name: monitor
-          image: {{ include "rendezvous.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "rendezvous.container" . | nindent 10 }}
           {{- include "rendezvous.command" "monitor run --config /etc/rendezvous/monitor.toml --http-address $any:7601" | nindent 10 }}
-          securityContext: {{- include "rendezvous.containerSecurity" . | nindent 12 }}
+          {{- with .Values.monitors.passwordsSecret }}
+          envFrom: [{secretRef: {name: {{ . }}}}]
+          {{- end }}
           env:
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
-            {{- if .Values.tls.secretName }}
-            {{- include "rendezvous.clientTls" (list . "monitor") | nindent 12 }}
+            {{- if include "rendezvous.hasTls" . }}
+            {{- include "rendezvous.clientTls" (include "rendezvous.certificate" (list . "monitor")) | nindent 12 }}
             {{- end }}
             {{- with .Values.monitors.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+            {{- if .Values.monitors.passwordsSecret }}
+            # Overrides the file. Kubernetes replaces each $(NAME) by that entry of the Secret.
+            - {name: RENDEZVOUS_WATCH, value: {{ toJson $watches.watch | quote }}}
+            {{- end }}
           ports:
             - {name: http, containerPort: 7601}
+          startupProbe:
+            httpGet: {path: /livez, port: http}
+            periodSeconds: 2
+            failureThreshold: 150
           livenessProbe:
             httpGet: {path: /livez, port: http}
             timeoutSeconds: 5
           readinessProbe:
             httpGet: {path: /readyz, port: http}
+            periodSeconds: 5
             timeoutSeconds: 5
           resources: {{- toYaml .Values.monitors.resources | nindent 12 }}
           volumeMounts:
             - {name: settings, mountPath: /etc/rendezvous/monitor.toml, subPath: monitor.toml}
-            {{- if .Values.tls.secretName }}
             - {name: tls, mountPath: /etc/rendezvous/tls}
-            {{- end }}
             {{- with .Values.monitors.volumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
       volumes:
         - name: settings
           secret: {secretName: {{ .Release.Name }}-monitor, defaultMode: 0440}
-        {{- if .Values.tls.secretName }}
         - {{- include "rendezvous.clientTlsVolume" (list . "monitor") | nindent 10 }}
-        {{- end }}
         {{- with .Values.monitors.volumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ .Release.Name }}-monitor
+  labels: {{- include "rendezvous.objectLabels" . | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  # Monitors are not ready while their datastore is down. That must not block a drain.
+  {{- if semverCompare ">=1.27.0-0" .Capabilities.KubeVersion.Version }}
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  {{- end }}
+  selector:
+    matchLabels: {{ $selector }}
 {{- end }}

@@ -3,11 +3,10 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ .Release.Name }}
-  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+  labels: {{- include "rendezvous.objectLabels" . | nindent 4 }}
 spec:
   podSelector:
-    matchLabels: &node
-      {{- include "rendezvous.nodeLabels" . | nindent 6 }}
+    matchLabels: &node {{ include "rendezvous.selector" (list . "node") }}
   policyTypes: [Ingress]
   ingress:
     - ports: [{port: raft}]

@@ -1,5 +1,8 @@
-{{- if not (or .Values.tls.secretName .Values.insecure) }}
-{{- fail "tls.secretName: name a Secret with certificates, or set insecure=true to try Rendezvous without them" }}
+{{- if not (or (include "rendezvous.hasTls" .) .Values.insecure) }}
+{{- fail "tls.secretName: name a Secret with certificates, or set insecure=true to try Rendezvous without them. With cert-manager, set tls.issuerRef" }}
+{{- end }}
+{{- if and .Values.tls.secretName .Values.tls.issuerRef }}
+{{- fail "tls.issuerRef: set either this value or tls.secretName" }}
 {{- end }}
 {{- if .Values.tls.revocationList }}
 {{- $name := required "tls.revocationList: needs certificates; set tls.secretName" .Values.tls.secretName }}
@@ -11,44 +14,52 @@
 {{- if and .Values.shardOf .Values.members }}
 {{- fail "shardOf: a cluster with `members` spans several releases, and so must each of its shards; install them as further clusters" }}
 {{- end }}
-{{- $members := list }}
+{{- $members := include "rendezvous.members" . | fromJson }}
 {{- $hasVoter := false }}
-{{- range (include "rendezvous.members" . | fromJson).all }}
-{{- $addresses := dict "grpc_address" (printf "%s:7600" .host) "http_address" (printf "%s:7601" .host) "raft_address" (printf "%s:7602" .host) }}
-{{- if .nonVoter }}{{ $_ := set $addresses "non_voter" true }}{{ else }}{{ $hasVoter = true }}{{ end }}
-{{- $members = append $members (merge $addresses (pick . "name" "region")) }}
-{{- end }}
+{{- range $members.all }}{{ if not .nonVoter }}{{ $hasVoter = true }}{{ end }}{{ end }}
 {{- if not $hasVoter }}
 {{- fail "members: every entry has nonVoter: true, but one must vote" }}
 {{- end }}
-{{- $settings := dict "cluster_id" .Values.clusterId "members" $members }}
-{{- if not .Values.tls.secretName }}
-{{- $settings = merge $settings (dict "insecure" true "insecure_raft" true) }}
+{{- with and .Values.tls.secretName (lookup "v1" "Secret" .Release.Namespace .Values.tls.secretName) }}
+{{- $secret := . }}
+{{- range $members.own }}
+{{- if and $.Release.IsUpgrade (not (dig "data" (printf "%s.pem" .name) "" $secret)) }}
+{{- fail (printf "tls.secretName: add %[1]s.pem and %[1]s-key.pem to the Secret, or that node cannot start" .name) }}
 {{- end }}
-{{- with include "rendezvous.authorization" . }}
-{{- $_ := set $settings "authorization" . }}
+{{- end }}
 {{- end }}
 {{- range $name, $address := .Values.settings }}
 {{- if and (hasPrefix "compat" (lower $name)) (hasSuffix "address" (lower $name)) (gt (int $.Values.replicas) 1) (not (regexMatch `^([0.]+|\[::1?\]|127[0-9.]+|localhost):` (toString $address))) }}
 {{- fail (printf "settings.%s: applies to every pod, but only one can have %v; use the host [::] for each pod's own addresses" $name $address) }}
 {{- end }}
 {{- end }}
+{{- $size := lookup "v1" "ConfigMap" .Release.Namespace .Release.Name | dig "data" "storageSize" .Values.storage.size }}
+{{- if and (ne $size .Values.storage.size) (lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name) }}
+{{- fail (printf "storage.size: Kubernetes cannot change it in a StatefulSet. Enlarge each claim data-%[1]s-N, run `kubectl delete statefulset %[1]s --cascade=orphan`, which keeps the pods, and repeat this command" .Release.Name) }}
+{{- end }}
 {{- $scheme := include "rendezvous.scheme" . }}
-{{- $toml := mergeOverwrite $settings (omit .Values.settings "authorization") | toToml }}
+{{- $settings := include "rendezvous.settings" . | fromJson }}
+{{- $selector := include "rendezvous.selector" (list . "node") }}
+# Pods read this when they start, and the next upgrade compares its values with it.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ .Release.Name }}
-  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+  labels: {{- include "rendezvous.objectLabels" . | nindent 4 }}
 data:
+  members: {{ toJson $settings.members | quote }}
+  endpoints: {{ include "rendezvous.endpoints" . | quote }}
+  storageSize: {{ quote .Values.storage.size }}
+  maintenance: {{ quote .Values.maintenance }}
+  {{- /* Upgrade from 0.10.0: its pods mount this file. Only `authorization` is needed afterwards. */}}
   rendezvous.toml: |
-    {{- $toml | nindent 4 }}
+    {{- toToml $settings | nindent 4 }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ .Release.Name }}
-  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+  labels: {{- include "rendezvous.objectLabels" . | nindent 4 }}
 spec:
   serviceName: {{ .Release.Name }}-nodes
   replicas: {{ .Values.replicas }}
@@ -56,72 +67,38 @@ spec:
   # Updates still replace one node after the other, and wait until it is ready.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: &node
-      {{- include "rendezvous.nodeLabels" . | nindent 6 }}
+    matchLabels: {{ $selector }}
   template:
     metadata:
-      {{- if .Values.shardOf }}
-      labels:
-        {{- include "rendezvous.nodeLabels" . | nindent 8 }}
-        rendezvous/shard-of: {{ .Values.shardOf }}
-      {{- else }}
-      labels: *node
-      {{- end }}
-      annotations:
-        checksum/settings: {{ sha256sum $toml }}
+      {{- include "rendezvous.podMetadata" (list . "node" (include "rendezvous.settingsAnnotation" . | fromJson)) | nindent 6 }}
     spec:
-      # Its variables would look like settings: RENDEZVOUS_PORT.
-      enableServiceLinks: false
-      automountServiceAccountToken: false
-      # preStop takes 5 s, and the node needs up to 12 s beside drain_timeout_s.
-      terminationGracePeriodSeconds: {{ add 20 (.Values.settings.drain_timeout_s | default 10) }}
-      securityContext: {{- include "rendezvous.podSecurity" . | nindent 8 }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
+      {{- include "rendezvous.podSpec" . | nindent 6 }}
+      # preStop takes up to 310 s, and the node needs up to 12 s beside drain_timeout_s.
+      terminationGracePeriodSeconds: {{ add 325 (.Values.settings.drain_timeout_s | default 10) }}
+      {{- with .Values.affinity }}
+      affinity: {{- toYaml . | nindent 8 }}
       {{- end }}
       topologySpreadConstraints:
-        - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: *node}
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: DoNotSchedule
-          labelSelector: {matchLabels: *node}
+        {{- range .Values.topologySpreadConstraints }}
+        - {{ mergeOverwrite (dict "labelSelector" (.labelSelector | default (dict "matchLabels" (fromJson $selector)))) . | toJson }}
+        {{- else }}
+        - {{- include "rendezvous.spread" (list . "node" "topology.kubernetes.io/zone" "ScheduleAnyway") | nindent 10 }}
+        - {{- include "rendezvous.spread" (list . "node" "kubernetes.io/hostname" "DoNotSchedule") | nindent 10 }}
+        {{- end }}
       containers:
         - name: node
-          image: {{ include "rendezvous.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          securityContext: {{- include "rendezvous.containerSecurity" . | nindent 12 }}
+          {{- include "rendezvous.container" . | nindent 10 }}
           env:
             - name: RENDEZVOUS_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: POD_IP
-              valueFrom: {fieldRef: {fieldPath: status.podIP}}
-            - {name: RENDEZVOUS_GRPC_ADDRESS, value: "[$(POD_IP)]:7600"}
-            - {name: RENDEZVOUS_HTTP_ADDRESS, value: "[$(POD_IP)]:7601"}
-            - {name: RENDEZVOUS_RAFT_ADDRESS, value: "[$(POD_IP)]:7602"}
-            # For commands that run in the pod.
-            - {name: RENDEZVOUS_ENDPOINTS, value: "{{ include "rendezvous.endpoints" . }}"}
-            # Some volumes have a directory lost+found, which does not belong to the data.
-            - {name: RENDEZVOUS_DATA_DIR, value: /var/lib/rendezvous/data}
-            {{- if .Values.tls.secretName }}
-            - {name: RENDEZVOUS_RAFT_TLS_CA, value: /etc/rendezvous/tls/ca.pem}
-            - {name: RENDEZVOUS_RAFT_TLS_CERT, value: /etc/rendezvous/tls/$(RENDEZVOUS_NAME).pem}
-            - {name: RENDEZVOUS_RAFT_TLS_KEY, value: /etc/rendezvous/tls/$(RENDEZVOUS_NAME)-key.pem}
-            - {name: RENDEZVOUS_GRPC_TLS_CLIENT_CA, value: /etc/rendezvous/tls/ca.pem}
-            - {name: RENDEZVOUS_GRPC_TLS_CERT, value: /etc/rendezvous/tls/$(RENDEZVOUS_NAME).pem}
-            - {name: RENDEZVOUS_GRPC_TLS_KEY, value: /etc/rendezvous/tls/$(RENDEZVOUS_NAME)-key.pem}
-            {{- if .Values.tls.revocationList }}
-            - {name: RENDEZVOUS_GRPC_TLS_CRL, value: /etc/rendezvous/tls/ca.crl}
-            {{- end }}
-            {{- include "rendezvous.clientTls" (list . "operator") | nindent 12 }}
+            - name: RENDEZVOUS_MEMBERS
+              valueFrom: {configMapKeyRef: {name: {{ .Release.Name }}, key: members}}
+            {{- include "rendezvous.nodeVariables" . | nindent 12 }}
+            # For commands that run in the pod. With roles, they may only read the status.
+            - name: RENDEZVOUS_ENDPOINTS
+              valueFrom: {configMapKeyRef: {name: {{ .Release.Name }}, key: endpoints}}
+            {{- if include "rendezvous.hasTls" . }}
+            {{- include "rendezvous.clientTls" "$(RENDEZVOUS_NAME)" | nindent 12 }}
             {{- end }}
           {{- if .Values.maintenance }}
           command: [tini, --, sleep, infinity]
@@ -130,18 +107,20 @@ spec:
           # A node that has read its files has started, whether or not it reaches the others.
           startupProbe:
             httpGet: {path: "/readyz?exclude=raft&exclude=apply_lag&exclude=halted&exclude=disk&exclude=drain", port: http, scheme: {{ $scheme }}}
-            periodSeconds: 5
-            failureThreshold: 360
+            periodSeconds: 2
+            failureThreshold: 900
           livenessProbe:
             httpGet: {path: /livez, port: http, scheme: {{ $scheme }}}
             timeoutSeconds: 5
           readinessProbe:
             httpGet: {path: /readyz, port: http, scheme: {{ $scheme }}}
-            periodSeconds: 5
+            periodSeconds: 2
             timeoutSeconds: 5
-          # Services need a moment to stop sending new connections. Then SIGTERM makes the node hand
-          # over its leadership and finish the calls in progress.
-          lifecycle: {preStop: {exec: {command: [sleep, "5"]}}}
+          # The node stays while the quorum needs it, and Services need a moment to stop sending new
+          # connections. Then SIGTERM makes it hand over its leadership and finish its calls.
+          lifecycle:
+            preStop:
+              exec: {command: [sh, -c, "sleep 5 & python -m rendezvous_raft.admin.rollout stop; wait"]}
           {{- end }}
           ports:
             - {name: grpc, containerPort: 7600}
@@ -151,16 +130,13 @@ spec:
           volumeMounts:
             - {name: settings, mountPath: /etc/rendezvous/rendezvous.toml, subPath: rendezvous.toml}
             - {name: data, mountPath: /var/lib/rendezvous}
-            {{- if .Values.tls.secretName }}
             - {name: tls, mountPath: /etc/rendezvous/tls}
-            {{- end }}
       volumes:
-        - name: settings
-          configMap: {name: {{ .Release.Name }}}
-        {{- if .Values.tls.secretName }}
-        - name: tls
-          secret: {secretName: {{ .Values.tls.secretName }}, defaultMode: 0440}
-        {{- end }}
+        - {{- include "rendezvous.settingsVolume" . | nindent 10 }}
+        {{- /* All pods that a release can have, so that `replicas` restarts no node. */}}
+        {{- $pods := list }}
+        {{- range until 15 }}{{ $pods = append $pods (printf "%s-%d" $.Release.Name .) }}{{ end }}
+        - {{- include "rendezvous.tlsVolume" (list . $pods true) | nindent 10 }}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -175,9 +151,8 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ .Release.Name }}
-  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+  labels: {{- include "rendezvous.objectLabels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels:
-      {{- include "rendezvous.nodeLabels" . | nindent 6 }}
+    matchLabels: {{ $selector }}

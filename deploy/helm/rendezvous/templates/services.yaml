@@ -3,11 +3,26 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name }}
-  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+  labels: {{- include "rendezvous.objectLabels" . | nindent 4 }}
 spec:
-  selector: {{- include "rendezvous.nodeLabels" . | nindent 4 }}
+  selector: {{ include "rendezvous.selector" (list . "node") }}
   ports:
     - {name: grpc, port: 7600, targetPort: grpc}
+---
+# The variables of an application, for its `envFrom`.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}-client
+  labels: {{- include "rendezvous.objectLabels" . | nindent 4 }}
+data:
+  RENDEZVOUS_ENDPOINTS: {{ .Release.Name }}{{ if and .Values.gateways.enabled (not .Values.shardOf) }}-gateway{{ end }}.{{ .Release.Namespace }}.svc:7600
+  RENDEZVOUS_REGION: {{ quote .Values.region }}
+  {{- if include "rendezvous.hasTls" . }}
+  RENDEZVOUS_TLS_CA: /etc/rendezvous/tls/ca.crt
+  RENDEZVOUS_TLS_CERT: /etc/rendezvous/tls/tls.crt
+  RENDEZVOUS_TLS_KEY: /etc/rendezvous/tls/tls.key
+  {{- end }}
 ---
 # Gives each node its own host name. The nodes of a new cluster must find each other before any of
 # them is ready.
@@ -15,11 +30,16 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name }}-nodes
-  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+  labels: {{- include "rendezvous.objectLabels" . | nindent 4 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {{- include "rendezvous.nodeLabels" . | nindent 4 }}
+  {{- $selector := include "rendezvous.selector" (list . "node") | fromJson }}
+  {{- if .Values.maintenance }}
+  # No pod has this label. A node that finds no peers stops without waiting for them.
+  {{- $_ := set $selector "rendezvous/maintenance" "none" }}
+  {{- end }}
+  selector: {{ toJson $selector }}
   ports:
     - {name: grpc, port: 7600, targetPort: grpc}
     - {name: http, port: 7601, targetPort: http}
@@ -31,7 +51,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .name }}
-  labels: {{- include "rendezvous.labels" $ | nindent 4 }}
+  labels: {{- include "rendezvous.objectLabels" $ | nindent 4 }}
   annotations:
     external-dns.alpha.kubernetes.io/hostname: {{ .host }}
     {{- with $.Values.memberServices.annotations }}
