@@ -566,7 +566,8 @@ def test_kubernetes_accepts_all_objects_and_an_upgrade_keeps_the_roles(tmp_path:
     )
     failed = helm("install", "old", chart, values=TLS, check=False)
     assert "the volumes of an earlier release exist" in failed.stderr
-    create("secrets", "certificates", stringData={"client.pem": "stand-in"})
+    names = "client", "shop-0", "shop-1", "shop-2"
+    create("secrets", "certificates", stringData={f"{name}.pem": "stand-in" for name in names})
     failed = helm("install", "other", chart, values=TLS, check=False)
     assert "operator.pem and operator-key.pem with the role operator" in failed.stderr
     assert roles_after("upgrade", "shop") == (None, WITHOUT_ROLES)
