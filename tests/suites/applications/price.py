@@ -2,7 +2,8 @@
 
 Each line compares the primary with that of the same application without a replica and without
 Rendezvous. The CPU times need an idle machine. Over several runs, the median ratio of each line
-must be at most 1.5, and at most 1 with the default rules and 50 ms of lag.
+for browsers must be at most 1.3 with the default rules, and at most 1.5 with those of
+`init --fresh`. For API clients, it must be at most 1 at 50 ms of lag.
 
 Browsers are measured with the default rules, with those of `init --fresh`, and in an outage. API
 clients keep no cookies. They are measured as they are (api), when they return Rendezvous's token,
