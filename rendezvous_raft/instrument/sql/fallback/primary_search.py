@@ -100,8 +100,8 @@ class PrimarySearch:
         text stands for an obstacle that needs no further warning."""
         self._has_read_settings = False
 
-    async def choose(self, rule: Rule, left_s: float) -> bool:
-        """Tries to find the primary in the time that is left, and returns whether it has."""
+    async def choose(self, rule: Rule, left_s: float) -> bool | None:
+        """Tries to find the primary in the time that is left. See `Source.fall_back`."""
         if self._obstacle is None:
             if is_bound(self._statement):
                 self._obstacle = IS_BOUND
@@ -112,7 +112,8 @@ class PrimarySearch:
             facts = await self._reader.internal.facts()
             if facts.is_read_only or facts.is_subscriber:
                 warn_of_wait(self._reader, self._obstacle)
-        return self.chosen is not None
+        # The time of a slow replica must not count as the silence of a primary.
+        return self.chosen is not None if self._obstacle is None else None
 
     async def _try_servers(self, rule: Rule, left_s: float, end_s: float) -> None:
         """Tries each server that has no back-off. Sets `chosen`, `_obstacle`, or neither."""

@@ -27,7 +27,7 @@ transaction falls back only where it would otherwise read stale data.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Hashable, Sequence
 from contextlib import suppress as ignore
 from dataclasses import dataclass, replace
 
@@ -151,7 +151,7 @@ class TransactionRead(read.FallbackRead):
 
     # The first query
 
-    async def _wait(self, fall_back: Callable[..., Awaitable[bool]]) -> Sequence[Rule]:
+    async def _wait(self, fall_back: read.Choose) -> Sequence[Rule]:
         """Waits for all rules, because later queries share the snapshot. Returns these rules."""
         rules = self._owner.select(self._reader.tracked.address.server)
         if not await self._may_write(rules):
