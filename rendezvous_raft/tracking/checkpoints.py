@@ -128,10 +128,9 @@ class CheckpointQueue:
             if (waiting := self._in_flight.setdefault(is_async, own)) is own:
                 token = _committing.set(self)
                 is_probe = is_doubt and self._is_still_silent()
+                limit_s = STEP_S_MIN if is_probe else math.inf
                 try:
-                    with asking_primary(
-                        proceeds=proceeds, limit_s=STEP_S_MIN if is_probe else math.inf
-                    ):
+                    with asking_primary(proceeds=proceeds, limit_s=limit_s):
                         done = await self._commit(writer, rule, timeout_s, is_probe=is_probe)
                     if not (is_probe and done.was_hurried):
                         return done
@@ -144,7 +143,7 @@ class CheckpointQueue:
                         _committing.reset(token)
             # A login reports only its end, and a distant primary can extend the login's timeout.
             # Without any limit, one hanging checkpoint would stall every read of this queue.
-            patience_s = timeout_s + EXTENSION_S_MAX
+            patience_s, left_s = timeout_s + EXTENSION_S_MAX, math.inf
             try:
                 with asking_primary(proceeds=proceeds) as end_s:
                     left_s = max(end_s - now_s, 0.0)

@@ -76,17 +76,15 @@ with ProcessPoolExecutor(1) as executor:
     assert output_of(code) == ["False", "True"]
 
 
-def test_a_child_says_that_its_parent_has_lost_a_response():
+def test_the_tasks_of_a_child_take_a_checkpoint():
     code = """
 def is_incomplete():
-    return bool(current_session().context.lineage)
+    return current_session().context.lineage.needs_checkpoint
 
 with ProcessPoolExecutor(1) as executor:
-    for _ in range(2):
-        print(executor.submit(is_incomplete).result())
-        current_session().note_loss(in_response=True)
+    print(executor.submit(is_incomplete).result())
 """
-    assert output_of(code) == ["False", "True"]
+    assert output_of(code) == ["True"]
 
 
 def test_only_the_functions_of_a_fresh_block_are_fresh():

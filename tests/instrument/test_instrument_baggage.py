@@ -26,7 +26,9 @@ from rendezvous_raft.propagation.dropped_contexts import dropped_contexts
 pytestmark = pytest.mark.slow
 
 MARKERS = tuple((f"shop-{number:026}", "p.1.2.") for number in range(3))
-CONTEXT = RendezvousContext("r1", min_revision=7, lineage=Lineage(MARKERS, ("+",)))
+CONTEXT = RendezvousContext(
+    "r1", min_revision=7, lineage=Lineage(MARKERS, ("+",), needs_checkpoint=True)
+)
 TEXT = CONTEXT.encode()
 OLDER = "rendezvous=1%3Br%3Dr1"
 

@@ -5,12 +5,14 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 import pytest
 from tracking_bench import FALLBACK, HERE, STRICT, Server, answering, context, request
 
 from rendezvous_raft.context import RendezvousContext, Session
+from rendezvous_raft.tracking.call_deadlines import primary_end_s
 from rendezvous_raft.tracking.read_source import AbsenceReason, NoCheckpoint, SeenMarkers, Snapshot
 from rendezvous_raft.tracking.script_session import ScriptSession
 
@@ -156,6 +158,23 @@ def test_a_long_lag_costs_most_api_calls_no_checkpoint(server, world):
         outcome, _ = server.read(unsure(), FALLBACK, seen_markers=SeenMarkers("replica"), **source)
         assert outcome == "fallback"
     assert len(server.checkpoints) < 20
+
+
+def test_a_dead_primary_delays_only_the_first_call(server, world):
+    healthy, calls_s = server.commit, []
+
+    async def never_answer(_rule, timeout_s):
+        world.sleep(min(timeout_s, primary_end_s() - world.now_s))
+        raise TimeoutError if primary_end_s() < math.inf else NoCheckpoint("", is_silent=True)
+
+    server.commit = never_answer
+    for _ in range(100):
+        world.sleep(0.1)
+        calls_s.append(server.read(unsure(), FALLBACK, fall_back=answering(False))[1])
+    assert (calls_s[0], max(calls_s[1:])) == (1, 0.05)
+    assert sum(calls_s[1:]) <= 0.2
+    server.commit = healthy
+    assert reads(server, world, unsure(), 1, FALLBACK, pause_s=3) == [("read", 0)]
 
 
 @pytest.mark.parametrize("is_closed", [False, True])

@@ -11,7 +11,7 @@ import arq
 import ways
 from arq.connections import RedisSettings
 from support.waiting import until_sync
-from ways import READ, REFUSED, is_first, read_after, way
+from ways import NO_CONTEXT, READ, is_first, read_after, way
 
 USES_JSON = os.environ["RENDEZVOUS_STANDALONE"] == "false"
 
@@ -82,17 +82,17 @@ def no_write(name):
     send("note", name)
 
 
-@way(REFUSED, in_request=False)
+@way(NO_CONTEXT, in_request=False)
 def cron(_):
     pass
 
 
-@way(REFUSED, in_request=False)
+@way(NO_CONTEXT, in_request=False)
 def no_request(name):
     assert outcome(send("again", name, False)) == 1
 
 
-@way(in_request=False)  # The task waits for a checkpoint.
+@way(NO_CONTEXT, in_request=False)
 def damaged(name):
     content = {"t": None, "f": "note", "a": [name], "k": {}, "et": 1, "rendezvous_context": [{}]}
     serialize = Settings.job_serializer or arq.jobs.pickle.dumps

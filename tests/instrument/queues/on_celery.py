@@ -9,7 +9,7 @@ import celery
 import ways
 from celery.beat import ScheduleEntry, Scheduler
 from celery.exceptions import Reject
-from ways import READ, REFUSED, is_first, read_after, way
+from ways import NO_CONTEXT, READ, is_first, read_after, way
 
 app = celery.Celery("shop", broker=ways.BROKER, backend=ways.BROKER)
 app.conf.worker_lost_wait = 0.1
@@ -90,13 +90,13 @@ def no_write(name):
     note.delay(name)
 
 
-@way(REFUSED, in_request=False)
+@way(NO_CONTEXT, in_request=False)
 def beat(name):
     entry = ScheduleEntry(name, "note", args=[name], schedule=60, app=app)
     Scheduler(app, lazy=True).apply_async(entry)
 
 
-@way(in_request=False)  # The task waits for a checkpoint.
+@way(NO_CONTEXT, in_request=False)
 def damaged(name):
     headers = {"rendezvous_context": [1, {}], "rendezvous_markers": 7}
     assert (idle.si().set(headers=headers) | note.si(name)).delay().get(60) is None

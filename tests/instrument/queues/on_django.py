@@ -12,7 +12,7 @@ from django.core.management import call_command
 from django.db import transaction
 from django.utils import timezone
 from support.waiting import until_sync
-from ways import READ, REFUSED, read_after, way
+from ways import NO_CONTEXT, READ, read_after, way
 
 if __name__ == "__main__":  # A worker finds a task by the name of its module.
     import on_django
@@ -89,12 +89,12 @@ def no_write(name):
     note.enqueue(name)
 
 
-@way(REFUSED, in_request=False)
+@way(NO_CONTEXT, in_request=False)
 def no_request(name):
     note.enqueue(name)
 
 
-@way(in_request=False)  # The task waits for a checkpoint.
+@way(NO_CONTEXT, in_request=False)
 def damaged(name):
     with transaction.atomic():
         row = note.enqueue(name).db_result

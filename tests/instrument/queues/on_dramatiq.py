@@ -11,7 +11,7 @@ from dramatiq.middleware import AsyncIO, GroupCallbacks
 from dramatiq.rate_limits.backends import RedisBackend as Limits
 from dramatiq.results import ResultFailure, Results
 from dramatiq.results.backends import RedisBackend
-from ways import READ, REFUSED, is_first, read_after, request, way
+from ways import NO_CONTEXT, READ, is_first, read_after, request, way
 
 broker, results = RedisBroker(url=ways.BROKER), RedisBackend(url=f"{ways.BROKER}?socket_timeout=90")
 for middleware in (AsyncIO(), GroupCallbacks(Limits(url=ways.BROKER))):
@@ -67,12 +67,12 @@ def message_of_another_request(name):
     broker.enqueue(message)
 
 
-@way(REFUSED, in_request=False)
+@way(NO_CONTEXT, in_request=False)
 def no_request(name):
     note.send(name)
 
 
-@way(in_request=False)  # The task waits for a checkpoint.
+@way(NO_CONTEXT, in_request=False)
 def damaged(name):
     broker.enqueue(again.message(name, False).copy(options={"rendezvous_context": [1, {}]}))
 

@@ -9,7 +9,7 @@ import ways
 from huey.exceptions import RetryTask, TaskException
 from huey.serializer import SignedSerializer
 from support.waiting import until_sync
-from ways import READ, REFUSED, is_first, read_after, request, way
+from ways import NO_CONTEXT, READ, is_first, read_after, request, way
 
 serializer = SignedSerializer("only for this test", compression=True)
 queue = huey.RedisHuey("shop", url=ways.BROKER, serializer=serializer)
@@ -71,17 +71,17 @@ def no_write(name):
     note(name)
 
 
-@way(REFUSED, in_request=False)
+@way(NO_CONTEXT, in_request=False)
 def no_request(name):
     note(name)
 
 
-@way(in_request=False)  # The retry says that a context was lost, and so waits for a checkpoint.
+@way(NO_CONTEXT, in_request=False)  # The retry says that a context was lost.
 def retry_without_request(name):
     assert again(name, False, RetryTask).get(**BLOCK) == 1
 
 
-@way(in_request=False)  # The task waits for a checkpoint.
+@way(NO_CONTEXT, in_request=False)
 def damaged(name):
     serializer.comp, sign = False, serializer._sign
     data = serializer._unsign(queue.serialize_task(note.s(name))) + b"\nrendezvous:\xff"

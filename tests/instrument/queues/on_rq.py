@@ -10,7 +10,7 @@ from redis import Redis
 from rq.group import Group
 from rq.job import Dependency, Job
 from support.waiting import until_sync
-from ways import READ, REFUSED, is_first, read_after, request, way, write
+from ways import NO_CONTEXT, READ, is_first, read_after, request, way, write
 
 queue = rq.Queue(connection=Redis.from_url(ways.BROKER, socket_timeout=90))
 NOTE, WRITE, AGAIN = "ways.note", "ways.write", "on_rq.again"
@@ -106,7 +106,7 @@ def created_earlier(name):
     queue.enqueue_job(Job.fetch(job.id, queue.connection))
 
 
-@way(REFUSED, in_request=False)
+@way(NO_CONTEXT, in_request=False)
 def cron(name):
     from rq.cron import CronJob
 
@@ -115,14 +115,14 @@ def cron(name):
     )
 
 
-@way(REFUSED, in_request=False)
+@way(NO_CONTEXT, in_request=False)
 def id_of_an_older_job(name):
     with request():
         queue.enqueue(WRITE, job_id=name).latest_result(60)
     queue.enqueue(NOTE, name, job_id=name)
 
 
-@way(in_request=False)  # The task waits for a checkpoint.
+@way(NO_CONTEXT, in_request=False)
 def damaged(name):
     (job := queue.create_job(AGAIN, [name, "raise", False], retry=rq.Retry(1))).save()
     queue.connection.hset(job.key, mapping={"rendezvous_context": b"\xff", b"rendezvous_end": "?"})

@@ -6,7 +6,7 @@ Each way of sending a task has at most one write, so the outcome of a read shows
 |---|---|
 | `WAITED` | knew of the write, and waited for it until its timeout |
 | `READ` | had a context without a write |
-| `REFUSED` | had no context, which `on_missing = "raise"` forbids |
+| `NO_CONTEXT` | had no context, which `on_missing = "raise"` forbids |
 
 `python on_NAME.py` prints the expected and the actual outcome of each way.
 """
@@ -23,10 +23,10 @@ from redis import Redis
 from support.waiting import WaitedInVain, until_sync
 
 from rendezvous_raft import RendezvousError
-from rendezvous_raft.context import current_session, use_session
+from rendezvous_raft.context import LOST, current_session, use_session
 from rendezvous_raft.instrument.request.incoming import new_request
 
-WAITED, READ, REFUSED = "DeadlineExceeded", "read", "VisibilityUnknown"
+WAITED, READ, NO_CONTEXT = "DeadlineExceeded", "read", "waited for a checkpoint"
 BROKER, NOTES = os.environ["BROKER"], Path(os.environ["NOTES"])
 HAS_PLAIN_WORKER = bool(os.environ.get("PLAIN_WORKER"))
 primary, replica = (
@@ -48,6 +48,8 @@ def read():
     try:
         replica.get("order:1")
     except RendezvousError as error:
+        if LOST in current_session().writes.unacknowledged and type(error).__name__ == WAITED:
+            return NO_CONTEXT
         return type(error).__name__
     return READ
 

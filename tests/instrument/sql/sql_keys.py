@@ -63,6 +63,7 @@ def revoke_and_use(key, path="/api/key"):
     assert not stranger.exec_(b"DELETE FROM items WHERE id = %d" % key).error_message
     stranger.finish()
     environ, statuses = {"PATH_INFO": path, "QUERY_STRING": f"key={key}"}, []
+    environ["HTTP_SEC_FETCH_SITE"] = "none"  # Any other caller would take a checkpoint anyway.
     setup_testing_defaults(environ)
     application(environ, lambda status, _: statuses.append(status[:3])).close()
     return statuses[0]

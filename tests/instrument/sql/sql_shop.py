@@ -104,7 +104,7 @@ def repeated(_):
 
 urlpatterns = [path("atomic", atomic), path("plain", plain), path("repeated", repeated)]
 for view in ("/atomic", "/plain", "/repeated"):
-    environ = {"PATH_INFO": view}
+    environ = {"PATH_INFO": view, "HTTP_SEC_FETCH_SITE": "none"}
     setup_testing_defaults(environ)
     application(environ, lambda *_: None).close()
 sys.stdout.write(json.dumps(seen))

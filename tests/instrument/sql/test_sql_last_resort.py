@@ -64,10 +64,9 @@ def _signing():
 
 @contextmanager
 def called(headers=(), cookies=""):
-    """Runs the block as a request that has arrived with these headers or cookies."""
-    call = IncomingCall(
-        CallDetails(headers, cookies=cookies), on_dropped=None, start_request=None, admission=EDGE
-    )
+    """Runs the block as a page view that has arrived with these headers or cookies."""
+    details = CallDetails(headers, cookies=cookies, method="GET", is_browser=True)
+    call = IncomingCall(details, on_dropped=None, start_request=None, admission=EDGE)
     with serving(call.session):
         yield call
 
