@@ -170,8 +170,10 @@ def test_a_dead_primary_delays_only_the_first_call(server, world):
     server.commit = never_answer
     for _ in range(100):
         world.sleep(0.1)
-        calls_s.append(server.read(unsure(), FALLBACK, fall_back=answering(False))[1])
-    assert (calls_s[0], max(calls_s[1:])) == (1, 0.05)
+        began_s = world.now_s
+        server.read(unsure(), FALLBACK, fall_back=answering(False))
+        calls_s.append(world.now_s - began_s)
+    assert (calls_s[0], max(calls_s[1:])) == pytest.approx((1, 0.05), abs=0.001)
     assert sum(calls_s[1:]) <= 0.2
     server.commit = healthy
     assert reads(server, world, unsure(), 1, FALLBACK, pause_s=3) == [("read", 0)]
