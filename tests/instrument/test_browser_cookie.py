@@ -11,6 +11,7 @@ import pytest
 from starlette.applications import Starlette
 from starlette.responses import Response
 from starlette.routing import Route
+from support.browsers import PAGE_HEADERS, browser_of
 from support.cookies import backup_name
 
 from rendezvous_raft import (
@@ -73,7 +74,7 @@ def browser(store, rendezvous_server):
         place()
         return "page", list(flask.request.args.items())
 
-    return site.test_client()
+    return browser_of(site)
 
 
 def waits(server):
@@ -131,7 +132,9 @@ async def test_the_cookie_of_an_asgi_application_joins_its_own(store, rendezvous
         return Response(headers={"set-cookie": "own=1"})
 
     transport = httpx.ASGITransport(Starlette(routes=[Route("/", handle)]))
-    async with httpx.AsyncClient(transport=transport, base_url="https://shop.test") as http:
+    async with httpx.AsyncClient(
+        transport=transport, base_url="https://shop.test", headers=PAGE_HEADERS
+    ) as http:
         own, *added, again = (await http.get("/")).headers.get_list("set-cookie")
         token = (await http.get("/")).headers[cookie.TOKEN_HEADER]
         assert waits(rendezvous_server) == 1
@@ -207,7 +210,7 @@ def test_the_cookie_and_the_token_fit_into_the_buffer_of_nginx(services, store):
             )
         return ""
 
-    browser = site.test_client()
+    browser = browser_of(site)
     for _ in range(cookie.REQUESTS_MAX):
         headers = browser.post("/").headers
         assert "set-cookie" in headers

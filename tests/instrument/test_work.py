@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import flask
 import pytest
 from prometheus_client import REGISTRY
+from support.browsers import browser_of
 
 from rendezvous_raft import (
     DeadlineExceeded,
@@ -220,7 +221,7 @@ def test_the_next_page_waits_for_the_job_and_for_its_writes(
     caller, written = site.test_client(use_cookies=has_cookies), []
     answer = caller.post("/")
     headers = {} if has_cookies else {"rendezvous-token": answer.headers["rendezvous-token"]}
-    assert site.test_client().get("/patient").json == [True, []]
+    assert browser_of(site).get("/patient").json == [True, []]
     rendezvous_server.open_branches()  # it is registered
     rendezvous_server.when_blocked(lambda: perform(answer.text, job=project))
     assert caller.get("/patient", headers=headers).json == [True, written]
@@ -228,7 +229,7 @@ def test_the_next_page_waits_for_the_job_and_for_its_writes(
 
 
 def test_a_page_does_not_wait_for_other_work_nor_take_its_name_for_a_mistake(site):
-    browser, before = site.test_client(), unknown_names().get("index")
+    browser, before = browser_of(site), unknown_names().get("index")
     browser.post("/other")
     assert browser.get("/patient").json == [True, []]
     assert unknown_names().get("index") == before
@@ -236,7 +237,7 @@ def test_a_page_does_not_wait_for_other_work_nor_take_its_name_for_a_mistake(sit
 
 @pytest.mark.parametrize("fault", ["late", "old", "down"])
 def test_a_page_without_evidence_is_served_and_counted(fault, site, rendezvous_server, monkeypatch):
-    browser = site.test_client()
+    browser = browser_of(site)
     browser.post("/")
     rendezvous_server.open_branches()
     if fault == "old":
@@ -256,7 +257,7 @@ def test_a_page_does_not_wait_for_a_job_that_has_failed_long_ago(
     site, client, rendezvous_server, monkeypatch
 ):
     site.get("/", endpoint="home")(INDEX.awaited()(lambda: "served"))
-    browser = site.test_client()
+    browser = browser_of(site)
     browser.post("/")
     rendezvous_server.open_branches()
     monkeypatch.setattr(work, "RECENT_S", -time.time() / 100)
@@ -265,7 +266,7 @@ def test_a_page_does_not_wait_for_a_job_that_has_failed_long_ago(
 
 
 def test_a_job_that_the_cookie_had_no_space_for_is_not_taken_for_finished(site):
-    browser = site.test_client()
+    browser = browser_of(site)
     browser.post("/")
     for _ in range(cookie.REQUESTS_MAX):
         perform(browser.post("/").text)

@@ -15,3 +15,11 @@ SCRIPT_HEADERS = PAGE_HEADERS | {
     "sec-fetch-mode": "cors",
 }
 """What a browser sends when the script of a page calls its own site."""
+
+
+def browser_of(site):
+    """Returns a test client of a Flask application that sends the headers of a browser."""
+    client = site.test_client()
+    for name, value in PAGE_HEADERS.items():
+        client.environ_base[f"HTTP_{name.upper().replace('-', '_')}"] = value
+    return client
