@@ -172,3 +172,25 @@ def test_a_function_after_a_percent_sign_is_no_parameter():
 )
 def test_any_text_has_a_kind(parts, is_mysql):
     assert describe("".join(parts), is_mysql=is_mysql).kinds
+
+
+_PIECES = ["1", "-2.5", "$1", "%s", "'a'", "'it''s'", "'\\'", "'; DELETE FROM t'", "f(1)", "t.id"]
+_PIECES += ["(SELECT 1 FROM u)", "1e5", "@v", "'open", "1); COMMIT; SELECT (2", "nullif(1, 2)"]
+
+
+@given(
+    st.sampled_from(["INSERT INTO t VALUES {}", "SELECT * FROM t WHERE (a, b) IN ({}) FOR UPDATE"]),
+    st.lists(st.lists(st.sampled_from(_PIECES), min_size=1, max_size=3), min_size=1, max_size=4),
+    st.booleans(),
+)
+def test_skipping_a_run_of_constants_hides_nothing(template, rows, is_mysql):
+    """A comment after each comma makes the scanner look at every constant."""
+
+    def described(comma):
+        text = template.format(comma.join(f"({comma.join(row)})" for row in rows))
+        return describe(text, is_mysql=is_mysql)
+
+    if not any("'open" in row or "'\\'" in row for row in rows):
+        assert described(", ") == described(",/**/ ")
+    else:  # The comments may lie within a literal.
+        assert described(", ").kinds == described(",/**/ ").kinds

@@ -235,8 +235,11 @@ def _pattern(*, is_mysql: bool, has_backslashes: bool) -> re.Pattern[str]:
         ignored = rf"--[^\n\r]*|{dollars}|[eE]" + _ESCAPED.format("'")
         name = _TEXT.format('"')
     literal = text.format("'")
+    # One match skips the rest of a list or of VALUES, which may have thousands of constants.
+    constant = rf"\s*+(?:{literal}|%s\b|[-$]?\d++(?:\.\d++)?+\b|(?i:null|true|false)(?![\w$]))"
+    rest = rf"(?:,{constant})++|(?<=\))(?:,\s*+\({constant}(?:,{constant})*+\))++"
     return re.compile(
-        rf"{ignored}|{literal}|%\(\w*+\)\w|%[sbt]\b|\$?\d++\b|(?P<name>{name})"
+        rf"{ignored}|{rest}|{literal}|%\(\w*+\)\w|%[sbt]\b|\$?\d++\b|(?P<name>{name})"
         r"""|(?P<word>[\w$]++|[();@])|(?P<comment>/\*)|(?P<unclosed>['"])""",
         re.DOTALL,
     )
