@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from functools import partial
 
@@ -346,15 +346,21 @@ async def visit(app):
 # Calls between services
 
 
+@contextmanager
+def signing(app):
+    """Signs contexts as the application's own services do. An unsigned one is not trusted."""
+    signatures.sign_with(app.incoming.secret)
+    try:
+        yield
+    finally:
+        signatures.sign_with("")
+
+
 def call_after_write(app, timeout_s):
     """Writes in another service, and returns the row and the headers of that service's call."""
-    with use_session(caller := new_request()):
+    with use_session(caller := new_request()), signing(app):
         timeout = timeout_headers(caller, timeout_s) | {"rendezvous-timeout-scope": "part"}
-        signatures.sign_with(app.incoming.secret)
-        try:
-            return app.write(), context_headers() | timeout
-        finally:
-            signatures.sign_with("")
+        return app.write(), context_headers() | timeout
 
 
 async def call(app, *, timeout_s, queries=1, is_fresh=False, **options):
@@ -411,7 +417,7 @@ async def parallel_write(app):
 
     async def piece():
         due_s = elapsed_s()
-        with use_session(caller := new_request()):
+        with use_session(caller := new_request()), signing(app):
             headers = context_headers()
         with use_session(Session(caller.context)):
             row = app.write()
@@ -458,11 +464,10 @@ async def after_call(app, *, service):
         no_cas = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # They load slowly.
         client = httpx.AsyncClient(base_url="http://orders:8000", trust_env=False, verify=no_cas)
         instrumentor.instrument()
-        signatures.sign_with(app.incoming.secret)
         try:
-            await stream(piece)
+            with signing(app):
+                await stream(piece)
         finally:
-            signatures.sign_with("")
             instrumentor.uninstrument()
 
 
