@@ -183,8 +183,8 @@ class RequestWrites:
         The branch counts as unacknowledged even if nobody registers it. So it reaches explicit
         waits, for which a monitor then looks for the marker.
         """
-        if self.handling.has_ended and not self.has_unknown:
-            _report_late_write(self.request_id)
+        if self.handling.quiet_s is not None:
+            self._note_late_write()
         with self.lock:
             self._markers[branch_id] = origin
             if self.later is not None:
@@ -307,8 +307,8 @@ class RequestWrites:
 
     def begin_write(self, branch_id: str) -> None:
         """Calls `begin` for a write that must not fail. Past the limit, it notes `UNCONFIRMED`."""
-        if self.handling.has_ended and branch_id not in self._markers:
-            _report_late_write(self.request_id)  # For a marker, `name_marker` has reported it.
+        if self.handling.quiet_s is not None and branch_id not in self._markers:
+            self._note_late_write()  # For a marker, `name_marker` has done that.
         self.register_deferred()  # It calls the client, so it must run outside the lock.
         with self.lock:
             try:
@@ -583,8 +583,7 @@ class RequestWrites:
             return not self._unnamed
         return ANY_SERVICE in self._unnamed and not self._registrations
 
+    def _note_late_write(self) -> None:
+        from rendezvous_raft.context import late  # noqa: PLC0415 - the SDK rarely needs it
 
-def _report_late_write(request_id: str) -> None:
-    from rendezvous_raft.context import late  # noqa: PLC0415 - rarely needed
-
-    late.report_late_write(request_id)
+        late.note_write(self.request_id, self.handling, is_announced=self.has_unknown)

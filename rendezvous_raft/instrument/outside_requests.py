@@ -72,6 +72,8 @@ class OutsideInstrumentor(LibraryPatcher):
             "threading:Thread.start": _start_thread,
             "concurrent.futures.thread:ThreadPoolExecutor.submit": _submit_to_thread,
             "starlette.background:BackgroundTask.__init__": _add_background_task,
+            "quart.app:Quart.add_background_task": _add_background_task,
+            "werkzeug.wrappers.response:Response.call_on_close": _add_background_task,
             "subprocess:Popen._execute_child": _execute_child,
             "multiprocessing.process:BaseProcess.start": _start_process,
             "multiprocessing.process:BaseProcess._bootstrap": Always(_enter_process),
@@ -158,7 +160,7 @@ def _submit_to_thread(original: Hook, /, *arguments: Any, **options: Any) -> Any
 
 
 def _add_background_task(original: Hook, /, *arguments: Any, **options: Any) -> Any:
-    """Notes work that Starlette and FastAPI run after the response."""
+    """Notes work that a framework runs after the response."""
     note_message()
     return original(*arguments, **options)
 

@@ -66,8 +66,8 @@ class Rule:
     return stale data, and increments `rendezvous_reads_without_evidence_total`. With `when_late =
     "primary"`, no read ever fails."""
     when_late: WhenLate = "wait"
-    """What a read does while its replica lacks a write. `"primary"`: with Django, SQLAlchemy,
-    redis-py and pymongo, it falls back to the primary. `"wait"`, and with others: it waits."""
+    """What a read does while its replica lacks a write. `"primary"`: it falls back to the primary,
+    if its result cannot differ there. `"wait"`: it waits."""
     primary_after: float = 0.0
     """How many seconds a request waits before its reads fall back to the primary."""
     fresh: bool | None = None

@@ -19,9 +19,11 @@ def is_browser(header: Callable[[str], str]) -> bool:
     if not (site := header("sec-fetch-site")):
         # Without HTTPS, browsers send no `Sec-Fetch-*`. They send this one when they load a page.
         return bool(header("upgrade-insecure-requests"))
-    if header("sec-fetch-dest") == "document" or site == "none":
+    if header("sec-fetch-dest") == "document" or (
+        site == "none" and header("sec-fetch-mode") != "cors"
+    ):
         return True
-    # A script decides whether its call carries cookies. One with a bearer token often sends none.
-    if site == "same-origin" and not header("authorization"):
+    # A script decides whether its call carries cookies. One with a key often sends none.
+    if site == "same-origin" and not (header("authorization") or header("x-api-key")):
         return True
     return site != "cross-site" and bool(header("cookie"))

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from enum import Enum, auto
 from http import HTTPStatus
 
+from rendezvous_raft.context import late
 from rendezvous_raft.propagation.calls import IncomingCall
 from rendezvous_raft.system import clock
 
@@ -52,6 +53,7 @@ def note_response(call: IncomingCall, body: Body) -> None:
     session.handling.quiet_s = 0.0 if body is Body.EVENTS else QUIET_S
     session.handling.active_s, writes = clock.monotonic(), session.writes
     has_more = writes.has_unknown or body is Body.STREAM or any(one() for one in writes.pending)
+    has_more |= call.may_write and late.may_have_written(session.handling)
     # A user's POST that has not written yet may do so later, as in a dependency of FastAPI.
     is_early = body is Body.EARLY and call.is_users and not writes.has_writes
     # A page view that sends a task or a message, as for statistics, must cost no cookie.

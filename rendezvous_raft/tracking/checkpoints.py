@@ -202,7 +202,7 @@ class CheckpointQueue:
                 was_hurried, cost_s = False, timeout_s
             failure = NoCheckpoint(str(error), is_silent=is_silent)
             failed = Checkpoint(began_s, clock.monotonic(), "", failure, was_hurried)
-            if not was_hurried:
+            if not (was_hurried or getattr(error, "is_own", False)):
                 self.backoff.note_failure(cost_s)
                 self._latest = failed
             return failed

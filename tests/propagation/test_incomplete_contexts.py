@@ -8,7 +8,13 @@ import threading
 import pytest
 from support.browsers import PAGE_HEADERS
 
-from rendezvous_raft.context import RendezvousContext, Session, current_session, entered_session
+from rendezvous_raft.context import (
+    RendezvousContext,
+    Session,
+    current_session,
+    entered_session,
+    use_session,
+)
 from rendezvous_raft.instrument import Rule
 from rendezvous_raft.instrument.outside_requests import OutsideInstrumentor
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
@@ -16,6 +22,7 @@ from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation import asgi, calls, cookie, wsgi
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.tracking.required_checkpoints import required_checkpoint
+from rendezvous_raft.tracking.script_session import ScriptSession
 
 EDGE = IncomingPolicy(
     start_requests=True, cookie=cookie.BrowserCookie(secret="s" * 16, timeout_s=1, max_age_s=600)
@@ -110,6 +117,8 @@ def caller(request):
         ({"cookie": "rendezvous=forged.0"}, False),
         ({"rendezvous-token": "damaged"}, False),
         ({**FETCH, "authorization": "Bearer x"}, False),
+        ({**FETCH, "x-api-key": "x"}, False),
+        ({**FETCH, "sec-fetch-site": "none", "sec-fetch-mode": "cors"}, False),  # an extension
         ({**FETCH, "sec-fetch-site": "same-site"}, False),
         ({**FETCH, "sec-fetch-site": "cross-site", "cookie": "third=party"}, False),
     ],
@@ -173,6 +182,28 @@ def test_a_page_pays_only_after_a_request_that_may_write_late(caller, method, wo
 @pytest.mark.parametrize("method", ["", "POST"], ids=["websocket", "commit in a dependency"])
 def test_an_asgi_handler_that_has_not_written_may_still_do_so(method):
     (caller := Caller(with_asgi)).browse(method)
+    assert caller.browse()
+
+
+def test_a_worker_without_a_request_may_have_written_for_a_post(caller):
+    def write_in_worker():
+        with use_session(ScriptSession(lambda: "r", {}, lambda: True)):
+            write()
+
+    caller.browse(work=write_in_worker)
+    assert not caller.browse()
+    caller.browse("POST", work=lambda: (write(), write_in_worker()))
+    assert caller.browse()
+
+
+def test_one_write_that_came_too_late_makes_further_responses_announce_theirs(caller, caplog):
+    sessions = []
+    caller.browse("POST", work=lambda: (write(), sessions.append(current_session())))
+    with use_session(sessions[0]):
+        write()
+    assert not caller.browse()
+    assert "may miss this write" in caplog.text
+    caller.browse("POST", work=write)
     assert caller.browse()
 
 

@@ -13,6 +13,7 @@ from outcome_spans import API
 from outcome_work import RARE_WORK, UNNAMED_WORK, WORK
 
 from chaos.benches.virtual_time import advance, run_virtual
+from rendezvous_raft.context import late
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import read_wait
 
@@ -27,6 +28,7 @@ def run(row):
         with pytest.MonkeyPatch.context() as patch:
             _follow(asyncio.get_running_loop(), patch)
             patch.setitem(sys.modules, "opentelemetry.trace", API)
+            late.forget()
             application = Application(row.incident, row.set_up)
             await (WORK | UNNAMED_WORK | RARE_WORK)[row.work](application)
             return application
