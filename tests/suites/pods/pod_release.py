@@ -156,6 +156,7 @@ class Load:
             "image": release.pods()["rendezvous-0"]["spec"]["containers"][0]["image"],
             "command": ["python", "-c", LOAD],
             "securityContext": RESTRICTED,
+            "resources": {"requests": {"cpu": "200m"}},  # or the other pods would starve it
             "env": [{"name": name, "value": value} for name, value in variables.items()],
             "volumeMounts": [{"name": "tls", "mountPath": "/tls"}],
         }

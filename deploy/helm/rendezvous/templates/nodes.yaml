@@ -73,8 +73,8 @@ spec:
       {{- include "rendezvous.podMetadata" (list . "node" (include "rendezvous.settingsAnnotation" . | fromJson)) | nindent 6 }}
     spec:
       {{- include "rendezvous.podSpec" . | nindent 6 }}
-      # preStop takes up to 310 s, and the node needs up to 12 s beside drain_timeout_s.
-      terminationGracePeriodSeconds: {{ add 325 (.Values.settings.drain_timeout_s | default 10) }}
+      # preStop takes up to 315 s, and the node needs up to 12 s beside drain_timeout_s.
+      terminationGracePeriodSeconds: {{ add 330 (.Values.settings.drain_timeout_s | default 10) }}
       {{- with .Values.affinity }}
       affinity: {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -118,9 +118,10 @@ spec:
             timeoutSeconds: 5
           # The node stays while the quorum needs it, and Services need a moment to stop sending new
           # connections. Then SIGTERM makes it hand over its leadership and finish its calls.
+          # The pause comes last, so that pods which are deleted together still find each other.
           lifecycle:
             preStop:
-              exec: {command: [sh, -c, "sleep 5 & python -m rendezvous_raft.admin.rollout stop; wait"]}
+              exec: {command: [sh, -c, "python -m rendezvous_raft.admin.rollout stop; sleep 5"]}
           {{- end }}
           ports:
             - {name: grpc, containerPort: 7600}
