@@ -14,6 +14,7 @@ from __future__ import annotations
 import hashlib
 from collections import deque
 from collections.abc import Callable, Sequence
+from itertools import takewhile
 from typing import NamedTuple
 
 from rendezvous_raft.core.results import BranchesClosed, BranchesRegistered, ManyRegistered, Result
@@ -22,6 +23,8 @@ from rendezvous_raft.types import CommandId, value
 PAGE_IDS_MAX = 1_000
 """A page with so many ids is full. It has at most twice as many. It is a row of a snapshot."""
 HASH_BYTES = 10
+ID_BYTES = 19
+"""The estimated memory of one id, without the buckets."""
 _KEY_BYTES = 2
 _REST_BYTES = HASH_BYTES - _KEY_BYTES
 
@@ -53,7 +56,7 @@ class ExpiredIds:
     @property
     def size_with_buckets_bytes(self) -> int:
         """A closer estimate. The buckets take up to 10 MB, which `size_bytes` leaves out."""
-        return self._count * 19 + len(self._buckets) * 150
+        return self._count * ID_BYTES + len(self._buckets) * 150
 
     def __contains__(self, name: str) -> bool:
         if not self._count:
@@ -97,6 +100,11 @@ class ExpiredIds:
     def has_from(self, before_ms: int) -> bool:
         """Returns whether any id was added at `before_ms` or earlier."""
         return bool(self.pages) and self.pages[0].time_ms <= before_ms
+
+    def count_after(self, time_ms: int) -> int:
+        """Returns how many ids were added after a time. It visits only their pages."""
+        recent = takewhile(lambda page: page.time_ms > time_ms, reversed(self.pages))
+        return sum(len(page.hashes) for page in recent) // HASH_BYTES
 
     def forget(self, before_ms: int, pages_max: int) -> None:
         """Removes the ids that were added at `before_ms` or earlier, at most so many pages."""
