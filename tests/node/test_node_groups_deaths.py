@@ -59,6 +59,19 @@ async def test_the_leader_ends_the_members_of_a_node_that_it_misses(cluster: Clu
     assert len(cluster.members()) == 1
 
 
+async def test_the_leader_ends_the_members_of_a_removed_node(cluster: Cluster) -> None:
+    """That node can commit nothing any more, so its members would stay until their leases end."""
+    # semantics: U5.1
+    await joined(cluster.benches[0])
+    await joined(cluster.benches[1])
+    cluster.kill(cluster.benches[1])
+    cluster.leader_misses()
+    leader = cluster.benches[0].engine
+    leader.members = tuple(one for one in leader.members if one.name != "n2")
+    await advance(1.5)
+    assert len(cluster.members()) == 1
+
+
 async def test_a_node_that_is_only_cut_off_takes_its_memberships_up_again(
     cluster: Cluster,
 ) -> None:
