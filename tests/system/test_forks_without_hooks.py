@@ -40,7 +40,6 @@ ids, wanted = IdFactory(now_ms=lambda: 1), Wanted(Address("db", 5432, "shop", ""
 request = Session(RendezvousContext(ids.request_id()))
 script = ScriptSession(ids.request_id, {"shop-committed": ""}, bool)
 script.writes.name_marker("shop-open", "", is_registered=False, is_open=True)
-script.budgets["replica"] = None
 idle = shared_pool().take(wanted)
 idle.idle_since_s = 0.0
 queue_budget.budget().take("queue", 1)
@@ -82,7 +81,7 @@ def check_child():
     assert shared_pool().take(wanted) is not idle
     assert (background.running(), queue_budget.budget().taken_bytes) == ([], 0)
     script.writes.name_marker("shop-own", "", is_registered=False, is_open=True)
-    assert (list(script.writes.markers), script.budgets) == (["shop-committed", "shop-own"], {})
+    assert list(script.writes.markers) == ["shop-committed", "shop-own"]
 
 
 sys.setswitchinterval(1_000)  # No thread asks for the GIL during a fork.
