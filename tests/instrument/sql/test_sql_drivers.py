@@ -407,7 +407,7 @@ def test_a_procedure_that_does_not_commit_is_part_of_the_transaction(rig):
 
 @using(MYSQL)
 def test_a_marker_follows_locked_tables(rig, caplog):
-    rig.instrument()
+    rig.instrument(fresh=False)  # A checkpoint after the lock would add a marker.
     writer = rig.connect()
     with rig.client.request():
         writer.execute("LOCK TABLES items WRITE")

@@ -35,6 +35,7 @@ from support.spans import SERVER, traced
 from support.waiting import until_sync
 
 from rendezvous_raft.context import use_session
+from rendezvous_raft.instrument import suppress
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sql.adapters import django_fallback as django_adapter
 from rendezvous_raft.instrument.sql.connection import replication_proof
@@ -572,7 +573,8 @@ def test_concurrent_reads_all_fall_back(rig, application, timeless, monkeypatch,
     with request() as counts, ThreadPoolExecutor(6) as pool:
         writer(BUMP), readers[0](READ)
         with psycopg.connect(writes) as holder:
-            holder.execute("LOCK TABLE items")
+            with suppress():  # The request's own lock would cost it a checkpoint.
+                holder.execute("LOCK TABLE items")
             results = [pool.submit(copy_context().run, one, READ) for one in readers]
             until_sync(lambda: len(rig.sql(waiting)) == (6 if share else 2))
         assert [one.result()[0] for one in results] == [[(1, 1)]] * 6

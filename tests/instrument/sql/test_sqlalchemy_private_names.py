@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
 FRESH, STALE = "1", "0"
 """The replica never gets the write, so a read is fresh only if it falls back to the primary."""
-NO_FALLBACK, NO_PROTECTION = "do not fall back to the primary", "rules protect no read"
+NO_ENGINES, NO_PROTECTION = "cannot log in through its engines", "rules protect no read"
 
 
 def long(*case):
@@ -25,17 +25,17 @@ def long(*case):
 @pytest.mark.parametrize(
     ("name", "rule", "result", "loss"),
     [
-        ("_invoke_creator", "postgres", STALE, NO_FALLBACK),
+        ("_invoke_creator", "postgres", FRESH, NO_ENGINES),
         ("cparams", "postgres", FRESH, "only to that engine's own server"),
         long("cargs_tup", "postgres", FRESH, "only to that engine's own server"),
-        long("_ConnectionRecord", "postgres", STALE, NO_FALLBACK),
-        long("__connect", "postgres", STALE, NO_FALLBACK),
-        long("__pool", "postgres", STALE, NO_FALLBACK),
-        long("_creator", "postgres", STALE, NO_FALLBACK),
-        long("_dialect", "postgres", STALE, NO_FALLBACK),
-        long("_is_server_side", "postgres", STALE, NO_FALLBACK),
-        long("_is_autocommit_isolation", "postgres", STALE, NO_FALLBACK),
-        long("_is_clean", "postgres", STALE, "unflushed changes"),
+        long("_ConnectionRecord", "postgres", FRESH, NO_ENGINES),
+        long("__connect", "postgres", FRESH, NO_ENGINES),
+        long("__pool", "postgres", FRESH, NO_ENGINES),
+        long("_creator", "postgres", FRESH, NO_ENGINES),
+        long("_dialect", "postgres", FRESH, NO_ENGINES),
+        long("_is_server_side", "postgres", FRESH, NO_ENGINES),
+        long("_is_autocommit_isolation", "postgres", FRESH, NO_ENGINES),
+        long("_is_clean", "postgres", FRESH, "unflushed changes"),
         long("_prepared_statement_cache", "postgres", FRESH, "plans the query"),
         long("_prepared_statement_name_func", "postgres", FRESH, "ignore the engine's"),
         long("_allow_autobegin", "sqlalchemy", STALE, NO_PROTECTION),

@@ -12,7 +12,7 @@ from typing import Any
 from rendezvous_raft.system import Logger
 
 NO_FALLBACK = (
-    "its queries do not fall back to the primary, and fresh reads cannot log in through its engines"
+    "fallbacks and checkpoints cannot log in through its engines, and repeat the driver's login"
 )
 """What an application loses without the adapters in this package. They load all or none."""
 
