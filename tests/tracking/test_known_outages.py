@@ -123,7 +123,7 @@ def test_a_refusal_fails_no_task_with_generated_rules(
     reader, costs = Reader(rendezvous_server.client("us"), None), Costs(monkeypatch, caplog)
     rendezvous_server.fail_next(error("refused"))
     read(reader, "1;r=task;m=;u=?", GENERATED)
-    assert costs.counted == {"no_context": 1}
+    assert costs.counted == {"unavailable": 1}
     rendezvous_server.fail_next(error("refused"))
     with pytest.raises(error):
         read(reader, "1;r=task;m=;u=?", Rule(service="shop", on_timeout="proceed"))

@@ -333,7 +333,7 @@ def test_a_transaction_waits_before_its_snapshot_and_fails_after_it(server, worl
     [
         ({"unnamed": ("+",)}, "read", "cannot_know"),
         ({"unnamed": ("*",), "unacknowledged": (LOST,)}, "read", "context_lost"),
-        ({"unnamed": ("+",), "uncommitted": ()}, "cannot_know", "no_context"),
+        ({"unnamed": ("+",), "uncommitted": ()}, "cannot_know", "cannot_know"),
         ({"unnamed": ("shop-",), "revision": 2}, "cannot_know", "cannot_know"),
         ({"unnamed": ("mail-",), "revision": 2}, "read", "read"),
         ({"unnamed": ("?",)}, "read", "no_context"),

@@ -96,6 +96,8 @@ class Service:
 
     def _send(self, method, path, headers):
         self._http.cookies.clear()
+        # Python takes a checkpoint for any caller but a browser, which would hide a lost context.
+        headers = {"sec-fetch-site": "none", **dict(headers or {})}
         return self._http.request(method, self.url + path, headers=headers)
 
 
