@@ -62,7 +62,8 @@ C
     >"$SITE/pause/Dockerfile"
   save_image pause:1 "$SITE/pause"
   build "$VERSION" "$ROOT"
-  save_image shop:1 "${SELF%/*}/pod_shop_image" --build-arg "BASE=localhost/rendezvous-raft:$VERSION"
+  save_image shop:1 "${SELF%/*}/pod_shop_image" \
+    --build-arg "BASE=localhost/rendezvous-raft:$VERSION"
 }
 
 # Moves this shell into the cgroup NAME below its present one, so the caller's limits still apply.
