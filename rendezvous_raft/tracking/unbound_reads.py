@@ -80,7 +80,7 @@ class ReadStart:
         self._server = source.server if source else ""
 
     async def examine(self, rules: Sequence[RuleSettings]) -> bool:
-        """Returns whether the read needs a checkpoint of its own. Call it before the wait."""
+        """Returns whether the read needs a separate checkpoint. Call it before the wait."""
         session, source, quiet_s = self._session, self._source, self._session.handling.quiet_s
         if quiet_s is None or session.fresh_block is not None or not rules:
             return False
