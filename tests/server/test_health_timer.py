@@ -137,6 +137,29 @@ def test_requests_that_expire_while_open_are_logged_once(node: ScriptedNode) -> 
     assert events(timer) == ["open_requests_expired"]
 
 
+def test_the_beginning_and_the_end_of_shedding_are_logged_once(node: ScriptedNode) -> None:
+    shed = {}
+    timer = timer_of(node, shed_services=lambda: shed)
+    assert events(timer) == []
+    shed.update(batch="queue", posts="queue")
+    with capture_logs() as logs:
+        timer.check()
+        node.clock.now_s += 12
+        del shed["posts"]
+        timer.check()
+        shed["batch"] = "memory"
+        timer.check()
+    assert [(line["event"], line["cause"]) for line in logs] == [
+        ("shedding_began", "queue"),
+        ("shedding_began", "memory"),
+        ("shedding_ended", "queue"),
+    ]
+    assert (logs[0]["services"], logs[2]["seconds"]) == (["batch", "posts"], 12)
+    shed.clear()
+    assert events(timer) == ["shedding_ended"]
+    assert events(timer) == []
+
+
 def test_each_time_the_node_becomes_ready_is_logged(node: ScriptedNode) -> None:
     ready = [False, True, True, False, True]
     timer = timer_of(node, is_ready=lambda: ready.pop(0))

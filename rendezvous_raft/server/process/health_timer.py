@@ -1,13 +1,14 @@
 """Measures the lag of the event loop twice a second, and checks the engine.
 
 A check logs what has changed since the last one: a halted engine, a full disk, a new leader,
-requests that expired while they were open. A node that is ready checks once a second.
+requests that expired while they were open, the shedding of load. A node that is ready checks once a
+second.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.server.api.health import AFTER_DIVERGENCE
@@ -36,6 +37,7 @@ class HealthTimer:
         find_faults: Callable[[], list[str]] | None = None,
         disk_failed: Callable[[], None] = lambda: None,
         open_requests_expired: Callable[[], int] = lambda: 0,
+        shed_services: Callable[[], Mapping[str, str]] = dict,
         is_ready: Callable[[], bool] = lambda: False,
     ) -> None:
         """Keeps what the checks look at.
@@ -48,6 +50,7 @@ class HealthTimer:
             find_faults: checks the invariants of the state, for the setting `paranoid`.
             disk_failed: called once, when the process must end because its disk failed.
             open_requests_expired: returns how many requests have expired while they were open.
+            shed_services: returns the services that were refused in the last seconds, and why.
             is_ready: returns whether the node can serve clients.
         """
         self._clock = clock
@@ -57,6 +60,9 @@ class HealthTimer:
         self._find_faults = find_faults
         self._disk_failed = disk_failed
         self._open_requests_expired = open_requests_expired
+        self._shed_services = shed_services
+        self._shedding_since_s: dict[str, float] = {}
+        """By cause."""
         self._is_ready = is_ready
         self._was_ready = False
         self._ticks = 0
@@ -134,6 +140,7 @@ class HealthTimer:
         self._leadership = (status.term, status.leader)
         self._check_half_failures(status)
         self._check_expiry()
+        self._check_shedding()
         for fault in self._find_faults() if self._find_faults else ():
             self._logger.error("invariant_broken", fault=fault, revision=status.revision)
 
@@ -163,6 +170,22 @@ class HealthTimer:
                 next="look for a service and region whose monitor is missing or fails",
             )
         self._expired_seen = expired
+
+    def _check_shedding(self) -> None:
+        """Logs when the node begins to refuse registrations for a cause, and when it ends (G8)."""
+        shed, since_s = self._shed_services(), self._shedding_since_s
+        causes, now_s = set(map(str, shed.values())), self._clock.monotonic_s()
+        for cause in sorted(causes - since_s.keys()):
+            since_s[cause] = now_s
+            self._logger.warning(
+                "shedding_began",
+                cause=cause,
+                services=sorted(name for name in shed if shed[name] == cause),
+                next="see docs/overload.md#what-to-do",
+            )
+        for cause in sorted(since_s.keys() - causes):
+            seconds = round(now_s - since_s.pop(cause))
+            self._logger.info("shedding_ended", cause=cause, seconds=seconds)
 
     def _schedule(self) -> None:
         loop = asyncio.get_running_loop()
