@@ -66,6 +66,8 @@ class Backlog(Protocol):
     retries: Retries
     silent_since: float
     """When the shard last answered, or when the work began."""
+    awaited_until: float
+    """Until when a caller waits for all of the work, which then need not yield to newer work."""
 
     @property
     def failed_at(self) -> float:
@@ -244,6 +246,8 @@ def _finish(client: object, deadline_s: float, gives_up: Callable[[object], bool
     own = unfinished()
     for _ in range(2):  # the end of a registration may start the thread that closes its branch
         if awaited := running(client):
+            for backlog in _backlogs_of(client):
+                backlog.awaited_until = max(backlog.awaited_until, deadline_s)
             hurry()
         for work in awaited:
             while work in own.pending or work in own.threads or work in own.unreported:

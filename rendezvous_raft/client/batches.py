@@ -12,7 +12,8 @@ answers promptly, and only the branches that exceed the queue budget (`queue_bud
 
 Callers that wait come first. A branch whose writer waits skips the lane. Within the lane, the
 requests that wait in this process precede new requests, whose readers may wait elsewhere. The
-backlog of an outage comes last.
+backlog of an outage or an overload comes last. Once the cluster has shed a call, the backlog also
+yields to the new requests of other processes: it leaves only as fast as causes no queue.
 
 A branch is *urgent* if its writer waits for the answer. A branch has *ended* when its call has
 succeeded, or when the branch was given up. A *worker* is a thread that makes blocking calls.
@@ -48,7 +49,7 @@ from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.client.queue_budget import FULL, WeakSession, budget
 from rendezvous_raft.context import Session, variables_of
 from rendezvous_raft.errors import Overloaded, RendezvousError, Unavailable, UnknownName
-from rendezvous_raft.protocol.window import Window
+from rendezvous_raft.protocol.window import BacklogWindow, Window
 from rendezvous_raft.system import clock, process
 
 if TYPE_CHECKING:
@@ -62,6 +63,8 @@ CALLS_MAX = 900
 """The most calls in flight for a lane of `StreamBatches`, when its window is fully open."""
 THREADS_MAX = 32
 """The same limit for a lane of `ThreadBatches`, where each call needs a worker."""
+RECENT_S = 1.0
+"""If requests queue for so long without a break, those that wait become a backlog."""
 AWAITED_MAX = 1_000
 """The most requests that a lane remembers as waiting for their branches."""
 BRANCHES_MAX = 128
@@ -90,22 +93,28 @@ class _Lane(Generic[BranchT]):
     ) -> None:
         self.retries = retries
         self.window = Window(calls_max)
+        self._backlog_window = BacklogWindow()
         self._resume = resume
         self._recent: OrderedDict[WeakSession, list[BranchT]] = OrderedDict()
         self._backlog: OrderedDict[WeakSession, list[BranchT]] = OrderedDict()
-        """The requests that have not written since a call last failed. The others are recent."""
+        """The requests that have not written since a call last failed or was shed, or since the
+        queue was last too long. The others are recent."""
+        self._recent_since = -math.inf
+        """When the lane last had no recent request."""
         self._awaited: deque[WeakSession] = deque(maxlen=AWAITED_MAX)
         """The requests that `prefer` has named. `_next_request` moves them to the front."""
         self._alone: set[BranchT] = set()
         """The branches of a refused batch. Each of them is sent again in a call of its own."""
         self._in_window: set[BranchT] = set()
         """The first branch of each call that takes a place in the window."""
+        self._of_backlog: set[BranchT] = set()
+        """The same for the calls that have come from the backlog."""
         self.count = 0
         """How many branches wait in the lane."""
         self.calls = self.workers = 0
         self.busy: set[WeakSession] = set()
         """The requests that occupy a worker."""
-        self.silent_since = clock.monotonic()
+        self.silent_since, self.awaited_until = clock.monotonic(), -math.inf
         self._failed_at, self._failing_since = -math.inf, math.inf
 
     @property
@@ -122,9 +131,17 @@ class _Lane(Generic[BranchT]):
         """Returns how many more calls may begin."""
         return self.window.room(len(self._in_window), clock.monotonic())
 
+    def backlog_room(self) -> float:
+        """Returns how many more calls may come from the backlog. Infinite unless one was shed."""
+        is_awaited = clock.monotonic() < self.awaited_until
+        return math.inf if is_awaited else self._backlog_window.size - len(self._of_backlog)
+
     def append(self, branch: BranchT) -> None:
         """Queues a new branch."""
-        request = branch.request
+        request, now_s = branch.request, clock.monotonic()
+        if not self._recent or now_s > self._recent_since + RECENT_S:
+            self._join_backlog()
+            self._recent_since = now_s
         if request in self._backlog:
             self._recent[request] = self._backlog.pop(request)
         self._recent.setdefault(request, []).append(branch)
@@ -146,6 +163,8 @@ class _Lane(Generic[BranchT]):
             branches, waiting[request] = branches[:count], branches[count:]
         self._alone.discard(branches[0])
         self._in_window.add(branches[0])
+        if waiting is self._backlog:
+            self._of_backlog.add(branches[0])
         self.count -= len(branches)
         self.calls += 1
         return branches
@@ -161,7 +180,7 @@ class _Lane(Generic[BranchT]):
         for request in self._recent:
             if request not in self.busy:
                 return request
-        for request in self._backlog:
+        for request in self._backlog if self.backlog_room() > 0 else ():
             if request not in self.busy:
                 return request
         return None
@@ -184,10 +203,16 @@ class _Lane(Generic[BranchT]):
         """Ends a call. Returns True if its branches have ended, and False if they wait again."""
         self.calls -= 1
         self._in_window.discard(branches[0])
+        self._of_backlog.discard(branches[0])
         now_s = clock.monotonic()
         if error is None or not evidence.is_temporary(error):
             self.silent_since, self._failing_since = now_s, math.inf
             self.window.answered(now_s, sent_s=sent_s)
+            if self._backlog:
+                busy_at_s = branches[0].client._transport.cluster_busy_at
+                self._backlog_window.answered(now_s, busy_at_s=busy_at_s, size_max=self.window.size)
+            else:
+                self._backlog_window = BacklogWindow()
             is_refused_batch = len(branches) != 1 and isinstance(error, RendezvousError)
             if not is_refused_batch:
                 return True
@@ -198,21 +223,27 @@ class _Lane(Generic[BranchT]):
             # The shard is up, and only asks for a lower rate.
             self.silent_since, self._failing_since = now_s, math.inf
             self._put_back(branches)
+            self._join_backlog()
+            self._backlog_window.refused(now_s)
             if self.window.refused(now_s, sent_s=sent_s):
                 self.probe_at(now_s + pause_s * (1 + 0.5 * self.retries.chance()))
             return False
         self._failed_at, self._failing_since = now_s, min(self._failing_since, now_s)
         self._put_back(branches)
-        self._backlog.update(self._recent)
-        self._recent.clear()
+        self._join_backlog()
         if self.window.failed(now_s, chance=self.retries.chance()):
             self.probe_at(self.window.opens_s)
         return False
+
+    def _join_backlog(self) -> None:
+        self._backlog.update(self._recent)
+        self._recent.clear()
 
     def _put_back(self, branches: list[BranchT]) -> None:
         request = branches[0].request
         waiting = self._backlog if request in self._backlog else self._recent
         waiting.setdefault(request, [])[:0] = branches
+        self._of_backlog.discard(branches[0])
         self.count += len(branches)
 
     def probe_at(self, when_s: float) -> None:
@@ -365,7 +396,7 @@ class ThreadBatches(Batches[BranchT]):
                 lane.busy.discard(branches[0].request)
                 size = lane.window.size
                 is_over = self._end_call(lane, branches, error, sent_s)
-                has_grown = lane.window.size > size
+                has_grown = lane.window.size > size or 1 < lane.backlog_room() < math.inf
             if is_over:
                 self._end(branches, error)
             if has_grown:
@@ -458,8 +489,8 @@ class StreamBatches(Batches[BranchT]):
             self._resume(lane)
 
     def _resume(self, lane: _Lane[BranchT]) -> None:
-        while lane.count and lane.room():
-            self._start(lane.take(), lane, Context())
+        while lane.count and lane.room() and (branches := lane.take()):
+            self._start(branches, lane, Context())
 
     def _start(
         self, branches: list[BranchT], lane: _Lane[BranchT] | None, variables: Context

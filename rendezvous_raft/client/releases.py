@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from rendezvous_raft.client.arguments import CloseSpec
     from rendezvous_raft.client.results import CloseResult
 
+BUSY_S = 2.0
+"""An overloaded node answers at least so often."""
 # A write, because a call without an answer may have ended waits.
 _RELEASE: _messages.Method[pb.CloseBranchesResponse, pb.CloseBranchesResponse] = _messages.Method(
     "MetadataService", "CloseBranches", pb.CloseBranchesResponse, lambda same: same, CallKind.WRITE
@@ -71,6 +73,10 @@ class ReleaseSender:
         if endpoints.in_service(now)[0] != nearest or endpoints.have_all_failed(now):
             return True
         return rerouting is not None and rerouting.around(nearest, now) != nearest
+
+    def is_cluster_busy(self) -> bool:
+        """Returns whether a node has lately said that calls wait for its CPU."""
+        return clock.monotonic() - self._client._transport.cluster_busy_at < BUSY_S  # noqa: SLF001
 
     def _own_retries(self, usual: Retries) -> Retries:
         """Returns the record of failed endpoints that releases use in place of `usual`."""

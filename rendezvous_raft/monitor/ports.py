@@ -232,6 +232,10 @@ class ReleasingService(MetadataService, Protocol):
         """Returns whether the closes of a request may go to another node at present."""
         ...
 
+    def is_busy(self) -> bool:
+        """Returns whether calls have lately waited for the CPU of the service's nodes."""
+        ...
+
 
 class MonitorObserver:
     """Receives events of one monitor, and ignores them. Overrides must be fast and not raise."""

@@ -116,3 +116,7 @@ class SdkMetadataService:
     def are_closes_diverted(self, request_id: str) -> bool:
         """See `ReleasingService`."""
         return self._releases is not None and self._releases.are_closes_diverted(request_id)
+
+    def is_busy(self) -> bool:
+        """See `ReleasingService`."""
+        return self._releases is not None and self._releases.is_cluster_busy()

@@ -37,6 +37,8 @@ ANSWERED_SIZE_MIN = 8
 SLOW_ROUNDS_MAX = 6
 """If so many round trips in a row are slow at that size, the backlogs are not the cause. Their time
 then counts as prompt: the leader may have moved away, or its disk has become slower."""
+BACKLOG_STEP_S = 1.0
+"""A `BacklogWindow` doubles or halves so often. A cluster needs about as long to report a queue."""
 
 
 class Window:
@@ -102,3 +104,26 @@ class Window:
         self._pause_s = min(2 * self._pause_s or PAUSE_S_MIN, PAUSE_S_MAX)
         self.opens_s = now_s + self._pause_s * (0.5 + 0.5 * chance)
         return True
+
+
+class BacklogWindow:
+    """How many of a window's calls may be those of a backlog that nobody waits for.
+
+    A backlog that filled the window would keep the cluster shedding load until it has drained, and
+    new calls would wait and be refused with it. So after a refusal the backlog gets one call, and
+    then only what leaves the cluster without a queue.
+    """
+
+    def __init__(self) -> None:
+        self.size = math.inf
+        self._changed_s = -math.inf
+
+    def refused(self, now_s: float) -> None:
+        """Notes that the cluster has shed a call."""
+        self.size, self._changed_s = 1, now_s
+
+    def answered(self, now_s: float, *, busy_at_s: float, size_max: int) -> None:
+        """Notes an answer, and when the cluster has last reported a queue."""
+        if self.size < math.inf and now_s >= self._changed_s + BACKLOG_STEP_S:
+            is_busy, self._changed_s = busy_at_s >= self._changed_s, now_s
+            self.size = max(self.size // 2, 1) if is_busy else min(2 * self.size, size_max)

@@ -101,6 +101,46 @@ async def test_shed_registrations_stay_queued(node, client, caplog):
     assert not caplog.messages
 
 
+@pytest.mark.parametrize("is_awaited", [False, True])
+async def test_a_shed_backlog_leaves_slowly_unless_somebody_waits_for_it(
+    node, brisk, monkeypatch, is_awaited
+):
+    # semantics: G8.4
+    monkeypatch.setattr(window, "BACKLOG_STEP_S", 3_600)
+    client = Client(node.address, retry=replace(brisk, attempt_s_max=60))
+    shed = partial(Overloaded, details={"service": "posts", "retry_after_ms": "1"})
+    outage = Outage(node, error=shed)
+    write(client, 100)
+    await outage.lasts(120)
+    node.batches.clear()
+    if is_awaited:
+        finished = asyncio.create_task(asyncio.to_thread(background.finish, client))
+        await until(lambda: any(one.awaited_until > 0 for one in background.unfinished().backlogs))
+    await outage.end(client)
+    if is_awaited:
+        await finished
+    assert len(outage.taken) == 100
+    assert (len(node.batches) < 100) == is_awaited, "calls that overlap share a batch"
+    await close(client)
+
+
+async def test_a_new_request_overtakes_those_that_have_queued_for_long(node, brisk, monkeypatch):
+    # semantics: G8.4
+    monkeypatch.setattr(batches, "RECENT_S", 0)
+    monkeypatch.setattr(batches, "THREADS_MAX", 1)
+
+    def write_during_the_tenth(*_):
+        if len(outage.taken) == 10 and not written:
+            written.append(write(client, 1, lambda _: "new"))
+
+    client, written = Subclass(node.address, retry=replace(brisk, attempt_s_max=60)), []
+    outage = Outage(node, write_during_the_tenth)
+    write(client, 50)
+    await until(lambda: len(outage.taken) == 51)
+    assert outage.requests.index("new") == 11
+    await close(client)
+
+
 async def test_one_call_at_a_time_probes(node, client):
     outage = Outage(node)
     write(client, 1)

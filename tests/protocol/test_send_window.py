@@ -6,7 +6,7 @@ import heapq
 
 import pytest
 
-from rendezvous_raft.protocol.window import ANSWERED_SIZE_MIN, Window
+from rendezvous_raft.protocol.window import ANSWERED_SIZE_MIN, BacklogWindow, Window
 
 
 def after_outage():
@@ -78,3 +78,16 @@ def test_an_outage_allows_one_call_after_each_pause():
         now_s = window.opens_s
         assert (window.room(0, now_s), window.room(1, now_s), window.room(5, now_s)) == (1, 0, 0)
     assert pauses == pytest.approx([0.05, 0.1, 0.2, 0.4, 0.8, 1, 1])
+
+
+def test_a_shed_backlog_grows_only_while_the_cluster_has_no_queue():
+    # semantics: G8.4
+    backlog, sizes = BacklogWindow(), []
+    backlog.answered(0.0, busy_at_s=0.0, size_max=12)
+    assert backlog.size > 900, "the backlog of an outage has only the window as its limit"
+    backlog.refused(0.0)
+    for second, busy_at_s in enumerate([0.5, 0.5, 0.5, 0.5, 0.5, 0.5, 6.5, 7.5], 1):
+        for _ in range(100):
+            backlog.answered(second, busy_at_s=busy_at_s, size_max=12)
+        sizes.append(backlog.size)
+    assert sizes == [1, 2, 4, 8, 12, 12, 6, 3]
