@@ -148,6 +148,7 @@ def branch_registration(
     *,
     may_delay: bool = False,
     caller: str = "",
+    is_admitted: bool = False,
 ) -> BranchRegistration:
     """Converts the registration of one branch (W2)."""
     if not request.HasField("branch"):
@@ -158,6 +159,8 @@ def branch_registration(
         _await_in_write_s(request, limits),
         may_delay,
         caller,
+        (),
+        is_admitted,
     )
 
 
@@ -168,6 +171,7 @@ def branches_registration(
     *,
     may_delay: bool = False,
     caller: str = "",
+    is_admitted: bool = False,
 ) -> BranchRegistration:
     """Converts the registration of several branches (W3). One invalid branch refuses them all."""
     check_count(len(request.branches), "branches", count_min=1, count_max=BRANCHES_PER_CALL_MAX)
@@ -188,6 +192,8 @@ def branches_registration(
         _await_in_write_s(request, limits),
         may_delay,
         caller,
+        (),
+        is_admitted,
     )
 
 

@@ -12,10 +12,10 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from rendezvous_raft.node.queue_delay import ONSET_S, TARGET_S
+from rendezvous_raft.node.rate_limits import LONG_S, TARGET_S
 from rendezvous_raft.protocol.consensus import Clock
 
-LATE_S = ONSET_S
+LATE_S = LONG_S
 """A wait that has queued for longer steps aside."""
 LATE_WAITS_MAX = 10_000
 """For one stream. Further waits keep their place in the queue."""
@@ -31,11 +31,11 @@ class LateWaits(Generic[WaitT]):
 
     Args:
         begin: begins a wait.
-        expire: ends a wait, by its sequence, whose caller has given up.
+        expire: ends a wait whose caller has given up.
     """
 
     def __init__(
-        self, clock: Clock, begin: Callable[[WaitT], None], expire: Callable[[int], None]
+        self, clock: Clock, begin: Callable[[WaitT], None], expire: Callable[[WaitT], None]
     ) -> None:
         self._clock, self._begin, self._expire = clock, begin, expire
         self._waits: OrderedDict[int, tuple[WaitT, float]] = OrderedDict()
@@ -74,7 +74,7 @@ class LateWaits(Generic[WaitT]):
     def _step(self) -> None:
         waits, now_s = self._waits, self._clock.monotonic_s()
         while waits and next(iter(waits.values()))[1] <= now_s:
-            self._expire(waits.popitem(last=False)[0])
+            self._expire(waits.popitem(last=False)[1][0])
         for _ in range(min(len(waits), WAITS_PER_STEP) if now_s >= self._busy_until_s else 0):
             self._begin(waits.popitem()[1][0])
         self._timer = asyncio.get_running_loop().call_later(PAUSE_S, self._step) if waits else None

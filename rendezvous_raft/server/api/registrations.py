@@ -61,6 +61,7 @@ class Registrations:
             self._node.limits,
             may_delay=call.may_delay,
             caller=writer_of(call),
+            is_admitted=call.is_admitted,
         )
 
     def read_several(self, request: pb.RegisterBranchesRequest, call: Call) -> BranchRegistration:
@@ -71,6 +72,7 @@ class Registrations:
             self._node.limits,
             may_delay=call.may_delay,
             caller=writer_of(call),
+            is_admitted=call.is_admitted,
         )
 
     async def register(

@@ -181,10 +181,10 @@ class RpcHandlers:
                 remaining_s: float | None = context.time_remaining()
                 if remaining_s is None or remaining_s > duration_max_s:
                     remaining_s = duration_max_s
+                call = Call(context, monotonic_s() + remaining_s, ids)
+                call.is_admitted = getattr(context, "is_admitted", False)  # see the queue server
                 try:
-                    response = await call_method(
-                        request, _unless_too_old(Call(context, monotonic_s() + remaining_s, ids))
-                    )
+                    response = await call_method(request, _unless_too_old(call))
                     if response is not None:
                         check_size(response)
                 except asyncio.CancelledError:
@@ -263,7 +263,9 @@ def check_size(message: Message, *, room_bytes: int = 0) -> None:
 class Call:
     """One call, as a service method sees it."""
 
-    __slots__ = ("context", "deadline_s", "id_source", "may_delay", "permit", "sequence")
+    __slots__ = (
+        "context", "deadline_s", "id_source", "is_admitted", "may_delay", "permit", "sequence",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -282,6 +284,8 @@ class Call:
         """Absolute, in seconds of the node's monotonic clock."""
         self.may_delay = False
         """Whether nobody waits for the answer."""
+        self.is_admitted = False
+        """Whether the admission control has already let this registration pass (`screening.py`)."""
 
     def item(self, sequence: int, deadline_s: float) -> Call:
         """Returns the call for one item of an `Execute` stream.

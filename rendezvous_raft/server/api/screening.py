@@ -1,8 +1,8 @@
 """Refuses the registrations that a node sheds, before it spends any other work on them.
 
 An overloaded node gets several times more registrations than it admits. So a refusal here needs no
-validation, no task and no new error. Registrations that pass, and those of other front ends, meet
-the same rule again in `node/registrations.py`.
+validation, no task and no new error. A registration that passes carries `is_admitted` from here on.
+All others meet the same rule in `node/registrations.py`.
 """
 
 from __future__ import annotations
@@ -28,8 +28,6 @@ Refusal = tuple["grpc.StatusCode", str, tuple[tuple[str, str], ...]]
 """The status, the message and the trailing metadata of a unary call."""
 Refused = tuple[pb.Failure, list[int]]
 """The result of some items of `Execute`, and their sequences."""
-_Kind = tuple[str, bool]
-"""The service of registrations, and whether they may be delayed."""
 CACHED_MAX = 256
 CONNECTIONS_MAX = 20_000
 _SERVICE = pb.DESCRIPTOR.services_by_name["MetadataService"].full_name
@@ -56,35 +54,32 @@ class Screen:
         A service that is refused once is refused for the rest of the batch, with no further check.
         """
         kept: list[SentCall] = []
-        refused: dict[_Kind, tuple[Cause, list[int]]] = {}
-        last_series, kind, width = None, ("", False), 0
+        refused: dict[str, tuple[Cause, list[int]]] = {}
+        last_series, service, width = None, "", 0
         for call in calls:
             series, place = call if isinstance(call, tuple) else (None, 0)
             if series is None or series is not last_series or not series.is_uniform:
                 item = call[0].template if isinstance(call, tuple) else call
                 request, branches = registration_in(item)
                 request_id = series.request_ids[place] if series else request.request_id
-                kind, width = (
-                    (self._service_of(request_id, branches), item.may_delay),
-                    len(branches),
-                )
+                service, width = self._service_of(request_id, branches), len(branches)
                 last_series = series
-            is_new = kind[0] and kind not in refused
-            if is_new and (cause := self.shedding.screen(kind[0], width, may_delay=kind[1])):
-                refused[kind] = cause, []
-            if kind in refused:
-                refused[kind][1].append(series.sequences[place] if series else item.sequence)
+            is_new = service and service not in refused
+            if is_new and (cause := self.shedding.admit(service, width)):
+                refused[service] = cause, []
+            if service in refused:
+                refused[service][1].append(series.sequences[place] if series else item.sequence)
             else:
                 kept.append(call)
-        for (service, _), (cause, sequences) in refused.items():
+        for service, (cause, sequences) in refused.items():
             self.shedding.note_refused(service, cause, len(sequences) - 1)
-        return kept, [(_failure(kind[0], cause), some) for kind, (cause, some) in refused.items()]
+        return kept, [(_failure(name, cause), some) for name, (cause, some) in refused.items()]
 
     def refuse_unread(self, path: bytes, peer: str) -> Refusal | None:
         """Returns the end of a unary call if its connection registers only for a shed service."""
         if path not in _UNARY or not (service := self._services.get(peer)):
             return None
-        cause = self.shedding.refuses(service)
+        cause = self.shedding.admit(service, 0)
         return _status(service, cause) if cause else None
 
     def refuse_call(self, path: bytes, peer: str, message: bytes) -> Refusal | None:
@@ -100,7 +95,7 @@ class Screen:
         if len(services) >= CONNECTIONS_MAX:
             services.clear()
         services[peer] = service if services.get(peer, service) == service else ""
-        cause = self.shedding.screen(service, len(branches)) if service else None
+        cause = self.shedding.admit(service, len(branches)) if service else None
         return _status(service, cause) if cause else None
 
     def _service_of(self, request_id: str, branches: Any) -> str:

@@ -52,6 +52,7 @@ class Series:
             other.may_delay,
             other.caller,
             tuple(self.branch_ids[place * width : (place + 1) * width]),
+            other.is_admitted,
         )
 
 

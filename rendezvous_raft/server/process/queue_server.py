@@ -313,7 +313,7 @@ class _Call:
 
     __slots__ = (
         "_arrived_s", "_call", "_deadline_s", "_handler", "_has_headers", "_is_over", "_metadata",
-        "_path", "_request", "_server", "_task", "_trailers", "queued_s",
+        "_path", "_request", "_server", "_task", "_trailers", "is_admitted", "queued_s",
     )  # fmt: skip
 
     def __init__(self, server: QueueServer, event: Any, path: bytes, handler: Any) -> None:
@@ -323,6 +323,8 @@ class _Call:
         self._arrived_s = server.looked_s
         self.queued_s = 0.0
         """How long the latest message of a stream has waited for the handler."""
+        self.is_admitted = False
+        """Whether the call has passed the screen."""
         self._metadata = event.invocation_metadata
         self._request: bytes | None = None
         self._task: asyncio.Task[None] | None = None
@@ -347,13 +349,12 @@ class _Call:
         self._request, screen = event.batch_operations[0].message(), self._server.screen
         if self._request is None:  # also if gRPC has ended the call, whose status then stands
             self._finish(_Status.unimplemented, "the call has no request message")
-        elif (
-            screen
-            and screen.shedding.is_active
-            and (refusal := screen.refuse_call(self._path, self.peer(), self._request))
-        ):
+        elif not (screen and screen.shedding.is_active):
+            self._server.run_handler(self)
+        elif refusal := screen.refuse_call(self._path, self.peer(), self._request):
             self.refuse(refusal)
         else:
+            self.is_admitted = True
             self._server.run_handler(self)
 
     def refuse(self, refusal: Refusal) -> None:
