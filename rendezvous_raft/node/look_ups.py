@@ -5,18 +5,20 @@ It also asks for registered branches that lack the region of a wait (A4).
 A writer can die between its write and the registration. Its message still names the branch, and the
 marker is in the datastore. The question goes through the log, because the monitors may use other
 nodes than the reader. Most missing branches are registered a moment later, so a node asks only for
-those that stay missing.
+those that stay missing. Nor does it ask for a branch that a monitor has released meanwhile: in an
+overload, that would cost more than the registration that was shed.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import coverage
-from rendezvous_raft.core.commands import LookUpBranches, Scope, WantedBranch
+from rendezvous_raft.core.commands import Close, LookUpBranches, Scope, WantedBranch
 from rendezvous_raft.core.evidence import service_to_ask
 from rendezvous_raft.node.ports import Clock, IdSource, Replicator
 from rendezvous_raft.types import BranchId, RequestId
@@ -38,7 +40,7 @@ class LookUps:
         self._replicator = replicator
         self._clock = clock
         self._ids = ids
-        self._wanted: dict[BranchId, WantedBranch] = {}
+        self._wanted: dict[BranchId, tuple[WantedBranch, Scope]] = {}
         self._asking: asyncio.Task[None] | None = None
 
     def want(self, request_id: RequestId, branch_id: BranchId, scope: Scope) -> None:
@@ -50,9 +52,18 @@ class LookUps:
         service = service_to_ask(state, branch_id, scope) if branch is None else branch.service
         if service is None or not self._is_due(branch_id):
             return
-        self._wanted[branch_id] = WantedBranch(branch_id, request_id, service)
+        self._wanted[branch_id] = WantedBranch(branch_id, request_id, service), scope
         if self._asking is None or self._asking.done():
             self._asking = asyncio.get_running_loop().create_task(self._ask())
+
+    def note_released(self, closes: Iterable[Close]) -> None:
+        """Drops the questions that releases have answered (R6.5)."""
+        branches = self._replicator.machine.state.branch_index
+        for close in closes:
+            if close.branch_id in self._wanted and close.branch_id not in branches:
+                _, scope = self._wanted[close.branch_id]
+                if scope.region == close.region and not scope.wait_dependencies:
+                    del self._wanted[close.branch_id]
 
     async def close(self) -> None:
         """Stops asking."""
@@ -71,7 +82,7 @@ class LookUps:
         while self._wanted:
             aged = list(self._wanted)
             await asyncio.sleep(PATIENCE_S)
-            taken = map(self._wanted.pop, aged)
+            taken = (self._wanted.pop(one)[0] for one in aged if one in self._wanted)
             due = (wanted for wanted in taken if self._is_due(wanted.branch_id))
             if branches := tuple(islice(due, BRANCHES_PER_COMMAND)):
                 command = LookUpBranches(self._ids.command_id(), branches, self._clock.wall_ms())

@@ -12,7 +12,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from node_bench import branch, failure_of, scope, session, ulid
+from node_bench import branch, close, failure_of, scope, session, ulid
 
 from chaos.benches.virtual_time import advance
 from rendezvous_raft import errors
@@ -98,6 +98,18 @@ async def test_look_ups_are_bounded_and_repeated_after_two_seconds(bench, state,
     for later_ms, expected in (1_999, []), (1, ["a"]):
         state.time_ms += later_ms
         assert await asked("a") == expected
+
+
+@pytest.mark.parametrize(("region", "is_asked"), [("eu", False), ("us", True)])
+async def test_a_release_in_the_region_of_the_wait_saves_the_look_up(
+    bench, state, region, is_asked
+):
+    # semantics: T7, R6.5
+    state.add_name("post", "eu")
+    await bench.blocked(bench.wait(scope("post", region="eu"), required=("shed",)))
+    bench.node.release((close("shed", region),))
+    await advance(0.6)
+    assert bool(bench.engine.proposed_of(LookUpBranches)) == is_asked
 
 
 @pytest.mark.parametrize(
