@@ -87,6 +87,10 @@ class _DirectTransport(SyncTransport):
         self.closed = False
         self._node = node
 
+    @property
+    def cluster_busy_at(self) -> float:
+        return -math.inf
+
     def send(self, call: Call[AnswerT, ResultT], attempt: Attempt) -> AnswerT:
         timeout_s = call.prepare(attempt, time.monotonic())
         method = call.method

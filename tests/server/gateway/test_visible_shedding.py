@@ -15,7 +15,7 @@ from support.waiting import until
 from rendezvous_raft._proto.compat import main_pb2, words23_pb2
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.errors import Overloaded
-from rendezvous_raft.node.queue_delay import STEP_S
+from rendezvous_raft.node.rate_limits import STEP_S
 
 BRANCH = {"service": "batch", "regions": ["eu"]}
 

@@ -31,7 +31,7 @@ from rendezvous_raft.tracking.waits import WaitBeforeRead
 class ServedCall:
     """Stands in for what the gRPC server tells a method about its call."""
 
-    may_delay = False
+    may_delay = is_admitted = False
     permit = None
 
     def __init__(self, deadline_s):
@@ -50,6 +50,7 @@ class Transport:
     """Stands in for gRPC. The messages and the errors are those of the wire."""
 
     closed = False
+    cluster_busy_at = float("-inf")
 
     def __init__(self, world):
         self.world = world
