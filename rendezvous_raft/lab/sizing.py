@@ -1,7 +1,8 @@
 """Measures what a request costs a cluster: CPU time, memory, disk and network.
 
-Each request registers one branch in two regions, waits in the second region, and closes the branch
-in both. The figures of the nodes are those of their metrics.
+Each request registers one branch in two regions, and waits in the second region. A monitor in each
+region finds the write at once, and closes the branch. The figures of the nodes are those of their
+metrics.
 
 A load of a minute or more also gets one row for each minute. These rows show whether local waits
 stay fast while the state grows, requests expire and the nodes take snapshots.
@@ -13,17 +14,19 @@ import asyncio
 import gc
 import itertools
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 from rendezvous_raft.admin.figures import cell
 from rendezvous_raft.admin.load import Tally, drive, load_process
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
-from rendezvous_raft.devcluster.topology import RegionLatencies
+from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies
 from rendezvous_raft.lab.capacity import Announce
 from rendezvous_raft.lab.local_cluster import PATIENCE_S, SERVICE, agreed_leader, metrics_of, total
 from rendezvous_raft.lab.report import Panel, Report, Row, heading
+from rendezvous_raft.monitor import close_visible_branches
 
 REGIONS = ("eu", "us", "ap")
 RTT_MS = "eu-us=90,eu-ap=160,us-ap=200"
@@ -59,7 +62,7 @@ async def measure_sizing(
             leader = await agreed_leader(cluster)
             before, sent = await _metrics(cluster), _sent_bytes(cluster)
             load = _Load(writer, reader)
-            async with asyncio.TaskGroup() as tasks:
+            async with _monitors(cluster), asyncio.TaskGroup() as tasks:
                 if minutes := int(seconds / MINUTE_S):
                     tasks.create_task(_watch(cluster, load, minutes, report, announce))
                 tally = await drive(load.request, rate=rate, seconds=seconds)
@@ -166,6 +169,7 @@ async def _counts(cluster: DevCluster, load: _Load) -> dict[str, float]:
     return {
         "requests": load.succeeded,
         "failed": load.failed,
+        "refused": total("\n".join(pages), "rendezvous_registrations_shed_total"),
         "elections": max(total(page, "rendezvous_raft_term") for page in pages),
         "snapshots": total("\n".join(pages), "rendezvous_raft_snapshot_duration_seconds_count"),
         "expired": total(pages[0], "rendezvous_requests_expired_total"),
@@ -175,13 +179,31 @@ async def _counts(cluster: DevCluster, load: _Load) -> dict[str, float]:
 async def _request(writer: AsyncClient, reader: AsyncClient) -> None:
     with writer.request() as request:
         branch = await writer.register_branch(SERVICE, regions=["eu", "us"])
-    wait = reader.wait_request(request.request_id, service=SERVICE, min_revision=branch.revision)
-    async with asyncio.TaskGroup() as calls:
-        waited = calls.create_task(wait)
-        calls.create_task(writer.close_branch(branch.branch_id, "eu"))
-        calls.create_task(reader.close_branch(branch.branch_id, "us"))
-    if waited.result().timed_out:
-        raise TimeoutError
+    await reader.wait_request(
+        request.request_id,
+        service=SERVICE,
+        min_revision=branch.revision,
+        timeout=PATIENCE_S,
+        on_timeout="raise",
+    )
+
+
+@asynccontextmanager
+async def _monitors(cluster: DevCluster) -> AsyncIterator[None]:
+    """Runs a monitor at each of the first two nodes."""
+
+    async def all_visible(branch_ids: Sequence[str]) -> Sequence[str]:
+        return branch_ids
+
+    async def monitor(node: DevNode) -> None:
+        async with AsyncClient(node.grpc_address, region=node.region) as client:
+            await close_visible_branches(client, SERVICE, all_visible)
+
+    async with asyncio.TaskGroup() as tasks:
+        running = [tasks.create_task(monitor(node)) for node in cluster.nodes[:2]]
+        yield
+        for task in running:
+            task.cancel()
 
 
 async def _fill(cluster: DevCluster, client: AsyncClient, count: int, report: Report) -> None:

@@ -528,9 +528,10 @@ def sizing(*, rate: Sequence[int], duration: float, requests: int, output_dir: P
     Each request has one branch in two regions, a wait and two closes. The three nodes are 90 to
     200 ms apart.
 
-    With a duration of a minute or more, a table shows each minute's failed calls, elections,
-    snapshots, expired requests, the latency of local waits, and the memory of the largest node.
-    The CPU times include these waits. Requests begin to expire after ten minutes.
+    With a duration of a minute or more, a table shows each minute's failed calls, refused
+    registrations, elections, snapshots, expired requests, the latency of local waits, and the
+    memory of the largest node. The CPU times include these waits. Requests begin to expire after
+    ten minutes.
     """
     _run(measure_sizing, output_dir, rates=rate, seconds=duration, requests=requests)
 

@@ -121,6 +121,7 @@ def test_sizing_reports_each_node(bench, monkeypatch):
     assert [row["requests"] for row in answer["open_requests"]] == [50] * 3
     assert all(row["MB_on_disk"] > 0 for row in answer["open_requests"])
     assert [(row["minute"], row["failed"]) for row in answer["minutes"]] == [(1, 0), (2, 0)]
+    assert not any(row["refused"] for row in answer["minutes"])
     assert all(row["wait_p99_ms"] > 0 for row in answer["minutes"])
     assert all(row["resident_MB"] > row["state_MB"] >= 0 for row in answer["minutes"])
 
