@@ -23,7 +23,12 @@ from typing import NamedTuple
 
 from chaos.running.nodes import READY_TIMEOUT_S, Nodes
 from rendezvous_raft import AsyncClient, BranchSpec
-from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, node_command
+from rendezvous_raft.devcluster.cluster import (
+    ClusterSettings,
+    DevCluster,
+    MonitorSettings,
+    node_command,
+)
 from rendezvous_raft.devcluster.shards import running_shards
 from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies
 from rendezvous_raft.errors import RendezvousError
@@ -57,11 +62,27 @@ def check_quotas() -> None:
         )
 
 
+class Quotas:
+    """Limits the CPU time of processes. Each gets a child of one control group."""
+
+    def __init__(self, group: Path) -> None:
+        self._group = group
+
+    def limit(self, name: str, pid: int, cores: float) -> None:
+        """Gives a process this share of one core."""
+        group = self._group / name
+        group.mkdir(exist_ok=True)
+        period_us = max(PERIOD_US, math.ceil(1_000 / cores))  # Linux accepts no quota below 1 ms
+        (group / "cpu.cfs_period_us").write_text(str(period_us))
+        (group / "cpu.cfs_quota_us").write_text(str(round(cores * period_us)))
+        (group / "cgroup.procs").write_text(str(pid))
+
+
 class Site:
     """The nodes of all shards, and their monitors. In each shard, the node in `eu` leads."""
 
-    def __init__(self, shards: Sequence[DevCluster], stack: AsyncExitStack, group: Path) -> None:
-        self.stack, self.nodes, self._group = stack, Nodes(shards[0]), group
+    def __init__(self, shards: Sequence[DevCluster], stack: AsyncExitStack, limits: Quotas) -> None:
+        self.stack, self.nodes, self.quotas = stack, Nodes(shards[0]), limits
         self.processes = {n.name: one.process(n.name) for one in shards for n in one.nodes}
         self._shed_by_pid: dict[int, float] = {}
         stack.push_async_callback(self.nodes.close)
@@ -74,12 +95,7 @@ class Site:
 
     def limit(self, name: str, cores: float) -> None:
         """Gives a node this share of one core."""
-        group = self._group / name
-        group.mkdir(exist_ok=True)
-        period_us = max(PERIOD_US, math.ceil(1_000 / cores))  # Linux accepts no quota below 1 ms
-        (group / "cpu.cfs_period_us").write_text(str(period_us))
-        (group / "cpu.cfs_quota_us").write_text(str(round(cores * period_us)))
-        (group / "cgroup.procs").write_text(str(self.processes[name].pid))
+        self.quotas.limit(name, self.processes[name].pid, cores)
 
     async def shed(self) -> int:
         """Returns how many registrations the nodes have shed. Call it before you kill a node."""
@@ -101,29 +117,37 @@ class Site:
 
 @asynccontextmanager
 async def slow_site(
-    cores: float, *, shards: int = 1, latencies: RegionLatencies = NO_DISTANCE
+    cores: float,
+    *,
+    shards: int = 1,
+    latencies: RegionLatencies = NO_DISTANCE,
+    monitors: Sequence[MonitorSettings] = (),
 ) -> AsyncIterator[Site]:
-    """Runs three new nodes for each shard, each with this share of a core."""
+    """Runs three new nodes for each shard, each with this share of a core.
+
+    Without `monitors`, this process has monitors that find every write at once.
+    """
     async with AsyncExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="overload-")))
-        group = stack.enter_context(_control_group(directory.name))
+        limits = stack.enter_context(quotas(directory.name))
         settings = ClusterSettings(
             node_count=3,
             regions=NODE_REGIONS,
             data_dir=directory,
             latencies=latencies,
+            monitors=tuple(monitors),
             ready_timeout_s=READY_TIMEOUT_S,
         )
         home = DevCluster(settings, report=lambda _event: None, command=_hooked)
         await stack.enter_async_context(home)
         starting = running_shards(home, shards, report=lambda _event: None, command=_hooked)
         clusters = list((await stack.enter_async_context(starting)).values())
-        site = Site(clusters, stack, group)
+        site = Site(clusters, stack, limits)
         for cluster in clusters:
             await lab.let_lead(cluster, NODE_REGIONS[0])
-        for region in REGIONS:
+        for region in () if monitors else REGIONS:
             closing = close_visible_branches(await site.client(region), SERVICE, _all_visible)
-            stack.push_async_callback(_cancel, [asyncio.create_task(closing)])
+            stack.push_async_callback(cancel, [asyncio.create_task(closing)])
         for name, process in site.processes.items():
             site.limit(name, cores)
             stack.callback(process.kill)  # a graceful shutdown would take long
@@ -149,7 +173,7 @@ class Load:
         """The longest delay of a request's start. A long one means that the machine is too busy."""
         self._writers, self._reader = itertools.cycle(writers), reader
         self._running: set[asyncio.Task[None]] = set()
-        site.stack.push_async_callback(_cancel, self._running)
+        site.stack.push_async_callback(cancel, self._running)
 
     def begin(self, due_s: float) -> None:
         """Begins one request, whose duration counts from `due_s`."""
@@ -194,7 +218,7 @@ class Load:
                 if in_a_row == 3:
                     return second - 2
         finally:
-            await _cancel([offering])
+            await cancel([offering])
         return math.inf
 
     async def finish(self) -> None:
@@ -226,13 +250,13 @@ class Load:
 
 
 @contextmanager
-def _control_group(name: str) -> Iterator[Path]:
-    """Provides a control group, which gets one child for each node."""
+def quotas(name: str) -> Iterator[Quotas]:
+    """Provides quotas in a new control group. Its processes must end before the block."""
     group = CGROUPS / f"{name}-{os.getpid()}"
     group.mkdir()
     try:
         (group / "cpu.shares").write_text("100000")  # other programs must not take the quotas
-        yield group
+        yield Quotas(group)
     finally:
         for one in (*filter(Path.is_dir, group.iterdir()), group):
             one.rmdir()
@@ -250,7 +274,8 @@ async def _all_visible(branch_ids: Sequence[str]) -> Sequence[str]:
     return branch_ids
 
 
-async def _cancel(tasks: Collection[asyncio.Task[None]]) -> None:
+async def cancel(tasks: Collection[asyncio.Task[None]]) -> None:
+    """Cancels tasks, and blocks until they have ended."""
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
