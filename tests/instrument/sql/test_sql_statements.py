@@ -194,3 +194,28 @@ def test_skipping_a_run_of_constants_hides_nothing(template, rows, is_mysql):
         assert described(", ") == described(",/**/ ")
     else:  # The comments may lie within a literal.
         assert described(", ").kinds == described(",/**/ ").kinds
+
+
+def test_a_row_that_is_not_constant_keeps_its_parentheses():
+    rows = "(1, 2), (3, 4), (5, lower('A'))"
+    text = f"INSERT INTO a SELECT * FROM (VALUES {rows}) AS v"  # noqa: S608
+    assert not describe(text, is_mysql=False).reads
+    assert describe(text + ", b", is_mysql=False).reads
+
+
+@pytest.mark.parametrize("is_mysql", [False, True])
+def test_texts_that_differ_in_constants_and_comments_are_classified_once(is_mysql):
+    form = "SELECT a1 FROM t WHERE n IN ({0}) AND m = '{1}' AND f = {1}.5e0 /*trace='{1}'*/"
+    first = describe(form.format("1", 1), is_mysql=is_mysql)
+    assert describe(form.format(str([*range(5_000)])[1:-1], 22), is_mysql=is_mysql) is first
+
+
+def test_texts_of_one_shape_keep_what_their_literals_say():
+    def described(form, *values):
+        return [describe(form.format(value), is_mysql=False) for value in values]
+
+    one, other = described("COMMIT PREPARED '{}'", "a", "b")
+    assert (one.subject, other.subject) == ("'a'", "'b'")
+    one, other = described("SELECT set_config('{}', '', true)", "app.a", "transaction_isolation")
+    assert (one.variables, one.sets_isolation) == ({"app.a"}, False)
+    assert (other.variables, other.sets_isolation) == (set(), True)

@@ -26,12 +26,12 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 
 
-@dataclass(frozen=True, slots=True)
-class LastResult:
+class LastResult(NamedTuple):
     """What a driver knows of its last statement. The defaults stand for an error."""
 
     row_count: int = -1
@@ -75,18 +75,19 @@ class Diagnostics:
         self._row_count = result.row_count
         may_write, self.may_write = self.may_write, False
         # A successful SHOW WARNINGS or GET DIAGNOSTICS leaves the other values as they are.
-        if _IS_DIAGNOSTIC(text) and not result.has_conditions:
+        if (is_diagnostic := _IS_DIAGNOSTIC(text)) and not result.has_conditions:
             return
-        if not _IS_DIAGNOSTIC(text):
+        if not is_diagnostic:
             # A result set determines `FOUND_ROWS()`, and so does an UPDATE, except in MariaDB.
             # After a nested SELECT, as in INSERT ... SELECT, only the server knows the value.
             # Searching the whole text for that SELECT would double the CPU time of a bulk load.
+            has_count = self._query is not None or self._found_rows is not None
             if result.rows is not None:
                 self._query, self._found_rows = (text, result.rows), None
             elif not self._is_mariadb and result.row_count >= 0 and _IS_UPDATE(text):
                 self._query, self._found_rows = ("", result.row_count), None
-            elif result.row_count >= 0 and _HAS_SELECT(text[:4_096]):  # an error changes nothing
-                self._query = self._found_rows = None
+            elif has_count and result.row_count >= 0 and _HAS_SELECT(text[:4_096]):
+                self._query = self._found_rows = None  # An error would change nothing.
         # The saved warnings are obsolete once a statement causes new ones or clears the old ones.
         if result.has_conditions:
             self._has_conditions, self.conditions = True, None
@@ -116,7 +117,7 @@ class Diagnostics:
         self.unseen = self.latest = text
         if self.conditions is None and self._found_rows is None and not was_displaced:
             return text
-        if not _MAY_ASK(text):
+        if not _has_any(text, _QUESTIONS):
             return text
         counts = {"found_rows": self._found_rows}
         if was_displaced:
@@ -140,7 +141,8 @@ _COMMENT = r"/\*(?!M?!).*?(?:\*/|\Z)|(?:--\s|\#)[^\n]*"
 """Matches a comment, except for `/*! ... */` and `/*M! ... */`, which the server executes."""
 _START = rf"(?:\s|{_COMMENT})*+"
 _FLAGS = re.IGNORECASE | re.DOTALL
-_MAY_ASK = re.compile(r"_count|found_rows|warnings|errors|diagnostics", _FLAGS).search
+_QUESTIONS = ("_count", "found_rows", "warnings", "errors", "diagnostics")
+"""Every question contains one of these."""
 _IS_DIAGNOSTIC = re.compile(
     rf"{_START}(?:get\s|show\s+(?:count\s*\(|warnings\b|errors\b))", _FLAGS
 ).match
@@ -156,6 +158,11 @@ _SHOW = re.compile(
     rf"(?P<limit>\s+limit[\d\s,]++(?:offset\s+\d+)?)?{_START};?{_START}",
     _FLAGS,
 )
+
+
+def _has_any(text: str, parts: tuple[str, ...]) -> bool:
+    """Ignores the case. A regular expression would take longer than the server for a long text."""
+    return any(map(text.lower().__contains__, parts))
 
 
 def _show(shown: re.Match[str], conditions: Rows) -> str:

@@ -1,7 +1,9 @@
 """Tells from the text of SQL what it may do: read, write, or end a transaction.
 
-This is a scanner, not a parser. It removes comments and literals, and classifies the remaining
-words. A statement that the scanner does not know is `UNKNOWN`, and may read and write anything.
+This is a scanner, not a parser. It removes comments and constants, and classifies what remains: the
+statement's *shape*. Texts that differ only in their values or trace comments have the same shape,
+which is classified once. A statement that the scanner does not know is `UNKNOWN`, and may read and
+write anything.
 
 For example, `SELECT total(id) FROM orders` is a `QUERY` that reads, with `total` among its `calls`.
 Only the server knows whether that function writes, so `catalog.py` asks there.
@@ -13,16 +15,19 @@ decides whether the statement waits, gets a marker, or may fall back to the prim
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import lru_cache
 from itertools import pairwise
+from typing import Any, NamedTuple
 
 CACHED_MAX = 1_024
-"""Bounds the cache of descriptions. ORMs repeat their statements, and scanning each one again would
-add nearly half to the CPU time of a short query."""
+"""Bounds the caches of texts and of shapes. ORMs repeat their statements, and scanning each one
+again would add nearly half to the CPU time of a short query."""
 CACHED_CHARACTERS_MAX = 4_096
-"""A longer statement is not cached, which bounds the memory of each entry."""
+"""A longer text is not cached, which bounds the memory of each entry."""
+SHAPE_CHARACTERS_MAX = 16_384
+"""The same limit for a shape. It fits an ORM's query of several hundred columns."""
 HIDDEN = "?"
 """Stands in `Statement.variables` for connection state that the scanner cannot name, as after
 `set_config($1, ...)`. Such state cannot be copied to the primary, so the connection's reads cannot
@@ -92,11 +97,11 @@ class Statement:
     ... FROM and CREATE TABLE ... AS do. `call.py` treats it as a read only on a replica."""
     takes_lock: bool = False
     """Whether it asks for a lock, whose previous holder's writes the request then has to see."""
+    only_kind: Kind | None = field(init=False, repr=False, compare=False)
+    """The kind of a single statement, or None for a script of several."""
 
-    @property
-    def only_kind(self) -> Kind | None:
-        """The kind of a single statement, or None for a script of several."""
-        return self.kinds[0] if len(self.kinds) == 1 else None
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "only_kind", self.kinds[0] if len(self.kinds) == 1 else None)
 
 
 BEGIN = Statement((Kind.BEGIN,))
@@ -140,6 +145,11 @@ def skim(text: str, *, is_mysql: bool) -> Statement:
     if is_simple and not may_set_variable and (plain := _PLAIN.match(text)):
         return _SOME_QUERY if plain[1] else _SOME_CHANGE
     return describe(text, is_mysql=is_mysql)
+
+
+def begins_with_change(text: object) -> bool:
+    """Returns whether a text's first word shows that it is no query. Scans nothing else."""
+    return isinstance(text, str) and (plain := _PLAIN.match(text)) is not None and not plain[1]
 
 
 def first_table(text: str) -> str:
@@ -222,25 +232,38 @@ _TEXT = r"{0}(?:[^{0}]++|{0}{0})*+{0}"
 _ESCAPED = r"{0}(?:[^{0}\\]++|\\.|{0}{0})*+{0}"
 
 
+def _quoted_name(*, is_mysql: bool, has_backslashes: bool) -> str:
+    if not is_mysql:
+        return _TEXT.format('"')
+    # Double quotes enclose names in the mode ANSI.
+    return _TEXT.format("`") + "|" + (_ESCAPED if has_backslashes else _TEXT).format('"')
+
+
 @lru_cache(maxsize=4)
 def _pattern(*, is_mysql: bool, has_backslashes: bool) -> re.Pattern[str]:
-    """Returns the tokenizer. `has_backslashes` says whether backslashes escape within literals."""
-    text = _ESCAPED if has_backslashes else _TEXT
-    if is_mysql:
-        # The server executes what is in /*! */. Double quotes enclose names in the mode ANSI.
+    """Returns a pattern that matches a comment, some constants, or the code between them.
+
+    `has_backslashes` says whether backslashes escape within literals.
+    """
+    # These groups must not repeat possessively: before 3.11.5, Python then skips a failed attempt.
+    if is_mysql:  # The server executes what is in /*! */.
         ignored = r"\#[^\n]*|--(?=\s|$)[^\n]*|/\*M?!\d*|/\*.*?(?:\*/|$)"
-        name = _TEXT.format("`") + "|" + text.format('"')
     else:
         dollars = r"(?P<tag>\$(?:[^\W\d]\w*+)?\$).*?(?:(?P=tag)|$)"
         ignored = rf"--[^\n\r]*|{dollars}|[eE]" + _ESCAPED.format("'")
-        name = _TEXT.format('"')
-    literal = text.format("'")
+    literal = (_ESCAPED if has_backslashes else _TEXT).format("'")
+    number = r"\$?\d++(?:\.\d++(?:e[-+]?\d++)?)?\b"
     # One match skips the rest of a list or of VALUES, which may have thousands of constants.
-    constant = rf"\s*+(?:{literal}|%s\b|[-$]?\d++(?:\.\d++)?+\b|(?i:null|true|false)(?![\w$]))"
-    rest = rf"(?:,{constant})++|(?<=\))(?:,\s*+\({constant}(?:,{constant})*+\))++"
+    constant = rf"\s*+(?:{literal}|-?{number}|%s\b|(?i:null|true|false)(?![\w$]))"
+    rest = rf"(?:,{constant})+|(?:\),\s*+\({constant}(?:,{constant})*(?=\)))+"
+    name = _quoted_name(is_mysql=is_mysql, has_backslashes=has_backslashes)
+    # Code continues up to what may begin a comment or a constant, including the E of E'text'.
+    # Within a word, a digit or a dollar sign begins nothing.
+    more = rf"""[^0-9$'"`%/#-]+(?!'(?<=\b[eE]')(?<!\$..))|(?<=[\w$])[\w$]++|{name}"""
     return re.compile(
-        rf"{ignored}|{rest}|{literal}|%\(\w*+\)\w|%[sbt]\b|\$?\d++\b|(?P<name>{name})"
-        r"""|(?P<word>[\w$]++|[();@])|(?P<comment>/\*)|(?P<unclosed>['"])""",
+        rf"{ignored}|{rest}|{literal}|{number}|%\(\w*+\)\w|%[sbt]\b|(?P<comment>/\*)"
+        rf"""|(?P<code>(?:{name}|[\w$]++|[^'"`])(?:{more})*)"""
+        r"""|(?P<unclosed>['"])""",
         re.DOTALL,
     )
 
@@ -248,39 +271,77 @@ def _pattern(*, is_mysql: bool, has_backslashes: bool) -> re.Pattern[str]:
 _COMMENT_EDGE = re.compile(r"/\*|\*/")
 
 
-def _split(text: str, *, is_mysql: bool, has_backslashes: bool) -> list[list[str]] | None:
-    """Returns the words and parentheses of each statement. None: a literal does not end.
+@lru_cache(maxsize=CACHED_MAX)
+def _scan(text: str, *, is_mysql: bool) -> Statement:
+    # If a literal does not end, a server setting may have changed what backslashes mean.
+    for has_backslashes in (is_mysql, not is_mysql):
+        shape = _shape_of(text, is_mysql=is_mysql, has_backslashes=has_backslashes)
+        if shape is not None:
+            classify = _classify if len(shape) <= SHAPE_CHARACTERS_MAX else _classify.__wrapped__
+            return classify(shape, is_mysql=is_mysql, has_backslashes=has_backslashes).of(text)
+    return UNKNOWN
 
-    A quoted name begins with a quote, so that it equals no keyword.
-    """
-    parts: list[list[str]] = [[]]
+
+def _shape_of(text: str, *, is_mysql: bool, has_backslashes: bool) -> str | None:
+    """Returns the text without comments and constants. None: a literal does not end."""
+    code: list[str] = []
     pattern, position = _pattern(is_mysql=is_mysql, has_backslashes=has_backslashes), 0
     while found := pattern.search(text, position):
-        position, token = found.end(), found[0]
-        if token == ";":  # noqa: S105 - no password
-            parts.append([])
-        elif found.lastgroup == "word":
-            parts[-1].append(token.lower())
-        elif found.lastgroup == "name":
-            parts[-1].append('"' + (token.lower() if is_mysql else token)[1:-1])
-        elif found.lastgroup == "unclosed":
+        position, group = found.end(), found.lastgroup
+        if group == "code":
+            code.append(found[0])
+        elif group == "unclosed":
             return None
-        elif found.lastgroup == "comment":  # PostgreSQL's comments can be nested.
+        elif group == "comment":  # PostgreSQL's comments can be nested.
             depth = 1
             while depth and (edge := _COMMENT_EDGE.search(text, position)):
                 position = edge.end()
                 depth += 1 if edge[0] == "/*" else -1
+    return " ".join(code)
+
+
+def _split(shape: str, *, is_mysql: bool, has_backslashes: bool) -> list[list[str]]:
+    """Returns the words and parentheses of each statement.
+
+    A quoted name begins with a quote, so that it equals no keyword.
+    """
+    parts: list[list[str]] = [[]]
+    name = _quoted_name(is_mysql=is_mysql, has_backslashes=has_backslashes)
+    for token in re.findall(rf"[\w$]++|[();@]|{name}", shape, re.DOTALL):
+        if token == ";":  # noqa: S105 - no password
+            parts.append([])
+        elif token[0] in '"`':
+            parts[-1].append('"' + (token.lower() if is_mysql else token)[1:-1])
+        else:
+            parts[-1].append(token.lower())
     return [part for part in parts if part]
 
 
+class _Shape(NamedTuple):
+    """What all texts of one shape do, and which details only a text's literals can supply."""
+
+    statement: Statement
+    may_set: bool = False
+    has_variables: bool = False
+    subjects: re.Pattern[str] | None = None
+    """Finds the `Statement.subject`."""
+
+    def of(self, text: str) -> Statement:
+        """Returns the description of one text."""
+        details: dict[str, Any] = {}
+        if self.may_set and "isolation" in text.lower():
+            details["sets_isolation"] = True
+        if self.has_variables and (variables := _postgres_variables(text)):
+            details["variables"] = variables
+        if self.subjects and (subjects := self.subjects.findall(text)):
+            details["subject"] = subjects[-1].strip("`")
+        return replace(self.statement, **details) if details else self.statement
+
+
 @lru_cache(maxsize=CACHED_MAX)
-def _scan(text: str, *, is_mysql: bool) -> Statement:
-    parts = _split(text, is_mysql=is_mysql, has_backslashes=is_mysql)
-    # A server setting may have changed what backslashes mean, so try the other way.
-    if parts is None:
-        parts = _split(text, is_mysql=is_mysql, has_backslashes=not is_mysql)
-    if not parts:
-        return UNKNOWN if parts is None else SETTING
+def _classify(shape: str, *, is_mysql: bool, has_backslashes: bool) -> _Shape:
+    if not (parts := _split(shape, is_mysql=is_mysql, has_backslashes=has_backslashes)):
+        return _Shape(SETTING)
     kinds: list[Kind] = []
     words: set[str] = set()
     calls: set[str] = set()
@@ -291,7 +352,7 @@ def _scan(text: str, *, is_mysql: bool) -> Statement:
         words.update(part)
         if kind in DATA_KINDS:
             # Any word before an opening parenthesis may be a function.
-            calls.update(part[at - 1] for at, word in enumerate(part) if at and word == "(")
+            calls.update(last for last, word in pairwise(part) if word == "(")
         reads |= _reads(kind, part, is_mysql=is_mysql)
         if kind in {Kind.COMMIT, Kind.ROLLBACK} and part[-2:] == ["and", "chain"]:
             kinds.append(Kind.BEGIN)
@@ -302,23 +363,26 @@ def _scan(text: str, *, is_mysql: bool) -> Statement:
                 kinds.append(Kind.UNKNOWN)
                 reads = True
             break
-    subject = ""
+    verbs, names = {part[0] for part in parts}, _names(words)
+    functions = _names(calls - (_HARMLESS_IN_MYSQL if is_mysql else _HARMLESS))
+    may_set = not verbs.isdisjoint(("set", "begin", "start")) or "set_config" in words
+    is_one_query, is_hidden = kinds == [Kind.QUERY], is_mysql and _has_mysql_state(shape, words)
+    statement = Statement(
+        tuple(kinds),
+        reads,
+        names,
+        functions,
+        variables=frozenset([HIDDEN] if is_hidden else ()),
+        is_plain_query=is_one_query and not (functions or may_set or is_hidden),
+        is_temporary=len(parts) == 1 and _is_temporary(parts[0]),
+        keeps_state=is_one_query and _keeps_state(parts[0], is_mysql=is_mysql),
+        has_source=not reads and any(_has_source(one, shape, is_mysql=is_mysql) for one in parts),
+        takes_lock=not _LOCKS.isdisjoint(names) or any(map(_locks_data, parts)),
+    )
+    has_variables = not (is_mysql or words.isdisjoint(_NAMES_VARIABLE))
     if not _TWO_PHASE.isdisjoint(kinds):
-        subject = "".join(_TRANSACTION_NAME.findall(text)[-1:])
-    elif any(part[0] == "use" for part in parts) and (used := _USE.findall(text)):
-        subject = used[-1].strip("`")
-    may_set = any(part[0] in {"set", "begin", "start"} for part in parts) or "set_config" in words
-    sets_isolation = may_set and "isolation" in text.lower()
-    names, calls = _names(words), calls - (_HARMLESS_IN_MYSQL if is_mysql else _HARMLESS)
-    variables = _variables(text, words, is_mysql=is_mysql)
-    is_one_query = kinds == [Kind.QUERY]
-    is_plain = is_one_query and not (_names(calls) or may_set or (is_mysql and variables))
-    is_temporary = len(parts) == 1 and _is_temporary(parts[0])
-    keeps_state = is_one_query and _keeps_state(parts[0], is_mysql=is_mysql)
-    has_source = not reads and any(_has_source(one, text, is_mysql=is_mysql) for one in parts)
-    details = sets_isolation, subject, variables, is_plain, is_temporary, keeps_state, has_source
-    takes_lock = not _LOCKS.isdisjoint(names) or any(map(_locks_data, parts))
-    return Statement(tuple(kinds), reads, names, _names(calls), *details, takes_lock)
+        return _Shape(statement, may_set, has_variables, _TRANSACTION_NAME)
+    return _Shape(statement, may_set, has_variables, _USE if "use" in verbs else None)
 
 
 _LOCKS = _set("get_lock service_get_read_locks service_get_write_locks") | {
@@ -348,6 +412,7 @@ _MODIFIERS = _set("low_priority quick ignore")
 """The words that MySQL accepts between UPDATE or DELETE and the first table."""
 _COMMA_BEFORE_SET = re.compile(r"[^,]*+,.*\bset\b", re.IGNORECASE | re.DOTALL)
 """Tells `UPDATE a, b SET` from `UPDATE shop.a SET`, which have the same number of words."""
+_NAMES_VARIABLE = _set("set do set_config current_setting")
 _VARIABLE = re.compile(
     r"""\bset\s++(?:local\s++|session\s++)?("?\w++"?\.[\w."]++)"""
     r"|\b(?:set_config|current_setting)\s*+\(\s*+(?:'([\w.]++)'(?:::text)?\s*+[,)])?",
@@ -366,14 +431,14 @@ def _names(tokens: set[str]) -> frozenset[str]:
     return frozenset(token.removeprefix('"') for token in tokens - {"(", ")", "@"})
 
 
-def _variables(text: str, words: set[str], *, is_mysql: bool) -> frozenset[str]:
+def _has_mysql_state(shape: str, words: set[str]) -> bool:
+    """Returns whether a statement may use a user variable or a temporary table, or set the time."""
+    may_set = "@" in words or {"set", "timestamp"} <= words
+    return "temporary" in words or (may_set and _MYSQL_VARIABLE.search(shape) is not None)
+
+
+def _postgres_variables(text: str) -> frozenset[str]:
     """Returns the custom variables that a text may use, such as `app.tenant`, or `HIDDEN`."""
-    if is_mysql:
-        may_set = "@" in words or {"set", "timestamp"} <= words
-        is_hidden = "temporary" in words or (may_set and _MYSQL_VARIABLE.search(text))
-        return frozenset([HIDDEN] if is_hidden else ())
-    if words.isdisjoint({"set", "do", "set_config", "current_setting"}):
-        return frozenset()
     names = ("".join(one).replace('"', "").lower() for one in _VARIABLE.findall(text))
     # A custom variable has a dot in its name. A name is empty if it is no plain literal.
     return frozenset(name or HIDDEN for name in names if "." in name or not name)
@@ -437,8 +502,8 @@ def _reads(kind: Kind, part: list[str], *, is_mysql: bool) -> bool:
     return "from" in query and not _GIVEN_ROWS.match(_outline(query[query.index("from") :]))
 
 
-def _has_source(part: list[str], text: str, *, is_mysql: bool) -> bool:
-    """Returns whether one statement of the text writes rows that depend on another table.
+def _has_source(part: list[str], shape: str, *, is_mysql: bool) -> bool:
+    """Returns whether one statement of a shape writes rows that depend on another table.
 
     In doubt, it returns True, which only costs a marker check on a replica.
     """
@@ -456,7 +521,7 @@ def _has_source(part: list[str], text: str, *, is_mysql: bool) -> bool:
     if not is_mysql:
         return any(word == "from" and last != "distinct" for last, word in pairwise(updated))
     tables = updated[: updated.index("set")] if "set" in updated else []
-    is_list = len(tables) > 1 and _COMMA_BEFORE_SET.match(text) is not None
+    is_list = len(tables) > 1 and _COMMA_BEFORE_SET.match(shape) is not None
     is_join = "join" in tables or "straight_join" in tables
     names_target = "from" in deleted and deleted[0] != "from"  # as in DELETE a FROM a, b
     return is_list or is_join or names_target or "table" in words
