@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Coroutine
 from inspect import isawaitable
 from types import CoroutineType
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 ResultT = TypeVar("ResultT")
 
@@ -31,6 +31,6 @@ def run_now(steps: Coroutine[Any, Any, ResultT]) -> ResultT:
     try:
         steps.send(None)
     except StopIteration as end:
-        return cast("ResultT", end.value)
+        return end.value  # type: ignore[no-any-return]  # `cast` would cost each call of a driver
     steps.close()
     raise RuntimeError("a synchronous call has used a connection for asyncio")

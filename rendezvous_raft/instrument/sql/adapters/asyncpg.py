@@ -190,13 +190,16 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
 async def _execute_single(
     owner: SqlInstrumentor, original: Hook, connection: Any, /, *arguments: Any, **options: Any
 ) -> Any:
-    if driver_calls.may_fall_back(owner, connection):
-        text = arguments[0] if arguments else options.get("query")
-        if result := await _fall_back(
-            owner, connection, text, lambda other: original(other, *arguments, **options)
-        ):
-            return result.returned
-    return await _execute(owner, original, connection, *arguments, **options)
+    text = arguments[0] if arguments else options.get("query")
+
+    def send(used: Any = connection) -> Any:
+        return original(used, *arguments, **options)
+
+    if driver_calls.may_fall_back(owner, connection, text) and (
+        result := await _fall_back(owner, connection, text, send)
+    ):
+        return result.returned
+    return await _call(owner, connection, text, send)
 
 
 async def _fetch_prepared(
@@ -209,7 +212,7 @@ async def _fetch_prepared(
         form = {name: getattr(state, name) for name in ("record_class", "ignore_custom_codec")}
         return other._execute(text, *arguments, return_status=True, **form)
 
-    if driver_calls.may_fall_back(owner, connection) and (
+    if driver_calls.may_fall_back(owner, connection, text) and (
         result := await _fall_back(owner, connection, text, send)
     ):
         records, prepared._last_status, _ = result.returned
@@ -265,7 +268,8 @@ async def _prepare(
             owner.tracked(AsyncpgLink(connection)).state.note_snapshot()
         return await send()
     link = AsyncpgLink(connection)
-    if driver_calls.may_fall_back(owner, connection) and not owner.tracked(link).lock.locked():
+    may_fall_back = driver_calls.may_fall_back(owner, connection, query)
+    if may_fall_back and not owner.tracked(link).lock.locked():
         async with owner.tracked(link).lock:
             is_due = await driver_calls.is_due(owner, link, query)
         # The query will fall back, so only a table that the replica lacks is a reason to wait.

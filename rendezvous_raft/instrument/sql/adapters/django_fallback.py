@@ -127,7 +127,7 @@ def _execute(
     if database.vendor in _VENDORS and database.connection not in made_by:
         _note_factory(owner, database)
     if (
-        may_fall_back(owner, database.connection)
+        may_fall_back(owner, database.connection, sql)
         and _suits_fallback(cursor, sql)
         and (link := link_to(database.connection, owner.libraries))
     ):

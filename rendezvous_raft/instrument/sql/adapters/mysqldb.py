@@ -211,13 +211,14 @@ def _execute(owner: SqlInstrumentor, original: Hook, cursor: Any, query: Any) ->
     connection, is_lazy = cursor._get_db(), isinstance(cursor, CursorUseResultMixIn)
     text = as_text(query, connection.encoding)
     link = MysqldbLink(connection)
-    if driver_calls.may_fall_back(owner, connection):
+    call = outermost(owner, link, text, is_lazy=is_lazy)
+    if not call.check_routine() and driver_calls.may_fall_back(owner, connection, text):
         send = partial(_execute_on_primary, cursor, query)
         if fallback := run_now(driver_calls.run(owner, link, text, send)):
             vars(cursor).update(fallback.attributes, connection=cursor.connection)
             _saved_results[connection] = fallback.returned
             return cursor.rowcount
-    with outermost(owner, link, text, is_lazy=is_lazy):
+    with call:
         result = original(cursor, query)
         has_unread_rows = is_lazy and cursor.description
         if not (has_unread_rows or _has_more(connection, text)):

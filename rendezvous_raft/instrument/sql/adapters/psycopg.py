@@ -27,6 +27,7 @@ from typing import Any
 import psycopg
 from psycopg import adapt, conninfo, errors, generators, pq, rows, sql
 
+from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters.libpq import LIBPQ_STATUS, LibpqLink
 from rendezvous_raft.instrument.sql.call import Call
@@ -57,11 +58,12 @@ empties the pipeline too, but leaves its implicit transaction open."""
 class PsycopgLink(LibpqLink):
     """Wraps a `Connection` or an `AsyncConnection` of psycopg."""
 
+    is_synchronized = False
+    """Whether the call has emptied the pipeline."""
+
     def __init__(self, connection: Any) -> None:
-        super().__init__(connection)
+        self.connection = connection
         self.is_async = isinstance(connection, psycopg.AsyncConnection)
-        self.is_synchronized = False
-        """Whether the call has emptied the pipeline."""
 
     def status(self) -> Status:
         """Returns libpq's status. A pipeline is busy, except directly after a synchronization."""
@@ -212,7 +214,7 @@ _ENDS = {
 }
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Plan:
     """What a method of the driver is about to do."""
 
@@ -299,20 +301,21 @@ def _begin(owner: SqlInstrumentor, plan: _Plan | None) -> tuple[Call, PsycopgLin
 def _execute(
     owner: SqlInstrumentor, original: Hook, cursor: Any, /, *arguments: Any, **options: Any
 ) -> Any:
-    """Hooks the synchronous `execute`. A query that has nothing to wait for skips the `Call`."""
-    connection = cursor.connection
+    """Hooks the synchronous `execute`. A routine query with autocommit needs not even a `Call`."""
+    connection, text = cursor.connection, arguments[0] if arguments else None
     needs_no_call = (
-        arguments
-        and type(arguments[0]) is str
-        and (tracked := owner.known(connection))
-        and connection.autocommit
+        type(text) is str
         and connection.pgconn.transaction_status == _IDLE
+        and connection.autocommit
         and not connection._pipeline
-        and tracked.can_skip(owner, arguments[0], is_mysql=False)
+        and (tracked := owner.known(connection))
+        and not tracked.state.is_open
+        and (session := current_session())
+        and tracked.is_routine(owner, session, statements.describe(text, is_mysql=False))
     )
     if needs_no_call:
         return original(cursor, *arguments, **options)
-    if driver_calls.may_fall_back(owner, connection) and not connection.closed:
+    if driver_calls.may_fall_back(owner, connection, text) and not connection.closed:
         with owner.tracked(PsycopgLink(connection)).lock:
             if run_now(_fall_back(owner, original, cursor, arguments, options)):
                 return cursor
@@ -322,8 +325,8 @@ def _execute(
 async def _execute_async(
     owner: SqlInstrumentor, original: Hook, cursor: Any, /, *arguments: Any, **options: Any
 ) -> Any:
-    connection = cursor.connection
-    if driver_calls.may_fall_back(owner, connection) and not connection.closed:
+    connection, text = cursor.connection, arguments[0] if arguments else None
+    if driver_calls.may_fall_back(owner, connection, text) and not connection.closed:
         async with owner.tracked(PsycopgLink(connection)).lock:
             if await _fall_back(owner, original, cursor, arguments, options):
                 return cursor

@@ -332,8 +332,9 @@ def _execute(
     link, execute = Psycopg2Link(connection), partial(original, cursor, *arguments, **options)
     with _lock(connection):
         psycopg2_results.restore(cursor)
-        is_simple = name == "execute" and cursor.name is None
-        if is_simple and driver_calls.may_fall_back(owner, connection):
+        call = outermost(owner, link, statement, **details)
+        may_wait = name == "execute" and cursor.name is None and not call.check_routine()
+        if may_wait and driver_calls.may_fall_back(owner, connection, statement):
             send, result = partial(psycopg2_results.send, cursor, execute), None
             try:
                 if isinstance(statement, str):
@@ -343,7 +344,7 @@ def _execute(
                     psycopg2_results.restore(cursor)
             if result is not None:
                 return result.returned
-        with outermost(owner, link, statement, **details):
+        with call:
             return execute()
 
 
@@ -391,4 +392,5 @@ def _close(
 
 def _lock(connection: Any) -> Any:
     """Returns the lock that keeps other threads from running between a marker and its COMMIT."""
-    return getattr(connection, "__dict__", {}).setdefault("_rendezvous_lock", threading.RLock())
+    known = getattr(connection, "__dict__", {})
+    return known.get("_rendezvous_lock") or known.setdefault("_rendezvous_lock", threading.RLock())

@@ -164,14 +164,15 @@ def _query(
     link, text = PymysqlLink(connection), as_text(sql, connection.encoding)
     # The only further argument is `unbuffered`, with which the rows are fetched later.
     is_lazy = any((*more, *options.values()))
-    if driver_calls.may_fall_back(owner, connection):
+    call = outermost(owner, link, text, is_lazy=is_lazy)
+    if not call.check_routine() and driver_calls.may_fall_back(owner, connection, text):
         send = partial(_query_primary, sql, is_lazy=is_lazy)
         if result := run_now(driver_calls.run(owner, link, text, send)):
             # Every class of cursor takes its rows from the connection's last result.
             connection._result = result.returned
             connection._affected_rows = result.returned.affected_rows
             return connection._affected_rows
-    with outermost(owner, link, text, is_lazy=is_lazy):
+    with call:
         return original(connection, link.with_diagnostics(sql, text), *more, **options)
 
 

@@ -58,13 +58,13 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
 def _create_cursor(owner: SqlInstrumentor, original: Hook, context: Any) -> Any:
     """Waits for the replica as the rules say. Returns a `FallbackCursor` if it still lags."""
     cursor, connection = original(context), context.root_connection
-    if not (may_fall_back(owner) and _suits_fallback(context)):
+    text = getattr(context, "unicode_statement", "")
+    if not (may_fall_back(owner, None, text) and _suits_fallback(context)):
         return cursor
     link = owner.link_to(connection)
-    if link is None or not may_fall_back(owner, link.connection):
+    if link is None or not may_fall_back(owner, link.connection, text):
         return cursor
     run: Hook = util.await_only if link.is_async else run_now
-    text = getattr(context, "unicode_statement", "")
     if not run(FallbackRead(owner, link, text).is_due()):
         return cursor
     lagging = _LaggingCursor(owner, link, connection, cursor)

@@ -32,6 +32,7 @@ CONNECT_S_MAX = 5
 each login to an unreachable server would keep a thread and a socket."""
 NO_TRANSACTION = {"25P01", 1305}
 """The errors of PostgreSQL and MySQL for a savepoint outside of a transaction."""
+_ENDS = {Kind.COMMIT, Kind.ROLLBACK}
 
 
 class Status(Enum):
@@ -118,7 +119,7 @@ class PeerState:
         That includes any query of a table, because a view or a policy may run a function.
         """
         kind = statement.only_kind if statement else None
-        if statement is None or kind in {Kind.COMMIT, Kind.ROLLBACK}:
+        if statement is None or kind in _ENDS:
             if self._may_revert:
                 self.settings_version += 1
             if statement is not None:  # The transaction has ended.

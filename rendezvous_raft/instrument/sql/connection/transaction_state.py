@@ -37,8 +37,13 @@ _CHARACTERISTICS = {
     "write": ("access", "READ WRITE"),
 }
 """For each keyword of SET TRANSACTION: the key in `for_next`, and the clause that repeats it."""
+_UNDECIDED = {Status.BUSY, Status.READY}
+"""The statuses that do not say whether a transaction is open."""
+_IN_TRANSACTION = {Status.OPEN, Status.FAILED}
 _WITHIN_TRANSACTION = {Kind.QUERY, Kind.CHANGE, Kind.SETTING}
 _ENDS = {Kind.COMMIT, Kind.ROLLBACK, Kind.PREPARE, Kind.COMMIT_PREPARED, Kind.ROLLBACK_PREPARED}
+_ENDS_IN_MYSQL = _ENDS | {Kind.BEGIN, Kind.DEFINITION, Kind.LOCK_TABLES}
+_CHANGES_TABLE_LOCKS = {Kind.BEGIN, Kind.LOCK_TABLES, Kind.UNLOCK_TABLES}
 
 
 class WriteOutcome(Enum):
@@ -96,6 +101,8 @@ class TransactionState:
         """Whether XA START has begun the transaction."""
         self.isolation = ""
         """The isolation level that a statement has set for this transaction."""
+        self.is_read_committed = False
+        """Whether each statement of this transaction is known to take a new snapshot."""
         self.may_have_committed = False
         """Whether a part of the writes may be committed, so that a rollback proves nothing."""
         self.has_commit_probe = False
@@ -104,10 +111,10 @@ class TransactionState:
 
     def observe(self, status: Status) -> WriteOutcome:
         """Updates the state from a status between calls. Returns what became of the writes."""
-        if status in {Status.BUSY, Status.READY}:
+        if status in _UNDECIDED:
             return WriteOutcome.PENDING
         was_open, self.is_unsure = self.is_open, False
-        self.is_open = status in {Status.OPEN, Status.FAILED}
+        self.is_open = status in _IN_TRANSACTION
         self._has_failed = status is Status.FAILED
         if self.is_open or not was_open:
             return WriteOutcome.PENDING
@@ -131,6 +138,13 @@ class TransactionState:
         if self._is_mysql and statement.only_kind in {Kind.CHANGE, Kind.DEFINITION}:
             return statement.reads or "select" in statement.words
         return not (DATA_KINDS.isdisjoint(statement.kinds) or self._has_no_table(statement))
+
+    def is_kept_by(self, statement: Statement) -> bool:
+        """Returns whether a successful query or change leaves an open transaction's state alone."""
+        is_in_doubt = self.is_unsure or self.may_have_committed or self.has_commit_probe
+        if is_in_doubt or self.is_pristine or self.fallback or statement.sets_isolation:
+            return False
+        return self.snapshot.is_taken or not self.takes_snapshot(statement)
 
     def note_snapshot(self) -> None:
         """Notes that the transaction has read."""
@@ -170,7 +184,7 @@ class TransactionState:
             is_undone = in_transaction and set(kinds) <= {*_WITHIN_TRANSACTION, Kind.ROLLBACK}
             self.is_open = False
             return self._end(WriteOutcome.ROLLED_BACK if is_undone else WriteOutcome.UNCLEAR)
-        if status in {Status.READY, Status.BUSY}:  # The driver does not say whether one is open.
+        if status in _UNDECIDED:
             ends = self._infer(statement, kind, error, has_autocommit=has_autocommit)
             # Turning autocommit on commits the open transaction.
             ends |= has_autocommit and not had_autocommit
@@ -222,10 +236,9 @@ class TransactionState:
         # The kinds in `ending` end an open transaction, and those in `continuing` leave it open.
         ending, continuing = _ENDS, _WITHIN_TRANSACTION
         if self._is_mysql:
-            ending = _ENDS | {Kind.BEGIN, Kind.DEFINITION, Kind.LOCK_TABLES}
-            ending |= {Kind.UNLOCK_TABLES} if self.is_locked else set()
+            ending = _ENDS_IN_MYSQL | {Kind.UNLOCK_TABLES} if self.is_locked else _ENDS_IN_MYSQL
             for one in statement.kinds if error is None else ():
-                if one in {Kind.BEGIN, Kind.LOCK_TABLES, Kind.UNLOCK_TABLES}:
+                if one in _CHANGES_TABLE_LOCKS:
                     self.is_locked = one is Kind.LOCK_TABLES
         else:
             continuing = continuing | {Kind.BEGIN, Kind.DEFINITION}
@@ -266,6 +279,7 @@ class TransactionState:
             if Kind.BEGIN not in statement.kinds:
                 self.snapshot.taken_s = float("-inf")
         if statement.sets_isolation:
+            self.is_read_committed = False
             # A *weak* level, READ COMMITTED or READ UNCOMMITTED, keeps no snapshot.
             is_weak = error is None and bool({"committed", "uncommitted"} & statement.words)
             if _is_for_transaction(statement):

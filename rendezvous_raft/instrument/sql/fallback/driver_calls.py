@@ -26,14 +26,14 @@ from rendezvous_raft.tracking.sync_async import resolved
 _has_tried: ContextVar[bool] = ContextVar("rendezvous_fallback", default=False)
 
 
-def may_fall_back(owner: OwningInstrumentor, connection: object) -> bool:
+def may_fall_back(owner: OwningInstrumentor, connection: object, text: object) -> bool:
     """Returns False for most calls, which need no `run`."""
     if (tracked := owner.known(connection)) is not None:
         if tracked.is_in_call or tracked.writes or tracked.due:
             return False
         if tracked.state.fallback is not None:
             return True
-    return read.may_fall_back(owner, connection) and any(
+    return read.may_fall_back(owner, connection, text) and any(
         rule.when_late == "primary" for rule in owner.rules
     )
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.rule_types.sql import SqlRule
@@ -102,8 +103,7 @@ class DatabaseFacts:
         return "public" if rule.is_whole and "public" in self.schemas else ""
 
 
-@dataclass(frozen=True, slots=True)
-class DataAccess:
+class DataAccess(NamedTuple):
     """The rules whose data a statement may touch."""
 
     read: Sequence[Rule]
