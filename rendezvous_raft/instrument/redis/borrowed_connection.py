@@ -106,8 +106,10 @@ class BorrowedConnection:
         self.connection = plain = _without_cache(connection)
         self.mode = mode
         self.database = int(getattr(plain, "db", 0) or 0)
-        path, host, port = (getattr(plain, name, "") for name in ("path", "host", "port"))
-        self.address: str = path or f"{host}:{port}"
+        self.address: str = (
+            getattr(plain, "path", "")
+            or f"{getattr(plain, 'host', '')}:{getattr(plain, 'port', '')}"
+        )
         self.server = f"{self.address}/{self.database}"
         self.loss: BaseException | None = None
         """The error with which the connection broke during an added command."""
@@ -241,7 +243,7 @@ def _pack(commands: Sequence[Command]) -> bytes:
     packed = bytearray()
     for command in commands:
         packed += b"*%d\r\n" % len(command)
-        for word in (str(one).encode() for one in command):
+        for word in map(str.encode, map(str, command)):
             packed += b"$%d\r\n%b\r\n" % (len(word), word)
     return bytes(packed)
 

@@ -119,6 +119,8 @@ class CommandEffects(NamedTuple):
     such as XREAD and WAIT, do not count."""
     is_unrepeatable: bool = False
     """A command does more than read the keys that it names, so it must not be sent twice."""
+    may_change_mode: bool = False
+    """A command uses no data or is unknown. It may change its connection, as SELECT does."""
 
 
 def effects_of(commands: Sequence[Command]) -> CommandEffects:
@@ -158,7 +160,8 @@ def _effects_of(command: Command) -> CommandEffects:
     return effects
 
 
-_UNKNOWN = CommandEffects(reads_any=True, writes_any=True, may_block=True, is_unrepeatable=True)
+_WITHOUT_KEYS = CommandEffects(is_unrepeatable=True, may_change_mode=True)
+_UNKNOWN = _WITHOUT_KEYS._replace(reads_any=True, writes_any=True, may_block=True)
 _EFFECTS = {
     **dict.fromkeys(("FLUSHALL", "FLUSHDB", "SWAPDB"), _UNKNOWN._replace(flushes=True)),
     **{
@@ -172,7 +175,7 @@ _EFFECTS = {
         )
         for name in READS | WRITES | BLOCKING
     },
-    **dict.fromkeys(NEUTRAL, CommandEffects(is_unrepeatable=True)),
+    **dict.fromkeys(NEUTRAL, _WITHOUT_KEYS),
 }
 """The effects of each command, as far as its name decides them."""
 

@@ -39,6 +39,8 @@ _CANDIDATES = frozenset(
     spelling for one in _NAMES for name in (one, one.lower()) for spelling in (name, name.encode())
 )
 """The commands of Redis that can take a lock or an item, as applications spell them."""
+_PLAIN_SET_WORDS = 3
+"""The length of a SET without options, which takes no lock."""
 _names_lock = re.compile(r"(?<![bc])lock|mutex|semaphore", re.IGNORECASE).search
 _sets_lock = re.compile(r"""setnx|['"][np]x['"]""", re.IGNORECASE).search
 _locking_scripts: set[str] = set()
@@ -126,7 +128,9 @@ def _register_script(original: Hook, script: Any, /, *arguments: Any, **options:
 
 
 def _is_candidate(words: Sequence[Any]) -> bool:
-    return bool(words) and isinstance(words[0], (str, bytes)) and words[0] in _CANDIDATES
+    if not (words and isinstance(words[0], (str, bytes)) and words[0] in _CANDIDATES):
+        return False
+    return words[0] != "SET" or len(words) > _PLAIN_SET_WORDS
 
 
 def _has_lock(words: Sequence[Any], answer: object) -> bool:
