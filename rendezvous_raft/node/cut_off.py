@@ -17,7 +17,7 @@ from rendezvous_raft.protocol.slices import Alarms, Slicer, copy_of
 
 
 def cut_off_error(reason: str) -> errors.NoLeader:
-    """Returns the error for a wait or a stream that another node may serve better."""
+    """Returns the error for a call or a stream that another node may serve better."""
     return errors.NoLeader(
         f"this node does not keep up with its cluster ({reason}); use another node",
         details={"cut_off": "true"},

@@ -180,8 +180,17 @@ def test_a_dead_primary_delays_only_the_first_call(server, world):
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
-def test_a_silent_node_hides_no_parallel_write(world, node, is_closed):
-    server, node.is_silent = Server(world, node), True
+@pytest.mark.parametrize("fault", ["is_silent", "is_cut_off"])
+def test_a_failing_node_hides_no_parallel_write(world, node, fault, is_closed):
+    server = Server(world, node)
+    setattr(node, fault, True)
     server.lag_s, rule = 0.3, STRICT if is_closed else FALLBACK
     assert server.read(request(), rule)[0] == "read"
     assert (len(server.checkpoints), world.counted) == (1, {})
+
+
+def test_a_node_that_is_cut_off_still_confirms_a_write_without_a_marker(world, node):
+    """No checkpoint covers such a write, and the region's monitors still report to that node."""
+    server, node.is_cut_off = Server(world, node), True
+    node.add("shop-1", 0.3)
+    assert server.read(request(revision=5, unnamed=("shop-",))) == ("read", 0.3)

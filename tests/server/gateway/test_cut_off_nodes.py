@@ -247,6 +247,41 @@ async def test_a_write_finds_the_ready_node_behind_one_address(world, error, is_
     assert far.node.statistics().requests == 1
 
 
+@pytest.mark.parametrize("way", ["endpoints", "one address", "one gateway"])
+async def test_a_reader_learns_of_a_branch_that_its_node_has_missed(world, way):
+    # semantics: Q1
+    near, far = await member(world), await member(world)
+    await world.sdk(far).register_branch("posts", regions=["eu"], request_id="r", branch_id="new")
+    nodes = [await balancer_of(world, near, far)] if way == "one address" else [near, far]
+    client = await route(world, way, nodes)
+
+    async def branches(**options):
+        described = await client.describe_request("r", min_revision=1, timeout=60, **options)
+        return {one.branch_id for one in described.branches}
+
+    assert await branches(refuse_if_cut_off=True) == {"b"}
+    cut(near)
+    assert await branches() == {"b"}
+    async with asyncio.timeout(30):
+        while True:
+            with suppress(NoLeader):
+                assert await branches(refuse_if_cut_off=True) == {"b", "new"}
+                break
+
+
+@pytest.mark.parametrize("way", ["stream", "one gateway"])
+async def test_a_refused_reader_neither_waits_nor_gives_up_the_only_node_that_answers(world, way):
+    near = cut(await member(world, is_closed=True))
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        far = SimpleNamespace(grpc_address=f"127.0.0.1:{silent.getsockname()[1]}")
+        client = await route(world, way, [near, far])
+        for _ in range(3):
+            refused = client.describe_request("r", min_revision=1, refuse_if_cut_off=True)
+            with pytest.raises(NoLeader):
+                await asyncio.wait_for(refused, 5)
+        assert await granted(wait(client))
+
+
 async def test_a_write_that_an_unready_node_keeps_moves_with_the_other_calls(world):
     near, far = await member(world), await member(world, is_closed=True)
     balancer = await balancer_of(world, near, far)
