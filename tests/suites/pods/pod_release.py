@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -16,6 +17,7 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
 KUBERNETES = HERE / "kubernetes.sh"
 CHART = ROOT / "deploy/helm/rendezvous"
+GUIDE = (ROOT / "deploy/helm/README.md").read_text(encoding="utf-8")
 IMAGE = "localhost/rendezvous-raft"
 REDIS_HOST, REDIS_PASSWORD = "10.77.0.1", "swordfish"
 PRIMARY_URL, REPLICA_URL = (f"redis://:{REDIS_PASSWORD}@{REDIS_HOST}:{n}/0" for n in (6379, 6380))
@@ -51,6 +53,22 @@ def await_pods(condition, what):
     """Asks about once a second, because each start of `kubectl` is costly."""
     pause = threading.Event().wait
     until_sync(lambda: condition() or pause(1), what, timeout_s=PATIENCE_S)
+
+
+def block(page, heading, language="sh"):
+    section = page.partition(f"# {heading}\n")[2]
+    return re.search(rf"^```{language}\n(.*?)^```", section, re.MULTILINE | re.DOTALL)[1]
+
+
+def follow(release, commands):
+    """Runs commands with the namespace and the registry of the test."""
+    if not (link := release.directory / "deploy").exists():
+        link.symlink_to(ROOT / "deploy")
+    inside("kubectl", "config", "set-context", "--current", "--namespace", release.namespace)
+    commands = commands.replace(".default", f".{release.namespace}")
+    commands = commands.replace("registry.example.com", "localhost")
+    urls = {"PRIMARY_URL": PRIMARY_URL, "REPLICA_URL": REPLICA_URL}
+    return inside("bash", "-eo", "pipefail", "-c", commands, cwd=release.directory, **urls).stdout
 
 
 class Release:

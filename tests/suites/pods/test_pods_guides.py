@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import sys
 from collections import Counter
 
@@ -11,6 +10,7 @@ import pytest
 import yaml
 from pod_release import (
     CHART,
+    GUIDE,
     IMAGE,
     PRIMARY_URL,
     REDIS_PASSWORD,
@@ -18,6 +18,8 @@ from pod_release import (
     RESTRICTED,
     ROOT,
     await_pods,
+    block,
+    follow,
     inside,
 )
 
@@ -27,7 +29,6 @@ pytestmark = [
     pytest.mark.timeout(1800),
     pytest.mark.xdist_group("pods"),
 ]
-GUIDE = (ROOT / "deploy/helm/README.md").read_text(encoding="utf-8")
 PAGE = (ROOT / "docs/kubernetes.md").read_text(encoding="utf-8")
 ADMIN = "deployment/rendezvous-admin"
 ORDER = """
@@ -36,22 +37,6 @@ from urllib.request import urlopen
 for _ in range(20):
     print(urlopen(f"http://orders:8000/{sys.argv[1]}", b"").read().decode())
 """
-
-
-def block(page, heading, language="sh"):
-    section = page.partition(f"# {heading}\n")[2]
-    return re.search(rf"^```{language}\n(.*?)^```", section, re.MULTILINE | re.DOTALL)[1]
-
-
-def follow(release, commands):
-    """Runs commands with the namespace and the registry of the test."""
-    if not (link := release.directory / "deploy").exists():
-        link.symlink_to(ROOT / "deploy")
-    inside("kubectl", "config", "set-context", "--current", "--namespace", release.namespace)
-    commands = commands.replace(".default", f".{release.namespace}")
-    commands = commands.replace("registry.example.com", "localhost")
-    urls = {"PRIMARY_URL": PRIMARY_URL, "REPLICA_URL": REPLICA_URL}
-    return inside("bash", "-eo", "pipefail", "-c", commands, cwd=release.directory, **urls).stdout
 
 
 def deploy(release, name):

@@ -6,7 +6,19 @@ import json
 import subprocess
 
 import pytest
-from pod_release import KUBERNETES, WATCH, Load, await_pods, inside
+import yaml
+from pod_release import (
+    CHART,
+    GUIDE,
+    IMAGE,
+    KUBERNETES,
+    WATCH,
+    Load,
+    await_pods,
+    block,
+    follow,
+    inside,
+)
 
 from rendezvous_raft.protocol.compatibility import PREVIOUS_RELEASE
 from scripts.checks.check_releases import check_out
@@ -107,17 +119,61 @@ def test_a_rollout_without_the_check_waits_for_a_member_that_is_down(release):
     load.check("the rollout continues")
 
 
-def test_a_release_of_the_previous_chart_upgrades_with_its_values(release, tmp_path):
+def test_a_release_of_the_previous_chart_upgrades_with_its_values_and_rolls_back(release, tmp_path):
     check_out(hosts.PREVIOUS_RELEASE, tmp_path, ["."])
     subprocess.run([KUBERNETES, "build", PREVIOUS_RELEASE, tmp_path], check=True)
-    release.install(tmp_path / "deploy/helm/rendezvous", monitors={"watch": WATCH})
+    chart, hosts_of = tmp_path / "deploy/helm/rendezvous", f"{release.namespace}.svc"
+    follow(
+        release,
+        f"""rendezvous cert create --cluster-id rendezvous --client operator --role operator \
+            --host rendezvous.{hosts_of} --host '*.rendezvous-nodes.{hosts_of}' \
+            --member rendezvous-0 --member rendezvous-1 --member rendezvous-2
+        rendezvous cert create --client monitor --role monitor --service posts --region local
+        rendezvous cert create --client load --role operator
+        rm certs/ca-key.pem
+        kubectl create secret generic rendezvous-tls --from-file certs
+        kubectl create secret generic load --from-file=ca.crt=certs/ca.pem \
+            --from-file=tls.crt=certs/load.pem --from-file=tls.key=certs/load-key.pem
+        """,
+    )
+    # The user has edited a copy of the whole file.
+    values = yaml.safe_load((chart / "values.yaml").read_text(encoding="utf-8"))
+    values["image"]["repository"], values["monitors"]["watch"] = IMAGE, WATCH
+    values["tls"] = {"secretName": "rendezvous-tls", "revocationList": True}
+    release.install(chart, **values)
     release.settle()
-    load = Load(release)
-    release.upgrade()
+    load = Load(release, "load")
+
+    def upgrade(*flags):
+        release.helm("upgrade", "rendezvous", CHART, "--values=-", *flags, stdin=json.dumps(values))
+
+    upgrade("--set=nodeSelector.disk=none", "--no-hooks")
+    await_pods(lambda: "rendezvous-2" not in release.ready(), "the rollout")
+    release.helm("rollback", "rendezvous", "1")
+    release.settle()
+    load.check("roll back an unfinished upgrade")
+
+    upgrade()
     release.settle()
     load.check("upgrade from the previous release")
     older = release.upgrade(f"--set=image.tag={PREVIOUS_RELEASE}", check=False)
     assert "docs/upgrading.md" in refusal(older)
+
+    # Upgrade from 0.10.0: its chart has no check, so Helm goes back although the data is newer.
+    before = release.ready()
+    release.helm("rollback", "rendezvous", "1")
+    await_pods(
+        lambda: "is not supported" in release.kubectl("logs", "rendezvous-2", check=False).stdout,
+        "the old version halts",
+    )
+    load.check("roll back too far")
+    del before["rendezvous-2"]
+    assert release.ready() == before
+    release.helm("rollback", "rendezvous", "4")
+    release.settle()
+    load.check("return to the new version")
+    follow(release, block(GUIDE, "Revisions of a chart without the check"))
+    assert "no 1 version" in refusal(release.helm("rollback", "rendezvous", "1", check=False))
     assert not load.lost()
 
 
