@@ -237,9 +237,14 @@ def test_a_page_does_not_wait_for_other_work_nor_take_its_name_for_a_mistake(sit
 
 @pytest.mark.parametrize("fault", ["late", "old", "down"])
 def test_a_page_without_evidence_is_served_and_counted(fault, site, rendezvous_server, monkeypatch):
+    @site.post("/slowly")
+    def publish_slowly():
+        message = send(INDEX)
+        rendezvous_server.open_branches()  # The cookie then has the registration's revision.
+        return message
+
     browser = browser_of(site)
-    browser.post("/")
-    rendezvous_server.open_branches()
+    browser.post("/slowly")
     if fault == "old":
         monkeypatch.setattr(work, "RECENT_S", -time.time() / 100)
     for _ in range(2 * (fault == "down")):
@@ -247,9 +252,7 @@ def test_a_page_without_evidence_is_served_and_counted(fault, site, rendezvous_s
     metric = "rendezvous_late_job_reads_total", {"reason": "cookie"}
     before, late = Counter(reads_without_evidence()), REGISTRY.get_sample_value(*metric) or 0
     assert browser.get("/hasty" if fault == "late" else "/patient").json == [False, []]
-    # The stand-in takes no checkpoint in place of the node's answer.
-    reasons = {"cookie", "unavailable"} if fault == "down" else {"cookie"}
-    assert set(Counter(reads_without_evidence()) - before) == reasons
+    assert set(Counter(reads_without_evidence()) - before) == {"cookie"}
     assert (REGISTRY.get_sample_value(*metric) or 0) - late == (fault != "down")
 
 
