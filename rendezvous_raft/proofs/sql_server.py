@@ -13,6 +13,7 @@ then its own.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -85,6 +86,16 @@ class SqlServer:
         return [
             name for one in await self.recent_markers() if (name := names.writer_of(one).server)
         ]
+
+    async def first_marker_ms(self) -> float:
+        """Returns the time in the id of the oldest marker. It is infinite without any marker."""
+        rows = await self.run(
+            f"SELECT branch_id FROM {self.table} WHERE LEFT(branch_id, 1) <> '{horizon.NOTE}'"
+            " ORDER BY written_at LIMIT 1"
+        )
+        if not rows:
+            return math.inf
+        return horizon.time_ms(rows[0][0]) if _is_generated(rows[0][0]) else 0
 
     async def primaries_around(self, branch_ids: Sequence[str]) -> dict[str, tuple[str, str]]:
         """Returns for each write the servers of its service's last earlier and newest later marker.

@@ -92,6 +92,17 @@ def test_the_readers_of_a_fenced_failover_go_on_together(roles, costs):
     assert (seen, losses(roles, costs)) == ({"missed"}, len(lost))
 
 
+@on("mariadb", long=["oracle"])
+def test_the_very_first_write_of_a_database_is_released_too(roles, costs):
+    roles.show_replication()
+    roles.cut_link()
+    lost = roles.write(OLD)
+    roles.call(roles.store.kill(OLD))
+    roles.promote()
+    roles.start_application()
+    assert (roles.read(NEW, *lost), losses(roles, costs)) == ("missed", 1)
+
+
 @on("mariadb", long=["postgres", "redis", "oracle"])
 def test_a_monitor_releases_the_writes_of_a_fenced_failover_once(roles, costs):
     contexts = [context for _, context in lose(roles, 3)]
