@@ -43,7 +43,7 @@ def counting_drops(carrier: str, on_dropped: DropHook | None) -> DropHook:
         carrier: What carried the context: `http`, `grpc`, `message` or `cookie`.
         on_dropped: The hook of the application.
     """
-    count_drop(carrier, 0)  # Prometheus sees the first increase only if the series exists.
+    _series(dropped_contexts(), carrier)  # Prometheus sees a first increase only if it exists.
 
     def drop(reason: str) -> None:
         report_drop(carrier, reason)
@@ -64,7 +64,12 @@ def report_drop(carrier: str, reason: str) -> None:
     )
 
 
-def count_drop(carrier: str, count: int = 1) -> None:
+def count_drop(carrier: str) -> None:
     """Increments the metric without a warning, for a loss that need not cause a stale read."""
-    if (counter := dropped_contexts()) is not None:
-        counter.labels(carrier).inc(count)
+    if (series := _series(dropped_contexts(), carrier)) is not None:
+        series.inc()
+
+
+@cache  # Every call passes here, and `labels` is slow.
+def _series(counter: Counter | None, carrier: str) -> Counter | None:
+    return None if counter is None else counter.labels(carrier)

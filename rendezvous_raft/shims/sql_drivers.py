@@ -5,6 +5,7 @@ The module imports neither a driver nor the client of a cluster.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Any
 
 from rendezvous_raft.protocol.markers import MARKER_TABLE
@@ -34,9 +35,14 @@ def unwrapped(connection: Any) -> Any:
     return connection
 
 
-def packages_of(connection: object) -> set[str]:
+def packages_of(connection: object) -> frozenset[str]:
     """Returns the packages that define the class of an object and its base classes."""
-    return {kind.__module__.partition(".")[0] for kind in type(unwrapped(connection)).__mro__}
+    return _packages_of(type(unwrapped(connection)))
+
+
+@lru_cache(maxsize=256)
+def _packages_of(kind: type) -> frozenset[str]:
+    return frozenset(one.__module__.partition(".")[0] for one in kind.__mro__)
 
 
 def of_this_thread(connection: Any) -> Any:

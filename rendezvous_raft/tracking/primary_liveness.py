@@ -164,16 +164,20 @@ def last_answer_of(peers: Collection[object]) -> float:
     """Returns the latest `last_answer_s` of this process's connections to these addresses."""
     latest_s = -math.inf
     if sys.platform == "linux":
-        # With this flag, Python leaves the blocking mode of the descriptor as it is.
-        kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
         with ignore(OSError):
             for name in os.listdir("/proc/self/fd"):  # noqa: PTH208 - only the numbers matter
                 with ignore(OSError):  # It is closed, or is no connected socket.
-                    # The buffer for an AF_UNIX address is large enough for any other family.
-                    borrowed = _BorrowedSocket(socket.AF_UNIX, kind, 0, int(name))
-                    if borrowed.getpeername() in peers:
+                    if (borrowed := borrow(int(name))).getpeername() in peers:
                         latest_s = max(latest_s, last_answer_s(borrowed))
     return latest_s
+
+
+def borrow(descriptor: int) -> _socket.socket:
+    """Returns a socket that changes nothing about its descriptor, and does not close it."""
+    # With this flag, Python leaves the blocking mode as it is. The buffer for an AF_UNIX address is
+    # large enough for any other family.
+    kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
+    return _BorrowedSocket(socket.AF_UNIX, kind, 0, descriptor)
 
 
 class _BorrowedSocket(_socket.socket):

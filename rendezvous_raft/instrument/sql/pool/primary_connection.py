@@ -22,9 +22,9 @@ from __future__ import annotations
 import _socket
 import asyncio
 import math
-from collections.abc import Callable, Generator, Hashable
+from collections.abc import Callable, Hashable
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack
 from contextlib import suppress as ignore
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, field
@@ -270,13 +270,10 @@ class PrimaryConnection(policy.Slot):
                 self.state = None
             await self.link.run("ROLLBACK")
 
-    def within(
-        self, timeout_s: float, end_s: float = math.inf
-    ) -> AbstractContextManager[TimeLimit]:
+    def within(self, timeout_s: float, end_s: float = math.inf) -> _Watch:
         """Breaks the connection if the server is silent for `timeout_s`, and at `end_s`."""
         now_s = clock.monotonic()
-        limit = TimeLimit(now_s + timeout_s, timeout_s, now_s, end_s=end_s)
-        return _watchdog().watching(self, limit)
+        return _Watch(self, TimeLimit(now_s + timeout_s, timeout_s, now_s, end_s=end_s))
 
     def close(self) -> None:
         """Closes the connection. No driver waits for its server to do that."""
@@ -285,35 +282,78 @@ class PrimaryConnection(policy.Slot):
             run_now(self._stack.aclose())
 
 
+class _Watch:
+    """A block that shuts a connection's socket down if it is still running at the deadline."""
+
+    __slots__ = ("connection", "descriptor", "limit", "watchdog")
+
+    def __init__(self, connection: PrimaryConnection, limit: TimeLimit) -> None:
+        self.connection, self.limit, self.watchdog = connection, limit, _watchdog()
+
+    def __enter__(self) -> TimeLimit:
+        # Duplicate the descriptor. The driver may close its own, and an unrelated socket could then
+        # get the same number.
+        self.descriptor = _socket.dup(self.connection.link.fileno())
+        try:
+            self.watchdog.add(self)
+        except BaseException:
+            self.__exit__()
+            raise
+        return self.limit
+
+    def __exit__(self, *_: object) -> None:
+        self.watchdog.remove(self)
+        _socket.close(self.descriptor)
+
+    def enforce(self, now_s: float) -> None:
+        """Calls the limit's alarm, or shuts the socket down, if that is due."""
+        connection, limit = self.connection, self.limit
+        socket = primary_liveness.borrow(self.descriptor)
+        # Postpone the deadline if the server has sent a packet in the meantime.
+        if limit.silence_s and now_s >= limit.deadline_s:
+            latest_s = limit.began_s + primary_liveness.EXTENSION_S_MAX
+            answered_s = min(primary_liveness.last_answer_s(socket), latest_s)
+            limit.deadline_s = answered_s + limit.silence_s
+        if (alarm := limit.alarm) and now_s >= alarm[0]:
+            limit.alarm = None
+            _keep_alive(socket)
+            # If the alarm gets no thread or event loop, the deadline still applies.
+            with ignore(RuntimeError):
+                alarm[1]()
+        elif now_s >= min(limit.deadline_s, limit.end_s) or connection.has_yielded:
+            if now_s >= limit.end_s:
+                connection.answered_s = primary_liveness.last_answer_s(socket)
+            connection.has_expired = True
+            with ignore(OSError):
+                socket.shutdown(_socket.SHUT_RDWR)
+
+
 class _Watchdog:
     """Enforces all time limits on one thread.
 
-    A thread for each limit would cost more than a checkpoint does.
+    Starting a thread costs as much as a checkpoint does. So the thread stays for as long as the
+    connection of the latest block is open.
     """
 
     def __init__(self) -> None:
-        self._watched: dict[_socket.socket, tuple[PrimaryConnection, TimeLimit]] = {}
+        self._watches: set[_Watch] = set()
         self._lock = process.real_lock()
-        self._is_running = False
+        self._latest: PrimaryConnection | None = None
+        """None while no thread is running."""
 
-    @contextmanager
-    def watching(self, primary: PrimaryConnection, limit: TimeLimit) -> Generator[TimeLimit]:
-        """Shuts a connection's socket down if the block is still running at the deadline."""
-        # Duplicate the descriptor. The driver may close its own, and an unrelated socket could then
-        # get the same number.
-        socket = _socket.socket(fileno=_socket.dup(primary.link.fileno()))
-        try:
-            with self._lock:
-                self._watched[socket] = primary, limit
-                if not self._is_running:
-                    # A real thread, because no greenlet runs while a driver waits in C.
-                    process.start_thread("watchdog", self._run, process.real_lock(), real=True)
-                    self._is_running = True
-            yield limit
-        finally:
-            with self._lock:
-                self._watched.pop(socket, None)
-            socket.close()
+    def add(self, watch: _Watch) -> None:
+        """Begins to enforce a limit."""
+        with self._lock:
+            self._watches.add(watch)
+            if self._latest is None:
+                # A real thread, because no greenlet runs while a driver waits in C.
+                process.start_thread("watchdog", self._run, process.real_lock(), real=True)
+            self._latest = watch.connection
+
+    def remove(self, watch: _Watch) -> None:
+        """Ends a limit. Afterwards, the thread does not use its descriptor."""
+        with self._lock:
+            self._watches.discard(watch)
 
     def _run(self, never_free: Any) -> None:
         while True:
@@ -322,29 +362,14 @@ class _Watchdog:
             never_free.acquire(timeout=pause_s)
             with self._lock:
                 now_s = clock.monotonic()
-                for socket, (connection, limit) in self._watched.items():
+                for watch in self._watches:
                     # If this thread wakes late, the process was stalled and could read no answer
                     # either. That time does not count against the server.
-                    limit.deadline_s += max(now_s - due_s, 0.0)
-                    # Postpone the deadline if the server has sent a packet in the meantime.
-                    if limit.silence_s and now_s >= limit.deadline_s:
-                        latest_s = limit.began_s + primary_liveness.EXTENSION_S_MAX
-                        answered_s = min(primary_liveness.last_answer_s(socket), latest_s)
-                        limit.deadline_s = answered_s + limit.silence_s
-                    if (alarm := limit.alarm) and now_s >= alarm[0]:
-                        limit.alarm = None
-                        _keep_alive(socket)
-                        # If the alarm gets no thread or event loop, the deadline still applies.
-                        with ignore(RuntimeError):
-                            alarm[1]()
-                    elif now_s >= min(limit.deadline_s, limit.end_s) or connection.has_yielded:
-                        if now_s >= limit.end_s:
-                            connection.answered_s = primary_liveness.last_answer_s(socket)
-                        connection.has_expired = True
-                        with ignore(OSError):
-                            socket.shutdown(_socket.SHUT_RDWR)
-                if not self._watched:
-                    self._is_running = False
+                    watch.limit.deadline_s += max(now_s - due_s, 0.0)
+                    with ignore(OSError):  # One broken socket must not end the other limits.
+                        watch.enforce(now_s)
+                if not (self._watches or (self._latest and self._latest.factory)):
+                    self._latest = None
                     return
 
 

@@ -119,7 +119,8 @@ class PrimaryPool:
             BudgetExhausted: The server was full a moment ago, and the process has no connection
                 that is worth waiting for.
         """
-        self._end_holds()
+        if self._holds:
+            self._end_holds()
         address, kind, is_async, account, state, user, factory = wanted
         loop, now_s = asyncio.get_running_loop() if is_async else None, clock.monotonic()
 
@@ -140,17 +141,16 @@ class PrimaryPool:
             key = address, factory or account
             budget = self._budgets.get(key) or self._budgets.setdefault(key, ConnectionBudget())
             budget.account = account
-            kind, there = (loop, kind), self._at({address.place})
-            idle = (
-                one for one in there if one.is_idle and one.budget is budget and one.kind == kind
-            )
-            best = min(idle, key=rank, default=None)
+            kind = loop, kind
+            idle = [x for x in self._all if x.budget is budget and x.kind == kind and x.is_idle]
+            best = idle[0] if len(idle) == 1 else min(idle, key=rank, default=None)
             choice, replaced = policy.PoolChoice.WAIT, None
             if best is None or (is_reserved(best) and policy.is_ample(budget, now_s)):
                 new = PrimaryConnection(address, loop, kind=kind, budget=budget)
                 # A refused first connection and a refused further one have separate back-offs.
                 refusals = budget.refusals.get(self._has_others(new))
                 is_paused = self._is_paused(wanted) or bool(refusals and refusals.is_active)
+                there = self._at({address.place})
                 choice, replaced = policy.choose(
                     new, there, now_s=now_s, waited_s=waited_s, is_paused=is_paused
                 )
@@ -186,9 +186,11 @@ class PrimaryPool:
         """Keeps a connection for the next read, or closes it if it cannot serve one."""
         now_s, budget = clock.monotonic(), primary.budget
         # If two open connections have seen the same backend, their pooler is not in session mode.
-        others = (one for one in self._all.copy() if one is not primary and one.budget is budget)
         knows_pooled_backend = primary.is_pooled and primary.backend != 0
-        if knows_pooled_backend and any(one.backend == primary.backend for one in others):
+        if knows_pooled_backend and any(
+            one is not primary and one.budget is budget and one.backend == primary.backend
+            for one in self._all.copy()
+        ):
             budget.multiplexed_s = now_s
         primary.is_new = primary.is_blocked = False
         self._make_idle(primary, now_s)
