@@ -23,7 +23,7 @@ from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.messages import find_context, parse_json
 from rendezvous_raft.protocol.policies import OnMissing, OnTimeout
 from rendezvous_raft.system import tracing
-from rendezvous_raft.tracking.waits import WaitBeforeRead
+from rendezvous_raft.tracking.waits import WaitBeforeRead, accepting_absence
 
 WAIT_S_MIN = 0.1
 """Shortest wait, however little time is left."""
@@ -145,7 +145,8 @@ class _Waits:
             return
         wait_s = left_s - kept_s
         try:
-            self.gate.ask(self.client, max(wait_s - wait_margin_s(wait_s), WAIT_S_MIN))
+            with accepting_absence():
+                self.gate.ask(self.client, max(wait_s - wait_margin_s(wait_s), WAIT_S_MIN))
         except RendezvousError as error:
             if error.retryable:
                 self.failure = error

@@ -33,7 +33,7 @@ from rendezvous_raft.protocol.call_limits import GENERATED_ID, ID_ALPHABET, ID_B
 ANY_SERVICE = "*"
 """In `Lineage.unnamed`: writes of which not even the service is known."""
 CUT_OFF = "+"
-"""In `Lineage.unnamed`: markers for which the text had no space."""
+"""In `Lineage.unnamed`: markers for which the text had no space, or whose text was unreadable."""
 UNREPORTED = "?"
 """In `Lineage.unnamed`: a task or a service has ended without saying whether it has written."""
 IN_FLIGHT = "!"
@@ -70,8 +70,6 @@ class Lineage:
     """`request!id!id` for each request of a cookie, because a node finds branches only by their
     request. The entry `CUT_OFF` means that `earlier` lacks markers. The entry `UNREPORTED` means
     that only this list is incomplete."""
-    is_damaged: bool = field(default=False, compare=False, kw_only=True)
-    """Whether the lineage's text could not be read."""
     claims: tuple[str, ...] = field(default=(), kw_only=True)
     """The writes that an unverified caller has named: ids, `<service>-` and `ANY_SERVICE`."""
     needs_checkpoint: bool = field(default=False, kw_only=True)
@@ -141,7 +139,7 @@ class Lineage:
                 are_markers_later=fields.get("k") == "m",
             )
         except ValueError:
-            return cls(unnamed=(ANY_SERVICE,), is_damaged=True)
+            return cls(unnamed=(CUT_OFF,))
 
     @classmethod
     def union(cls, lineages: Iterable[Lineage]) -> Lineage:

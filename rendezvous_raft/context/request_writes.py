@@ -308,7 +308,7 @@ class RequestWrites:
     def begin_write(self, branch_id: str) -> None:
         """Calls `begin` for a write that must not fail. Past the limit, it notes `UNCONFIRMED`."""
         if self.handling.quiet_s is not None and branch_id not in self._markers:
-            self._note_late_write()  # For a marker, `name_marker` has done that.
+            self._note_late_write()
         self.register_deferred()  # It calls the client, so it must run outside the lock.
         with self.lock:
             try:

@@ -239,6 +239,6 @@ class OrderedInstrumentor(Instrumentor):
 
         Raises:
             StaleSnapshot: The transaction is older than one of them.
-            RendezvousError: See `WaitBeforeRead.wait`.
+            RendezvousError: Do not read.
         """
         run_now(self.reader.wait(rules, source, is_async=False))

@@ -35,7 +35,7 @@ from weakref import ref
 
 from rendezvous_raft import context
 from rendezvous_raft.context import Session, current_session, use_session, workload
-from rendezvous_raft.context.lineage import CUT_OFF, Lineage
+from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library, LibraryPatcher
 from rendezvous_raft.instrument.request import incoming
 from rendezvous_raft.instrument.request.fresh_block import fresh
@@ -206,41 +206,26 @@ def _encoded(*others: Session | None) -> str:
 
     Uncommitted markers are left out. The parent may wait for the child within an open transaction,
     and the child would wait for that commit in turn.
-
-    `CUT_OFF` in `unnamed` means that a size limit has dropped some markers.
     """
     sessions = [one for one in (*others, current_session()) if one is not None]
     requests = list(chain(*map(_requests_behind, sessions)))
     markers = tuple(committed_markers(requests).items())
-    scripts = [one for one in sessions if isinstance(one, ScriptSession)]
     if not markers:
         return ""
-    unnamed = (
-        (CUT_OFF,)
-        if any(one.writes.lacks_markers for one in scripts)
-        else sessions[0].writes.unnamed
-    )
     uncommitted = () if any(one.writes.others_open for one in requests) else None
-    lineage = Lineage(markers, unnamed, uncommitted=uncommitted)
-    return lineage.encode(MARKERS_BYTES_MAX)
+    return Lineage(markers, uncommitted=uncommitted).encode(MARKERS_BYTES_MAX)
 
 
 def _decoded(text: str, *, is_in_pool: bool = False) -> ScriptSession:
     """Returns the session of a child process, from the result of `_encoded` in its parent."""
     lineage = Lineage.decode(text) or Lineage()
     markers, new_id = dict(lineage.markers), incoming.new_request_id
-    if is_in_pool:
-        # The function counts as a script, even in the fork of a server. All functions of a worker
-        # share one budget for checkpoints, the empty writes that prove a replica to be up to date.
+    if is_in_pool:  # The function counts as a script, even in the fork of a server.
         session = ScriptSession(new_id, markers, lambda: False, lambda: False)
-        if isinstance(of_process := context.outside_session(), ScriptSession):
-            session.budgets = of_process.budgets
     else:
         session = ScriptSession(new_id, markers, _serves_others, workload.is_server)
     if lineage.uncommitted is not None:
         session.writes.received_open = True
-    if CUT_OFF in lineage.unnamed:
-        session.writes.note_overflow()
     return session
 
 

@@ -26,7 +26,6 @@ from rendezvous_raft.protocol.policies import (
 
 if TYPE_CHECKING:  # checking a rule needs neither
     from rendezvous_raft.context import Session
-    from rendezvous_raft.tracking.waits import WaitBeforeRead
 
 EVERYTHING = ("*",)
 NO_REGIONS = ("local",)
@@ -144,12 +143,6 @@ class Rule:
         """The host and the port of `primary`, if it is set."""
         host, _, port = self.primary.rpartition(":")
         return (host.strip("[]"), int(port)) if self.primary else None
-
-    def gate(self, region: str = "") -> WaitBeforeRead:
-        """Returns the settings of the wait that precedes a read by a client in `region`."""
-        from rendezvous_raft.tracking.read_source import gate_of  # noqa: PLC0415 - loads slowly
-
-        return gate_of(self, region)
 
     def _check_freshness(self) -> None:
         for name in ("fresh_paths", "fresh_tasks"):

@@ -76,6 +76,20 @@ def optional_counter(name: str, description: str, label: str) -> Counter | None:
     return _create_counter(name, description, label)
 
 
+class Tally:
+    """Counts events by one label, both for this process's own reports and in `optional_counter`."""
+
+    def __init__(self, name: str, description: str, label: str) -> None:
+        self._metric = name, description, label
+        self.counts: dict[str, int] = {}
+
+    def add(self, value: str) -> None:
+        """Counts one event with this value of the label."""
+        self.counts[value] = self.counts.get(value, 0) + 1
+        if counter := optional_counter(*self._metric):
+            counter.labels(value).inc()
+
+
 @cache
 def _create_counter(name: str, description: str, label: str) -> Counter | None:
     try:

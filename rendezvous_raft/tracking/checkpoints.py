@@ -21,6 +21,7 @@ from concurrent.futures import Future
 from contextlib import suppress as ignore
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.tracking.backoff import Backoff
@@ -57,8 +58,7 @@ def note_answer() -> None:
         queue.backoff.note_success()
 
 
-@dataclass(frozen=True, slots=True)
-class Checkpoint:
+class Checkpoint(NamedTuple):
     """One attempt to commit a checkpoint."""
 
     began_s: float
@@ -86,7 +86,7 @@ class CheckpointQueue:
     proves that a replica has a write.
     """
 
-    _latest: Checkpoint = Checkpoint(-math.inf, -math.inf)
+    _latest: Checkpoint = field(default_factory=lambda: Checkpoint(-math.inf, -math.inf))
     _in_flight: dict[bool, list[Future[None]]] = field(default_factory=dict)
     """The reads that wait for the checkpoint in flight, by `is_async`. Each kind of driver has its
     own checkpoint in flight, because a read that blocks its event loop cannot wait for a task."""

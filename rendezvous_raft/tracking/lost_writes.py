@@ -20,10 +20,9 @@ from rendezvous_raft.proofs.lost_writes import (
     LOST,
     RELEASED_AT_ONCE_MAX,
     MissingWrite,
-    Report,
     reporting_once,
 )
-from rendezvous_raft.system import Logger, clock, once, optional_counter
+from rendezvous_raft.system import Logger, Tally, clock, once
 from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
@@ -44,12 +43,13 @@ NOT_RELEASED = (
 )
 
 _log = Logger(__name__)
+_lost = Tally("rendezvous_lost_writes", "Writes that never arrived, and were released.", "service")
 
 
 class Releases:
     """Releases the lost writes that the reads of one server meet. One read asks for all."""
 
-    def __init__(self) -> None:
+    def __init__(self, service: str) -> None:
         self.is_busy = False
         """Whether a read is asking the primary."""
         self.suspects: dict[object, Sequence[MissingWrite]] = {}
@@ -59,7 +59,7 @@ class Releases:
         """When each write was last examined, for `AGAIN_S`."""
         self._released_s: dict[str, float] = {}
         """When each of the suspects was released."""
-        self._report: Report | None = None
+        self._report = reporting_once(partial(_report, service))
 
     def due(self, branch_ids: Iterable[str]) -> list[str]:
         """Returns those of the writes that `release` may examine now."""
@@ -86,7 +86,6 @@ class Releases:
         waiting = chain(self.suspects.get(read, ()), *list(self.suspects.values()))
         writes = {one.branch_id: one for one in waiting}
         asked = list(islice(self.due(writes), RELEASED_AT_ONCE_MAX))
-        self._report = self._report or reporting_once(partial(_report, rule.service))
         timeout_s, began_s = checkpoints.ANSWER_S + rule.primary_after, clock.monotonic()
         released: Iterable[str] = ()
         self.is_busy = True
@@ -113,7 +112,4 @@ class Releases:
 
 def _report(service: str, branch_id: str) -> None:
     _log.error("%s", LOST.format(branch_id=branch_id))
-    if counter := optional_counter(
-        "rendezvous_lost_writes", "Writes that never arrived, and were released.", "service"
-    ):
-        counter.labels(service).inc()
+    _lost.add(service)

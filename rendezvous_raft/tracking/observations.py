@@ -22,7 +22,7 @@ from enum import StrEnum
 
 from rendezvous_raft.context import current_session
 from rendezvous_raft.settings import inputs
-from rendezvous_raft.system import Logger, optional_counter, process
+from rendezvous_raft.system import Logger, Tally, process
 from rendezvous_raft.system.callers import place_in_application
 
 VARIABLE = "RENDEZVOUS_OBSERVE"
@@ -84,6 +84,7 @@ _ID_IN_PATH = re.compile(r"(?<=/)(?!v\d(?:/|$))(?:[^/]*[\d@][^/]*|[^/]{32,})")
 _data: ContextVar[str] = ContextVar("rendezvous_observed_data", default="")
 _routes: dict[tuple[str, str], set[str]] = {}  # by the place and the data that it reads
 _log = Logger(__name__)
+_observed = Tally("rendezvous_observed", "Calls that --observe has seen.", "finding")
 _counts: Counter[Key] = Counter()
 _unsent = process.per_process(Counter[Key])
 _lock = process.per_process(threading.RLock)
@@ -114,12 +115,8 @@ def note(finding: Finding, service: str, place: str = "", cause: str = "") -> No
             key = finding.value, service, "other places"
         _counts[key] = count = _counts[key] + 1
         _unsent()[key] += 1
-        counter = optional_counter(
-            "rendezvous_observed", "Calls that --observe has seen.", "finding"
-        )
+        _observed.add(finding.value)
         _send()
-    if counter is not None:
-        counter.labels(finding.value).inc()
     is_power_of_ten = str(count).rstrip("0") == "1"
     if is_power_of_ten and finding not in _UNLOGGED:
         verb = "would be" if finding is Finding.REFUSED else "is"

@@ -18,7 +18,7 @@ from rendezvous_raft.tracking import missing_evidence, observations
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.observations import Finding
 from rendezvous_raft.tracking.read_source import AbsenceReason, RuleSettings, Source
-from rendezvous_raft.tracking.required_checkpoints import CheckpointCause, required_checkpoint
+from rendezvous_raft.tracking.required_checkpoints import required_checkpoint, stand_ins
 from rendezvous_raft.tracking.required_writes import (
     ClusterAccess,
     NodeAnswers,
@@ -81,13 +81,11 @@ async def _note_checkpoint(
 ) -> None:
     """Records whether the read would take a checkpoint, or use that of an earlier read."""
     if (required := required_checkpoint(session, rule, start.required(rule))) is None:
-        if start.is_refused:
+        if start.refusal:
             cause = "it runs outside of any request, and would get no checkpoint"
             observations.note(Finding.UNPROTECTED, rule.service, place_in_application(), cause)
         return
-    has_later_write = bool(session.needs.later_markers(branch_prefix(rule.service)))
-    is_covered = has_later_write and required.cause is CheckpointCause.NO_CONTEXT
-    if is_covered or not await resolved(source.may_lag(rule)):
+    if stand_ins(session, rule, required) or not await resolved(source.may_lag(rule)):
         return
     observed_s = read_state_of(session).observed_s
     if observed_s.get(rule.service) == required.since_s:

@@ -17,16 +17,17 @@ written, so the third read needs a new checkpoint.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from enum import Enum, auto
+from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session
+from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.tracking.checkpoints import Checkpoint
 from rendezvous_raft.tracking.read_source import RuleSettings
 
 
-class CheckpointCause(Enum):
+class CheckpointCause(IntEnum):
     """Why a read needs writes that no context names. The strictest cause comes first."""
 
     FRESH = auto()
@@ -70,8 +71,6 @@ class ServerState(NamedTuple):
     """What a read knows about its server."""
 
     now_s: float
-    is_primary: bool | None = None
-    """None: the read has not asked."""
     snapshot_s: float | None = None
     """When the read's transaction took its snapshot. None: the read has no snapshot yet."""
     known: Checkpoint | None = None
@@ -83,14 +82,14 @@ class ServerState(NamedTuple):
     falls_back_at_once: bool = False
     """Whether the rule prefers the primary to any wait."""
 
+    def suffices_as_primary(self, since_s: float) -> bool:
+        """Returns whether the read would need no checkpoint if its server were the primary."""
+        return not self.has_fallen_back and (self.snapshot_s is None or self.snapshot_s > since_s)
+
 
 class CheckpointChoice(Enum):
     """Where a read gets its checkpoint."""
 
-    ASK_ROLE = auto()
-    """Find out whether the server is the primary, and choose again."""
-    NONE = auto()
-    """The server is the primary, and has every commit."""
     KNOWN = auto()
     """Reuse the request's last checkpoint."""
     FALL_BACK = auto()
@@ -119,24 +118,32 @@ def required_checkpoint(
         wanted.append(RequiredCheckpoint(cause, needs.since_s))
     if not wanted:
         return None
-    cause = min((one.cause for one in wanted), key=lambda one: one.value)
-    if rule.fresh is False and cause in DOUBTS:
-        return None
-    return RequiredCheckpoint(cause, max(one.since_s for one in wanted))
+    causes, moments_s = zip(*wanted, strict=True)
+    is_declined = rule.fresh is False and min(causes) in DOUBTS
+    return None if is_declined else RequiredCheckpoint(min(causes), max(moments_s))
+
+
+def stand_ins(
+    session: Session, rule: RuleSettings, requirement: RequiredCheckpoint | None
+) -> set[str]:
+    """Returns the request's committed markers that can stand for a checkpoint, being later."""
+    writes, prefix = session.writes, branch_prefix(rule.service)
+    is_mere_doubt = requirement and requirement.cause is CheckpointCause.NO_CONTEXT
+    if not (is_mere_doubt and writes.later) or writes.others_open:
+        return set()
+    committed = (writes.markers.keys() & writes.later) - writes.open.keys()
+    return {one for one in committed if one[: one.rfind("-") + 1] == prefix}
 
 
 def choose(requirement: RequiredCheckpoint, state: ServerState) -> CheckpointChoice:
-    """Returns where a read gets the checkpoint that it requires."""
-    since_s, snapshot_s, known = requirement.since_s, state.snapshot_s, state.known
-    # The primary needs no checkpoint, unless the read's snapshot is older than `since_s`.
-    if not state.has_fallen_back and (snapshot_s is None or snapshot_s > since_s):
-        if state.is_primary is None:
-            return CheckpointChoice.ASK_ROLE
-        if state.is_primary:
-            return CheckpointChoice.NONE
+    """Returns where a read gets the checkpoint that its server does not make unnecessary."""
     # A snapshot could never show a newer checkpoint, so its reads reuse even an old one.
-    in_snapshot = snapshot_s is not None
-    if known and known.serves(since_s) and (known.is_recent(state.now_s) or in_snapshot):
+    known, in_snapshot = state.known, state.snapshot_s is not None
+    if (
+        known
+        and known.serves(requirement.since_s)
+        and (known.is_recent(state.now_s) or in_snapshot)
+    ):
         return CheckpointChoice.KNOWN
     would_fall_back = state.falls_back_at_once and (state.has_fallen_back or state.is_lagging)
     if would_fall_back and requirement.cause is not CheckpointCause.STARTUP:

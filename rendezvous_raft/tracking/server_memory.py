@@ -1,4 +1,4 @@
-"""What the reads of a process share about each server: its checkpoints, and its progress."""
+"""What the reads of a process share about each server: its checkpoints, budget and progress."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from functools import lru_cache
 
 from rendezvous_raft.tracking.checkpoints import CheckpointQueue
 from rendezvous_raft.tracking.read_source import CheckpointWriter, RuleSettings, Source
+from rendezvous_raft.tracking.script_budget import ScriptBudget
 from rendezvous_raft.tracking.stuck_replicas import ReplicaProgress
 
 SERVERS_MAX = 1_000
@@ -22,13 +23,17 @@ class ServerMemory:
 
     def __init__(self) -> None:
         self._queues = lru_cache(SERVERS_MAX)(lambda *_key: CheckpointQueue())
+        self._budgets = lru_cache(SERVERS_MAX)(lambda *_key: ScriptBudget())
         self._progress = lru_cache(SERVERS_MAX)(lambda _pid, _rule, *own: ReplicaProgress(*own))
 
     def queue_of(self, writer: CheckpointWriter, rule: RuleSettings) -> CheckpointQueue:
         """Returns the queue for the checkpoints of a writer."""
         return self._queues(os.getpid(), writer.key, id(rule))
 
+    def budget_of(self, source: Source) -> ScriptBudget:
+        """Returns what scripts may still spend on the checkpoints for a read's server."""
+        return self._budgets(os.getpid(), source.server)
+
     def progress_of(self, source: Source, rule: RuleSettings) -> ReplicaProgress:
         """Returns what is known about the lag of a read's server."""
-        name = f"{source.server} {rule.service}"
-        return self._progress(os.getpid(), id(rule), name, rule.timeout)
+        return self._progress(os.getpid(), id(rule), source.server, rule.service, rule.timeout)

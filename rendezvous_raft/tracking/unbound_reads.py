@@ -17,7 +17,6 @@ read beyond the budget may be stale, and increments `rendezvous_reads_without_ev
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from contextvars import ContextVar
 from typing import NamedTuple
@@ -29,13 +28,12 @@ from rendezvous_raft.system import Logger, clock, once
 from rendezvous_raft.tracking import unprotected
 from rendezvous_raft.tracking.read_source import RuleSettings, Source
 from rendezvous_raft.tracking.required_checkpoints import CheckpointCause, RequiredCheckpoint
-from rendezvous_raft.tracking.script_budget import ScriptBudget
+from rendezvous_raft.tracking.script_budget import PERIOD_S, ScriptBudget
 from rendezvous_raft.tracking.script_session import ScriptSession
+from rendezvous_raft.tracking.server_memory import ServerMemory
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.wait_budget import read_state_of
 
-SERVERS_MAX = 1_000
-"""Replicas whose budget a session remembers. This bounds the memory if addresses keep changing."""
 SAME_READ_S = 1.0
 """How long the second wait of a read may reuse the checkpoint of its first wait.
 
@@ -67,17 +65,17 @@ class ReadStart:
     """The start of one read, and whether the read needs all commits before that moment."""
 
     _cause: CheckpointCause | None = None
-    _script: ScriptSession | None = None
-    """The session, if its checkpoints have a budget."""
-    _refusal: Reason | None = None
+    _budget: ScriptBudget | None = None
+    """Only a script and a starting server have one."""
+    refusal: Reason | None = None
     """Why the read gets no checkpoint although it needs one, as a label for the metric."""
     _since_s: float | None = None
     is_counted = False
     """Whether the wait has failed, and the caller has counted the read."""
 
-    def __init__(self, session: Session, source: Source | None) -> None:
+    def __init__(self, session: Session, source: Source | None, memory: ServerMemory) -> None:
         self._session, self._source, self._began_s = session, source, clock.monotonic()
-        self._server = source.server if source else ""
+        self._server, self._memory = source.server if source else "", memory
 
     async def examine(self, rules: Sequence[RuleSettings]) -> bool:
         """Returns whether the read needs a separate checkpoint. Call it before the wait."""
@@ -96,22 +94,18 @@ class ReadStart:
             if self._began_s >= session.handling.active_s + quiet_s:
                 session.needs.note_unknown_writes(are_own=False)
         elif isinstance(session, ScriptSession) and session.is_starting:
-            self._script = session
+            self._budget = budget = self._memory.budget_of(source)
             if await resolved(source.is_replica()):
-                self._refusal = Reason.NO_REQUEST if is_too_late else self._refusal_of(session)
-                self._cause = None if self._refusal else CheckpointCause.STARTUP
+                refusal = None if self._first_wait_s() else budget.refusal(self._began_s)
+                self.refusal = Reason.NO_REQUEST if is_too_late else refusal
+                self._cause = None if self.refusal else CheckpointCause.STARTUP
         elif any(one.fresh is not False for one in rules) and await resolved(
             source.may_lag(rules[0])
         ):
             is_known = is_too_late and await resolved(source.is_replica())
-            self._refusal = Reason.NO_REQUEST if is_known else None
+            self.refusal = Reason.NO_REQUEST if is_known else None
             self._cause = None if is_too_late else CheckpointCause.NO_REQUEST
         return self._cause is not None
-
-    @property
-    def is_refused(self) -> bool:
-        """Whether the read needs a checkpoint, and gets none."""
-        return self._refusal is not None
 
     def moment_s(self) -> float:
         """Returns when the read began. For its second wait, that is the start of its first one."""
@@ -123,7 +117,7 @@ class ReadStart:
         """Returns the checkpoint that the read needs because of its start, if any."""
         found = [RequiredCheckpoint(self._cause, self.moment_s())] if self._cause else []
         is_always_fresh = rule.fresh and rule.fresh_paths is None and rule.fresh_tasks is None
-        if is_always_fresh and self._script:  # Even a read beyond the budget is fresh then.
+        if is_always_fresh and self._budget:  # Even a read beyond the budget is fresh then.
             found.append(RequiredCheckpoint(CheckpointCause.FRESH, self._session.handling.began_s))
         return found
 
@@ -132,23 +126,21 @@ class ReadStart:
 
         `is_final` is False if this wait has only prepared the read, so that another wait follows.
         """
-        script, source, began_s = self._script, self._source, self._began_s
-        if source is None or (self._since_s is None and self._session.handling.quiet_s is None):
+        session, source, began_s = self._session, self._source, self._began_s
+        if source is None or (self._since_s is None and session.handling.quiet_s is None):
             return
-        now_s = self._session.handling.active_s = clock.monotonic()
+        now_s = session.handling.active_s = clock.monotonic()
         if self._since_s == began_s:  # A second wait is not charged again.
             _first_wait.set(_FirstWait(source.server, began_s, now_s + SAME_READ_S))
-            if script:
-                latest = list(read_state_of(script).checkpoints.values())
+            if self._budget:
+                latest = list(read_state_of(session).checkpoints.values())
                 failed = any(one.failure and one.ended_s >= began_s for one in latest)
-                self._budget(script).charge(
-                    began_s, now_s, is_script=script.is_script, has_failed=failed
-                )
+                self._budget.charge(began_s, now_s, is_script=session.is_script, has_failed=failed)
         if self._since_s is not None and (is_final or has_fallen_back):
             _first_wait.set(None)
         if is_final and not (has_fallen_back or self.is_counted):
-            if self._refusal:
-                self._count(self._refusal, rules[0].service)
+            if self.refusal:
+                self._count(self.refusal, rules[0].service)
             elif self._cause and source.snapshot:
                 source.snapshot.is_current = True
 
@@ -156,23 +148,14 @@ class ReadStart:
         server, began_s, until_s = _first_wait.get() or ("", None, 0.0)
         return began_s if server == self._server and self._began_s < until_s else None
 
-    def _refusal_of(self, script: ScriptSession) -> Reason | None:
-        if self._first_wait_s():
-            return None
-        return self._budget(script).refusal(self._began_s, is_script=script.is_script)
-
-    def _budget(self, script: ScriptSession) -> ScriptBudget:
-        budgets, key = script.budgets, (os.getpid(), self._server)
-        if key not in budgets and len(budgets) >= SERVERS_MAX:
-            budgets.clear()
-        return budgets.setdefault(key, ScriptBudget(self._began_s, self._began_s))
-
     def _count(self, reason: Reason, service: str) -> None:
         """Counts a read without a checkpoint. All cases do so, but each logs differently."""
-        script, server = self._script, self._server
-        if script and self._budget(script).has_failed:  # That checkpoint has logged the cause.
+        session, server, budget = self._session, self._server, self._budget
+        if budget and budget.has_failed:  # That checkpoint has logged the cause.
             evidence.count(Reason.NO_REQUEST)
-        elif script and not (script.is_script or self._budget(script).has_expired(self._began_s)):
+        elif (
+            budget and not session.is_script and self._began_s < session.handling.began_s + PERIOD_S
+        ):
             # A healthy server must start without a warning, however much it reads. That includes
             # a migration on Galera, whose reads follow a write and so may have an old snapshot.
             evidence.count_silently(reason)

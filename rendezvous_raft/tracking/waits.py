@@ -8,7 +8,7 @@ application's policy either raises the error, or lets the read run and counts it
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Awaitable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -54,74 +54,31 @@ class WaitBeforeRead:
         check_policy("on_timeout", self.on_timeout)
         check_policy("on_missing", self.on_missing)
 
-    def wait(self, client: Client, timeout_s: float) -> WaitResult | None:
-        """Blocks until the writes are visible in `region`.
-
-        Returns the result, or None if the caller may read without one.
-
-        Raises:
-            RendezvousError: Do not read.
-        """
-        try:
-            return self.ask(client, timeout_s)
-        except RendezvousError as error:
-            self.without_evidence(error)
-        return None
-
-    async def wait_async(self, client: AsyncClient, timeout_s: float) -> WaitResult | None:
-        """Does what `wait` does, without blocking the event loop."""
-        try:
-            return await self.ask_async(client, timeout_s)
-        except RendezvousError as error:
-            self.without_evidence(error)
-        return None
-
     def ask(
-        self, client: Client, timeout_s: float, *, continues: bool = False
-    ) -> WaitResult | None:
-        """Waits without applying `on_timeout`, for callers that can find evidence elsewhere.
+        self, client: Client | AsyncClient, timeout_s: float, *, continues: bool = False
+    ) -> WaitResult | Awaitable[WaitResult] | None:
+        """Waits until the writes are visible in `region`. Use it within `accepting_absence`.
 
-        Returns None if the request is unused, or has expired without open writes.
-        `continues` tells the node's metrics that the caller keeps waiting if this call times out.
+        Returns None if the request cannot have writes. `continues` tells the node's metrics that
+        the caller keeps waiting if this call times out.
 
         Raises:
             RendezvousError: There is no evidence. Find some, or call `without_evidence`.
         """
         if _is_blank():
             return None
-        with _accepting_absence():
-            return client.wait_request(
-                services=self.services,
-                region=self.region,
-                timeout=timeout_s,
-                on_timeout="raise",
-                on_missing=self.on_missing,
-                continues=continues,
-            )
-        return None
+        return client.wait_request(
+            services=self.services,
+            region=self.region,
+            timeout=timeout_s,
+            on_timeout="raise",
+            on_missing=self.on_missing,
+            continues=continues,
+        )
 
-    async def ask_async(
-        self, client: AsyncClient, timeout_s: float, *, continues: bool = False
-    ) -> WaitResult | None:
-        """Does what `ask` does, without blocking the event loop."""
-        if _is_blank():
-            return None
-        with _accepting_absence():
-            return await client.wait_request(
-                services=self.services,
-                region=self.region,
-                timeout=timeout_s,
-                on_timeout="raise",
-                on_missing=self.on_missing,
-                continues=continues,
-            )
-        return None
-
-    def without_evidence(
-        self, error: RendezvousError, reason: evidence.Reason | None = None
-    ) -> None:
+    def without_evidence(self, error: RendezvousError) -> None:
         """Raises the error, or counts a read that the policy allows. See `evidence.decide`."""
-        evidence.decide(error, self.on_timeout, reason)
+        evidence.decide(error, self.on_timeout)
 
 
 def _is_blank() -> bool:
@@ -134,7 +91,7 @@ def _is_blank() -> bool:
 
 
 @contextmanager
-def _accepting_absence() -> Generator[None]:
+def accepting_absence() -> Generator[None]:
     """Ignores the error for an unknown or expired request, if it cannot have open writes."""
     session = entered_session()
     names_writes = session is not None and bool(session.writes.unacknowledged)

@@ -34,9 +34,7 @@ a primary and its replicas.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import threading
-from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress as ignore
 from enum import Enum, auto
@@ -48,7 +46,7 @@ from rendezvous_raft.context import Session
 from rendezvous_raft.protocol.call_limits import LOCATOR_BYTES_MAX
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.markers import BESIDE
-from rendezvous_raft.system import clock, once, optional_counter, tracing
+from rendezvous_raft.system import Tally, clock, once, tracing
 from rendezvous_raft.tracking.blocks import is_confirming, suppress
 from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.marker_retries import retries
@@ -78,12 +76,14 @@ a few may accumulate first.
 """
 
 _ids = IdFactory(now_ms=clock.time_ms)
-_failures: Counter[str] = Counter()
+_failures = Tally(
+    "rendezvous_failed_markers", "Markers that could not be written with their call.", "service"
+)
 
 
 def failed_markers() -> dict[str, int]:
     """Returns for each service how many markers this process could not write at the first try."""
-    return dict(_failures)
+    return dict(_failures.counts)
 
 
 class UnwrittenMarkers(NamedTuple):
@@ -111,7 +111,7 @@ class Write:
     """A call or a transaction that changes data.
 
     Any thread may report the outcome, also after the request has ended. Only the first outcome
-    counts. Only `confirm` and `confirm_async` wait or raise.
+    counts. Only `confirm_async` waits or raises.
 
     Args:
         client: Registers the write's branches. None: standalone.
@@ -123,7 +123,7 @@ class Write:
         ulid: Returns what a new branch id ends with.
         locator: Tells monitors where the marker is. Empty: beside the data, in the database that
             `origin` names.
-        is_async: Whether the driver is one for asyncio. None: whether the client is.
+        is_async: Whether the driver is one for asyncio.
     """
 
     def __init__(
@@ -136,10 +136,8 @@ class Write:
         seen_markers: SeenMarkers | None = None,
         ulid: Callable[[], str] = _ids.request_id,
         locator: bytes = b"",
-        is_async: bool | None = None,
+        is_async: bool = False,
     ) -> None:
-        if is_async is None:
-            is_async = inspect.iscoroutinefunction(getattr(client, "register_branch", None))
         self.is_async = is_async
         self.session = session
         self.server = server
@@ -159,7 +157,7 @@ class Write:
         self._exports = session.writes.exports
         """How many contexts the request had handed out when the write began."""
         self._must_confirm = False
-        """Whether `confirm` must wait for the registrations, as within `confirm_writes`."""
+        """Whether `confirm_async` must wait for the registrations, as within `confirm_writes`."""
 
     def add(self, rules: Iterable[RuleSettings]) -> None:
         """Adds a marker, and with a cluster a branch, for each rule that has none yet."""
@@ -262,9 +260,8 @@ class Write:
             self.state = State.ROLLED_BACK
         elif not (self._end(State.UNMARKED, self._identity) and self.markers):
             return
-        if error:
-            for rule, _ in self.markers:
-                _count_failure(rule.service)
+        for rule, _ in self.markers if error else ():
+            _failures.add(rule.service)
         loop = None
         with ignore(RuntimeError):  # Without a loop, the attempts fail, and are logged.
             loop = asyncio.get_running_loop() if self.is_async else None
@@ -273,19 +270,14 @@ class Write:
             once.is_first(EvidenceGap.NO_TABLE, self.markers[0][0].service, hourly=True)
         retries().add((self.server, loop), self.markers[0][1], error, retry)
 
-    def confirm(self) -> None:
-        """Within `confirm_writes`, blocks until the branches are registered, or raises."""
-        if self._must_confirm:
-            for branch in self._branches:
-                _registrar().confirm(branch)
-
     async def confirm_async(self) -> None:
-        """Does what `confirm` does. For a synchronous driver, it blocks and never suspends."""
-        if not self.is_async:
-            self.confirm()
-        elif self._must_confirm:
-            for branch in self._branches:
-                await _registrar().confirm_async(branch)
+        """Within `confirm_writes`, waits until the branches are registered, or raises.
+
+        For a synchronous driver, it blocks and never suspends.
+        """
+        for one in self._branches if self._must_confirm else ():
+            confirm = _registrar().confirm_async if self.is_async else _registrar().confirm
+            await resolved(confirm(one))
 
     @property
     def _identity(self) -> str:
@@ -390,14 +382,6 @@ def _registrar() -> Any:
     from rendezvous_raft.tracking import registrar  # noqa: PLC0415 - it loads gRPC
 
     return registrar
-
-
-def _count_failure(service: str) -> None:
-    _failures[service] += 1
-    if counter := optional_counter(
-        "rendezvous_failed_markers", "Markers that could not be written with their call.", "service"
-    ):
-        counter.labels(service).inc()
 
 
 _EVERYWHERE = "*"

@@ -490,7 +490,7 @@ def test_a_window_ends_once(rendezvous_server):
 
 def test_an_unreadable_context_is_not_taken_for_none(rendezvous_server):
     client = rendezvous_server.client("us")
-    handle = rendezvous_handler(client)(lambda *_: WaitBeforeRead(["posts"]).wait(client, 1))
+    handle = rendezvous_handler(client)(lambda *_: WaitBeforeRead(["posts"]).ask(client, 1))
     with pytest.raises(VisibilityUnknown):
         handle({"rendezvous_context": "2;r=r1"}, Invocation())
 

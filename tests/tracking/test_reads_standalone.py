@@ -32,6 +32,7 @@ from rendezvous_raft.protocol.markers import MARKER_TTL_S_MIN
 from rendezvous_raft.tracking import missing_evidence, reads
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.decision import EvidenceGap
+from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.read_source import (
     MARKERS_PER_CHECK_MAX,
     AbsenceReason,
@@ -400,7 +401,7 @@ def test_a_long_lived_connection_remembers_markers_for_the_next_page(
 ):
     server.seen = seen = SeenMarkers("replica", **options)
     seen.is_pooled, marker = is_pooled, server.write()
-    run_now(server.reader.check_ahead(request(), STRICT, server.source(), {marker: HERE}))
+    run_now(MarkerChecks(request(), STRICT, server.source()).absent({marker: HERE}))
     assert server.reader.has_shown_all(seen, page := page_after(marker), STRICT) == is_shown
     assert seen.is_settled(page, "shop") == is_shown
     assert not server.reader.has_shown_all(seen, page_after(marker, new_id()), STRICT)

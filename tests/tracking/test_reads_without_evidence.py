@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 from prometheus_client import REGISTRY
+from support.gates import pass_gate
 
 from rendezvous_raft import RendezvousContext, errors, use_context
 from rendezvous_raft.client import _summary, background, reports
@@ -24,6 +25,7 @@ from rendezvous_raft.propagation import (
     update_context,
 )
 from rendezvous_raft.shims.tracking import AsyncWriteTracker, WriteTracker
+from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.tracking.waits import WaitBeforeRead
 
 STRICT, LENIENT = WaitBeforeRead(["posts"]), WaitBeforeRead(["posts"], "proceed", "proceed")
@@ -52,7 +54,7 @@ def test_the_policy_decides(error, writes, reason, rendezvous_server, counted):
         if error:
             rendezvous_server.fail_next(error)
         with use_context(RendezvousContext("r", unacknowledged=writes)):
-            gate.wait(rendezvous_server.client("us"), 0.01)
+            run_now(pass_gate(gate, rendezvous_server.client("us"), 0.01))
 
     with pytest.raises(errors.RendezvousError) as caught:
         read(STRICT)
@@ -71,7 +73,7 @@ def test_the_policy_decides(error, writes, reason, rendezvous_server, counted):
 def test_a_request_without_open_writes_is_evidence(error, rendezvous_server, counted):
     rendezvous_server.fail_next(error)
     with use_context(RendezvousContext("r")):
-        STRICT.wait(rendezvous_server.client("us"), 1)
+        run_now(pass_gate(STRICT, rendezvous_server.client("us"), 1))
     assert not counted()
 
 
@@ -81,8 +83,8 @@ def test_a_lost_context_stops_reads_here_and_downstream(message, rendezvous_serv
         sent = context_headers()
     with receiving(sent):
         with pytest.raises(errors.VisibilityUnknown, match="without a readable"):
-            STRICT.wait(rendezvous_server.client("us"), 1)
-        WaitBeforeRead(["posts"], "proceed").wait(rendezvous_server.client("us"), 1)
+            run_now(pass_gate(STRICT, rendezvous_server.client("us"), 1))
+        run_now(pass_gate(WaitBeforeRead(["posts"], "proceed"), rendezvous_server.client("us"), 1))
     assert counted() == {"context_lost": 1}
 
 
@@ -91,13 +93,19 @@ def test_an_unreadable_response_may_have_named_writes(on_missing, rendezvous_ser
     with use_context(RendezvousContext("r")):
         update_context({"rendezvous-context": "cut"})
         with pytest.raises(errors.VisibilityUnknown):
-            WaitBeforeRead(["posts"], on_missing=on_missing).wait(rendezvous_server.client("us"), 1)
+            run_now(
+                pass_gate(
+                    WaitBeforeRead(["posts"], on_missing=on_missing),
+                    rendezvous_server.client("us"),
+                    1,
+                )
+            )
 
 
 def test_work_without_a_context_is_counted(rendezvous_server, counted):
     with receiving({}, on_missing="proceed"):
-        LENIENT.wait(rendezvous_server.client("us"), 1)
-    LENIENT.wait(rendezvous_server.client("us"), 1)
+        run_now(pass_gate(LENIENT, rendezvous_server.client("us"), 1))
+    run_now(pass_gate(LENIENT, rendezvous_server.client("us"), 1))
     assert counted() == {"no_context": 2}
 
 

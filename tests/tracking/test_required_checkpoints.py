@@ -30,20 +30,6 @@ EXPIRED = {"known": AFTER, "now_s": AFTER.ended_s + USABLE_S}
 LAGGING = {"is_lagging": True, "falls_back_at_once": True}
 # For each case: how its `ServerState` differs from a replica's at second 20, and the right choice.
 CHOICES = {
-    "an unknown server": ({"is_primary": None}, CheckpointChoice.ASK_ROLE),
-    "a server that the request has left": (
-        {"is_primary": None, "has_fallen_back": True},
-        CheckpointChoice.NEW,
-    ),
-    "the primary": ({"is_primary": True, "known": AFTER}, CheckpointChoice.NONE),
-    "a new snapshot of the primary": (
-        {"is_primary": True, "snapshot_s": 11},
-        CheckpointChoice.NONE,
-    ),
-    "an old snapshot of the primary": (
-        {"is_primary": True, "snapshot_s": SINCE_S},
-        CheckpointChoice.NEW,
-    ),
     "the first read of a replica": ({}, CheckpointChoice.NEW),
     "the second read": ({"known": AFTER}, CheckpointChoice.KNOWN),
     "a checkpoint that began too early": ({"known": OVERLAPPING}, CheckpointChoice.NEW),
@@ -69,10 +55,23 @@ CHOICES = {
 }
 
 
+@pytest.mark.parametrize(
+    ("fields", "suffices"),
+    [
+        ({}, True),
+        ({"snapshot_s": 11}, True),
+        ({"snapshot_s": SINCE_S}, False),
+        ({"has_fallen_back": True}, False),
+    ],
+)
+def test_the_primary_needs_no_checkpoint_unless_its_snapshot_is_too_old(fields, suffices):
+    assert ServerState(20, **fields).suffices_as_primary(SINCE_S) is suffices
+
+
 @pytest.mark.parametrize("name", CHOICES)
 def test_the_choice(name):
     fields, choice = CHOICES[name]
-    state = ServerState(**{"now_s": 20, "is_primary": False, **fields})
+    state = ServerState(**{"now_s": 20, **fields})
     for cause in CheckpointCause:
         # A script stays on its replica, and takes a new checkpoint.
         stays = choice is CheckpointChoice.FALL_BACK and cause is CheckpointCause.STARTUP

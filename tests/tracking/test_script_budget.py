@@ -15,10 +15,10 @@ bursts = st.lists(st.tuples(pauses, waits, st.sampled_from([1, 20, 1_100])), max
 
 class Process:
     def __init__(self, *, is_script=True):
-        self.budget, self.now_s, self.is_script = ScriptBudget(0, 0), 0.0, is_script
+        self.budget, self.now_s, self.is_script = ScriptBudget(), 0.0, is_script
 
     def read(self, wait_s, *, at_once=1):
-        refusal = self.budget.refusal(began_s := self.now_s, is_script=self.is_script)
+        refusal = self.budget.refusal(began_s := self.now_s)
         if refusal is None:
             self.now_s += wait_s
             for _ in range(at_once):
@@ -34,21 +34,15 @@ class Process:
         return granted
 
 
-@given(bursts, pauses, bursts)
-def test_a_script_spends_one_budget_at_once_and_one_more_per_minute(before, pause_s, history):
-    (script := Process()).run([*before, (pause_s, 0, 0)])
-    began_s, granted = script.now_s, script.run(history)[:-1]  # The last wait can overdraw.
-    budgets = 1.000_001 + (script.now_s - began_s) / 60
-    assert sum(granted) <= 10 * budgets
+@given(bursts, pauses, bursts, st.booleans())
+def test_a_process_spends_one_budget_at_once_and_one_more_per_minute(
+    before, pause_s, history, is_script
+):
+    (process := Process(is_script=is_script)).run([*before, (pause_s, 0, 0)])
+    began_s, granted = process.now_s, process.run(history)[:-1]  # The last wait can overdraw.
+    budgets = 1.000_001 + (process.now_s - began_s) / 60
+    assert sum(granted) <= (10 if is_script else 2) * budgets
     assert len(granted) <= 1_000 * budgets
-
-
-@given(bursts)
-def test_a_web_server_spends_one_small_budget_in_its_first_minute(history):
-    granted = (server := Process(is_script=False)).run(history)[:-1]
-    assert sum(granted) <= 2.000_001
-    assert len(granted) <= 1_000
-    assert (server.read(0) == "no_request") == (server.now_s >= 60)
 
 
 @given(st.lists(waits, min_size=1, max_size=5))

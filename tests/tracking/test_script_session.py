@@ -14,11 +14,11 @@ from support.process_state import run_in_fork
 from tracking_bench import HERE, LENIENT, STRICT, Server, begin_write, context, request
 
 from rendezvous_raft.client.evidence import Reason
-from rendezvous_raft.context import current_session, use_session
+from rendezvous_raft.context import RendezvousContext, current_session, use_session
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation import calls
-from rendezvous_raft.tracking import blocks, script_budget, unbound_reads, unprotected
+from rendezvous_raft.tracking import blocks, script_budget, unprotected
 from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX, SeenMarkers, Snapshot
 from rendezvous_raft.tracking.script_session import ScriptSession, committed_markers
 
@@ -65,7 +65,7 @@ def test_the_open_transaction_of_a_callee_is_remembered(world):
 
 
 def test_a_child_of_a_fork_keeps_committed_markers_and_gets_its_own_budget(server, monkeypatch):
-    monkeypatch.setattr(script_budget, "CHECKPOINTS_MAX", 1)
+    monkeypatch.setattr(script_budget, "CHECKPOINTS_MAX", 0.9)
     session = starting(committed := server.write(), is_server=True)
     assert [server.read(session)[0] for _ in "12"] == ["read", "busy_script"]
     begin_write(session)
@@ -117,13 +117,10 @@ def test_such_a_task_is_counted_if_it_gets_no_checkpoint(world, node, has_cluste
     assert (world.counted.total(), server.error) == (1, None)
 
 
-def test_contexts_are_complete_again_when_the_missing_marker_would_have_expired(world):
-    script = script_with(*(f"shop-{n}" for n in range(MARKERS_PER_CHECK_MAX + 1))).swept()
-    world.sleep(599)
-    script.learn(script.context)  # A response repeats that the context was incomplete.
-    assert script.swept().context.lineage.unnamed
-    world.sleep(11)
-    assert not script.swept().context.lineage.unnamed
+@pytest.mark.parametrize("count", [17, MARKERS_PER_CHECK_MAX + 1])
+def test_a_context_with_many_markers_can_be_sent_and_asks_for_a_checkpoint(count):
+    script = script_with(*(f"shop-{n}" for n in range(count)))
+    assert RendezvousContext.decode(script.context.encode()).lineage.needs_checkpoint
 
 
 LOSSES = {
@@ -273,14 +270,13 @@ def test_ordinary_lag_does_not_use_up_the_time_of_a_script(server, lag_s, outcom
     assert last == outcome
 
 
-def test_each_replica_has_its_own_budget_and_their_number_is_bounded(server, monkeypatch):
-    monkeypatch.setattr(script_budget, "CHECKPOINTS_MAX", 1)
-    monkeypatch.setattr(unbound_reads, "SERVERS_MAX", 2)
+def test_each_replica_has_its_own_budget(server, monkeypatch):
+    monkeypatch.setattr(script_budget, "CHECKPOINTS_MAX", 0.9)
     session, source, outcomes = starting(is_server=True), server.source, []
-    for name in "ababca":
+    for name in "ababc":
         server.source = lambda name=name: replace(source(), server=name)
         outcomes.append(server.read(session)[0] == "read")
-    assert outcomes == [True, True, False, False, True, True]
+    assert outcomes == [True, True, False, False, True]
 
 
 @pytest.mark.parametrize(("lag_s", "outcome"), [(0, "read"), (9, "no_request")])

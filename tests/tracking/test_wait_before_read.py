@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from support.gates import pass_gate
 from tracking_bench import request, sync_and_async
 
 from rendezvous_raft import errors
-from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.waits import WaitBeforeRead
@@ -23,9 +23,7 @@ SETTLED = {"details": {"settled": "true"}}
 
 def wait(gate, node, session):
     with use_session(session):
-        if node.world.is_async:
-            return node.world.run(gate.wait_async(node, 3))
-        return gate.wait(node, 3)
+        return node.world.run(pass_gate(gate, node, 3))
 
 
 @sync_and_async
@@ -81,11 +79,6 @@ def test_an_unknown_request_is_evidence_only_if_it_cannot_have_open_writes(
     node.error = error
     assert wait(LENIENT, node, fields and request(**fields)) is None
     assert world.counted == ({} if is_evidence else {"cannot_know": 1})
-
-
-def test_the_caller_may_name_the_reason_that_is_counted(world):
-    LENIENT.without_evidence(errors.Unavailable("down"), Reason.HOLD)
-    assert world.counted == {"hold": 1}
 
 
 @pytest.mark.parametrize(

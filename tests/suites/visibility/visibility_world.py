@@ -11,6 +11,7 @@ from itertools import count
 
 from support.cluster import JumpingClock, VirtualCluster
 from support.execute_stream import FIELDS, Stream
+from support.gates import pass_gate
 
 from chaos.benches.virtual_time import advance
 from rendezvous_raft import AsyncClient, RendezvousContext, RendezvousError
@@ -192,7 +193,7 @@ class World(VirtualCluster):
     async def read(self, session, service="shop", timeout=2):
         """Waits as an instrumented read does. Returns `granted`, or why not."""
         gate = WaitBeforeRead([service])
-        return await outcome(within(session, gate.wait_async, self.us, timeout))
+        return await outcome(within(session, pass_gate, gate, self.us, timeout))
 
     async def wait(self, session, **scope):
         """Waits as the guides do. Returns `granted`, or why not."""
