@@ -10,7 +10,7 @@ A writable copy has the same markers as a successor, so the promotion needs a si
 PostgreSQL, the server must have the writer's system identifier, which only a physical copy keeps.
 In MySQL, it must have stopped replicating, or have taken a later write itself. A database's very
 first write has no earlier marker. A MySQL server that has stopped replicating is its successor if
-it has no earlier marker either.
+none of its earlier markers names a server.
 
 A snapshot is no evidence, because it omits a transaction whose first statement waits for a lock.
 """
@@ -136,14 +136,10 @@ async def _relations(
 ) -> dict[str, Relation]:
     own, named = await server.name(), {x.branch_id: writer_of(x.branch_id).server for x in writes}
     found = {one: Relation.SAME if own and named[one] == own else Relation.UNKNOWN for one in named}
-    if primary.has_peers or primary.safe_change < Change.RELEASE:
+    foreign = [one for one in writes if named[one.branch_id] not in {"", own}]
+    if not foreign or primary.has_peers or primary.safe_change < Change.RELEASE:
         return found
-    others = [one for one in found if found[one] is Relation.UNKNOWN]
-    if others and primary.was_promoted:
-        first_ms = await server.first_marker_ms()
-        found |= {one: Relation.SUCCESSOR for one in others if time_ms(one) < first_ms}
-    if not (foreign := [one for one in writes if named[one.branch_id] not in {"", own}]):
-        return found
+    history_ms = await server.history_start_ms() if primary.was_promoted else 0
     around = await server.primaries_around([one.branch_id for one in foreign])
     origins = () if server.is_mysql else await _physical_origins(server)
     for write in foreign:
@@ -152,7 +148,8 @@ async def _relations(
             is_promoted = primary.was_promoted or (bool(own) and after == own)
         else:
             is_promoted = f"{write.origin}.".startswith(origins)
-        if before == named[write.branch_id] and is_promoted:
+        is_first = time_ms(write.branch_id) < history_ms
+        if is_first or (before == named[write.branch_id] and is_promoted):
             found[write.branch_id] = Relation.SUCCESSOR
         elif own and before == own and not primary.was_promoted:
             found[write.branch_id] = Relation.OTHER

@@ -87,11 +87,13 @@ class SqlServer:
             name for one in await self.recent_markers() if (name := names.writer_of(one).server)
         ]
 
-    async def first_marker_ms(self) -> float:
-        """Returns the time in the id of the oldest marker. It is infinite without any marker."""
+    async def history_start_ms(self) -> float:
+        """Returns the time in the oldest marker that names a server. Infinite: there is none."""
+        kinds = ", ".join(f"'{one}'" for one in limits.NAMING_DIGITS)
         rows = await self.run(
             f"SELECT branch_id FROM {self.table} WHERE LEFT(branch_id, 1) <> '{horizon.NOTE}'"
-            " ORDER BY written_at LIMIT 1"
+            f" AND LEFT(RIGHT(branch_id, {limits.ULID_LENGTH - limits.TIME_LENGTH}), 1)"
+            f" IN ({kinds}) ORDER BY written_at LIMIT 1"
         )
         if not rows:
             return math.inf

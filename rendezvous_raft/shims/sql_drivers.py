@@ -37,7 +37,8 @@ def unwrapped(connection: Any) -> Any:
 
 def packages_of(connection: object) -> frozenset[str]:
     """Returns the packages that define the class of an object and its base classes."""
-    return _packages_of(type(unwrapped(connection)))
+    kind: type = type(unwrapped(connection))
+    return _packages_of(kind)
 
 
 @lru_cache(maxsize=256)
