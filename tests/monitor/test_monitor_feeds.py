@@ -14,9 +14,10 @@ from chaos.benches.virtual_time import advance
 from rendezvous_raft.client.arguments import CloseSpec
 from rendezvous_raft.errors import BranchNotFound, NoLeader
 from rendezvous_raft.monitor import feeds as feeds_module
+from rendezvous_raft.monitor.early_pause import EARLY_PAUSE_S
 from rendezvous_raft.monitor.feeds import LATE_S, LIVE_AFTER_S, REVIEW_S, SILENT_S, TRUSTED_AFTER
 from rendezvous_raft.monitor.metrics import MonitorMetrics
-from rendezvous_raft.monitor.monitor import EARLY_PAUSE_S, Monitor
+from rendezvous_raft.monitor.monitor import Monitor
 from rendezvous_raft.monitor.ports import ProbeError, Selection
 from rendezvous_raft.observability.metrics import MetricsRegistry
 from rendezvous_raft.types import BranchId, Service, Tag
