@@ -14,19 +14,21 @@ import asyncio
 import gc
 import itertools
 import time
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Sequence
 from pathlib import Path
 
+import uvloop
+
 from rendezvous_raft.admin.figures import cell
-from rendezvous_raft.admin.load import Tally, drive, load_process
+from rendezvous_raft.admin.load import LoadProcess, Tally, drive, load_process
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
-from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies
+from rendezvous_raft.devcluster.topology import RegionLatencies
 from rendezvous_raft.lab.capacity import Announce
 from rendezvous_raft.lab.local_cluster import PATIENCE_S, SERVICE, agreed_leader, metrics_of, total
 from rendezvous_raft.lab.report import Panel, Report, Row, heading
 from rendezvous_raft.monitor import close_visible_branches
+from rendezvous_raft.observability.logs import configure_logs
 
 REGIONS = ("eu", "us", "ap")
 RTT_MS = "eu-us=90,eu-ap=160,us-ap=200"
@@ -55,17 +57,17 @@ async def measure_sizing(
     async with (
         DevCluster(settings, report=lambda _event: None) as cluster,
         AsyncClient(cluster.nodes[0].grpc_address, region="eu") as writer,
-        AsyncClient(cluster.nodes[1].grpc_address, region="us") as reader,
     ):
+        addresses = [node.grpc_address for node in cluster.nodes]
         for rate in rates:
             announce(f"{rate} requests per second")
             leader = await agreed_leader(cluster)
             before, sent = await _metrics(cluster), _sent_bytes(cluster)
-            load = _Load(writer, reader)
-            async with _monitors(cluster), asyncio.TaskGroup() as tasks:
+            async with load_process(Requests, addresses=addresses) as load:
+                await load.call("begin", rate=rate, seconds=seconds)
                 if minutes := int(seconds / MINUTE_S):
-                    tasks.create_task(_watch(cluster, load, minutes, report, announce))
-                tally = await drive(load.request, rate=rate, seconds=seconds)
+                    await _watch(cluster, load, minutes, report, announce)
+                tally = Tally(**await load.call("finish"))
             after = await _metrics(cluster)
             report.problems += tally.problems
             report.rows += (
@@ -118,24 +120,60 @@ class LocalWaits:
         return tally
 
 
-class _Load:
-    """Sends requests, and counts how they end."""
+class Requests:
+    """The writer, the reader and their monitors.
 
-    def __init__(self, writer: AsyncClient, reader: AsyncClient) -> None:
-        self._clients = writer, reader
-        self.succeeded = self.failed = 0
+    They have their own process, or they would delay the emulated network between the nodes.
+    """
 
-    async def request(self) -> None:
+    loop_factory = staticmethod(uvloop.new_event_loop)
+
+    def __init__(self, addresses: list[str]) -> None:
+        configure_logs(level="error", style="console")
+        self._places = dict(zip(REGIONS[:2], addresses, strict=False))
+        self._writer, self._reader = map(self._client, self._places)
+        self._monitors = [
+            asyncio.create_task(close_visible_branches(client, SERVICE, _all_visible))
+            for client in map(self._client, self._places)
+        ]
+        self._counts = {"requests": 0, "failed": 0}
+        self._sending: asyncio.Task[Tally]
+
+    async def begin(self, rate: int, seconds: float) -> None:
+        """Starts requests on a fixed schedule, and returns at once."""
+        gc.freeze()
+        self._sending = asyncio.create_task(drive(self._request, rate=rate, seconds=seconds))
+
+    async def counts(self) -> dict[str, int]:
+        """Returns how many requests have succeeded and failed so far."""
+        return self._counts
+
+    async def finish(self) -> Tally:
+        """Blocks until the last request has ended."""
+        return await self._sending
+
+    def _client(self, region: str) -> AsyncClient:
+        return AsyncClient(self._places[region], region=region)
+
+    async def _request(self) -> None:
         try:
-            await _request(*self._clients)
+            with self._writer.request():
+                await self._writer.register_branch(SERVICE, regions=REGIONS[:2])
+                await self._reader.wait_request(
+                    service=SERVICE, timeout=PATIENCE_S, on_timeout="raise"
+                )
         except Exception:
-            self.failed += 1
+            self._counts["failed"] += 1
             raise
-        self.succeeded += 1
+        self._counts["requests"] += 1
+
+
+async def _all_visible(branch_ids: Sequence[str]) -> Sequence[str]:
+    return branch_ids
 
 
 async def _watch(
-    cluster: DevCluster, load: _Load, minutes: int, report: Report, announce: Announce
+    cluster: DevCluster, load: LoadProcess, minutes: int, report: Report, announce: Announce
 ) -> None:
     """Adds a row for each minute of a load, and announces the row at once."""
     end_s, before = time.monotonic(), await _counts(cluster, load)
@@ -163,47 +201,16 @@ async def _watch(
     report.tables.setdefault("minutes", []).extend(rows)
 
 
-async def _counts(cluster: DevCluster, load: _Load) -> dict[str, float]:
+async def _counts(cluster: DevCluster, load: LoadProcess) -> dict[str, float]:
     """Returns what has happened since the start. Snapshots are those of all nodes together."""
     pages = await _metrics(cluster)
     return {
-        "requests": load.succeeded,
-        "failed": load.failed,
+        **await load.call("counts"),
         "refused": total("\n".join(pages), "rendezvous_registrations_shed_total"),
         "elections": max(total(page, "rendezvous_raft_term") for page in pages),
         "snapshots": total("\n".join(pages), "rendezvous_raft_snapshot_duration_seconds_count"),
         "expired": total(pages[0], "rendezvous_requests_expired_total"),
     }
-
-
-async def _request(writer: AsyncClient, reader: AsyncClient) -> None:
-    with writer.request() as request:
-        branch = await writer.register_branch(SERVICE, regions=["eu", "us"])
-    await reader.wait_request(
-        request.request_id,
-        service=SERVICE,
-        min_revision=branch.revision,
-        timeout=PATIENCE_S,
-        on_timeout="raise",
-    )
-
-
-@asynccontextmanager
-async def _monitors(cluster: DevCluster) -> AsyncIterator[None]:
-    """Runs a monitor at each of the first two nodes."""
-
-    async def all_visible(branch_ids: Sequence[str]) -> Sequence[str]:
-        return branch_ids
-
-    async def monitor(node: DevNode) -> None:
-        async with AsyncClient(node.grpc_address, region=node.region) as client:
-            await close_visible_branches(client, SERVICE, all_visible)
-
-    async with asyncio.TaskGroup() as tasks:
-        running = [tasks.create_task(monitor(node)) for node in cluster.nodes[:2]]
-        yield
-        for task in running:
-            task.cancel()
 
 
 async def _fill(cluster: DevCluster, client: AsyncClient, count: int, report: Report) -> None:
