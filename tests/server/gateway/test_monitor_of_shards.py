@@ -173,7 +173,7 @@ async def test_an_id_without_the_hint_is_closed_after_its_registration(world):
         "posts", regions=["eu"], request_id=request_id, branch_id=branch_id
     )
     await watched.client.wait_request(request_id, timeout=20, on_timeout="raise")
-    assert watched.monitor._early_from, "such a writer makes early closes pause"
+    assert not watched.monitor.closes_early(), "such a writer makes early closes pause"
 
 
 @pytest.mark.parametrize("retires", [False, True])
