@@ -3,6 +3,7 @@
 #
 #   kubernetes.sh images                builds the Dockerfile of this checkout, and the other images
 #   kubernetes.sh build TAG DIRECTORY   builds the Dockerfile of another checkout
+#   kubernetes.sh save_image NAME:TAG DIRECTORY   builds any Dockerfile as localhost/NAME:TAG
 #   kubernetes.sh up                    starts an empty cluster with three machines
 #   kubernetes.sh run COMMAND...        runs a command, such as kubectl or helm, in its network
 #   kubernetes.sh disks                 replaces the volumes that were released
