@@ -235,11 +235,11 @@ CASES: dict[str, tuple[Series, Series]] = {
     ),
     "StateNearLimit": (
         {
-            **nodes("rendezvous_state_bytes", "81x60"),
+            **nodes("rendezvous_state_bytes", "94x60"),
             **nodes("rendezvous_state_bytes_max", "100x60"),
         },
         {
-            **nodes("rendezvous_state_bytes", "79x60"),
+            **nodes("rendezvous_state_bytes", "91x60"),
             **nodes("rendezvous_state_bytes_max", "100x60"),
         },
     ),

@@ -21,7 +21,7 @@ from rendezvous_raft.node.calls import BranchRegistration
 from rendezvous_raft.types import BranchKind
 
 PLANNED_RATE, STATE_BYTES_MAX = 300, 0.4 * 2**30
-"""What docs/planning.md gives for a member with 1 GiB."""
+"""A load for which a member with 1 GiB keeps the full retention (docs/planning.md)."""
 SCALE = 600
 STEP_S = 60
 REGIONS = ("ap", "eu", "us")
