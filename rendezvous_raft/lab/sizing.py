@@ -130,7 +130,7 @@ class Requests:
 
     def __init__(self, addresses: list[str]) -> None:
         configure_logs(level="error", style="console")
-        self._places = dict(zip(REGIONS[:2], addresses, strict=False))
+        self._places: dict[str, str] = dict(zip(REGIONS[:2], addresses, strict=False))
         self._writer, self._reader = map(self._client, self._places)
         self._monitors = [
             asyncio.create_task(close_visible_branches(client, SERVICE, _all_visible))
