@@ -37,6 +37,8 @@ class Application:
     """Patterns for the times and random values in its pages."""
     checkpoints = 0
     """How many of its processes take checkpoints, for which each connects to the primary."""
+    searches = 0
+    """How many POST requests of an edit read the replica, for which each takes a checkpoint."""
     headers = SCRIPT_HEADERS
     """What the user's browser sends with each request. Empty: the user is an API client, which
     keeps no cookies."""
@@ -280,7 +282,7 @@ class IHateMoneyApi(IHateMoney):
 
 class Prefect(Application):
     name = "prefect"
-    checkpoints = 1  # Its searches are POST requests.
+    checkpoints = searches = 1  # Its searches are POST requests.
     set_up = ("prefect server database upgrade --yes",)
     # The lifespan starts services that open connections at times of their own.
     commands = (f"{UVICORN} --lifespan off --factory replica_routing:prefect",)
