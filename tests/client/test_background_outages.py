@@ -112,15 +112,15 @@ async def test_a_shed_backlog_leaves_slowly_unless_somebody_waits_for_it(
     outage = Outage(node, error=shed)
     write(client, 100)
     await outage.lasts(120)
-    node.batches.clear()
     if is_awaited:
         finished = asyncio.create_task(asyncio.to_thread(background.finish, client))
         await until(lambda: any(one.awaited_until > 0 for one in background.unfinished().backlogs))
+    node.batches.clear()  # One of them may still lack its answer.
     await outage.end(client)
     if is_awaited:
         await finished
     assert len(outage.taken) == 100
-    assert (len(node.batches) < 100) == is_awaited, "calls that overlap share a batch"
+    assert (len(node.batches) < 99) == is_awaited, "calls that overlap share a batch"
     await close(client)
 
 
