@@ -21,6 +21,8 @@ from rendezvous_raft.server.gateway.process import Gateway
 from rendezvous_raft.server.gateway.settings import GatewayConfig
 from rendezvous_raft.system import read_metrics
 
+COUNTERS = ("optional_counter", "Tally")
+"""The calls with which the SDK creates a counter."""
 PAGE = """\
 # All metrics
 
@@ -82,8 +84,11 @@ def of_applications() -> CollectorRegistry:
     registry = CollectorRegistry()
     for file in Path(rendezvous_raft.__file__).parent.rglob("*.py"):
         text = file.read_text(encoding="utf-8")
-        for node in ast.walk(ast.parse(text)) if "optional_counter(" in text else ():
-            if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("optional_counter"):
+        for node in ast.walk(ast.parse(text)) if any(f"{one}(" in text for one in COUNTERS) else ():
+            if not (isinstance(node, ast.Call) and ast.unparse(node.func).endswith(COUNTERS)):
+                continue
+            # A `Tally` passes its own arguments on to `optional_counter`.
+            if not isinstance(node.args[0], ast.Starred):
                 name, description, label = map(ast.literal_eval, node.args)
                 Counter(name, description, [label], registry=registry)
     dropped_contexts()
