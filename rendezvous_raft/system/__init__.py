@@ -76,7 +76,7 @@ def optional_counter(name: str, description: str, label: str) -> Counter | None:
     return _create_counter(name, description, label)
 
 
-class Tally:
+class EventCounts:
     """Counts events by one label, both for this process's own reports and in `optional_counter`."""
 
     def __init__(self, name: str, description: str, label: str) -> None:

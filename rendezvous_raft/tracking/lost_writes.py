@@ -22,7 +22,7 @@ from rendezvous_raft.proofs.lost_writes import (
     MissingWrite,
     reporting_once,
 )
-from rendezvous_raft.system import Logger, Tally, clock, once
+from rendezvous_raft.system import EventCounts, Logger, clock, once
 from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
@@ -43,7 +43,9 @@ NOT_RELEASED = (
 )
 
 _log = Logger(__name__)
-_lost = Tally("rendezvous_lost_writes", "Writes that never arrived, and were released.", "service")
+_lost = EventCounts(
+    "rendezvous_lost_writes", "Writes that never arrived, and were released.", "service"
+)
 
 
 class Releases:

@@ -22,7 +22,7 @@ from enum import StrEnum
 
 from rendezvous_raft.context import current_session
 from rendezvous_raft.settings import inputs
-from rendezvous_raft.system import Logger, Tally, process
+from rendezvous_raft.system import EventCounts, Logger, process
 from rendezvous_raft.system.callers import place_in_application
 
 VARIABLE = "RENDEZVOUS_OBSERVE"
@@ -84,7 +84,7 @@ _ID_IN_PATH = re.compile(r"(?<=/)(?!v\d(?:/|$))(?:[^/]*[\d@][^/]*|[^/]{32,})")
 _data: ContextVar[str] = ContextVar("rendezvous_observed_data", default="")
 _routes: dict[tuple[str, str], set[str]] = {}  # by the place and the data that it reads
 _log = Logger(__name__)
-_observed = Tally("rendezvous_observed", "Calls that --observe has seen.", "finding")
+_observed = EventCounts("rendezvous_observed", "Calls that --observe has seen.", "finding")
 _counts: Counter[Key] = Counter()
 _unsent = process.per_process(Counter[Key])
 _lock = process.per_process(threading.RLock)

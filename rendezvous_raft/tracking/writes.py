@@ -46,7 +46,7 @@ from rendezvous_raft.context import Session
 from rendezvous_raft.protocol.call_limits import LOCATOR_BYTES_MAX
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.markers import BESIDE
-from rendezvous_raft.system import Tally, clock, once, tracing
+from rendezvous_raft.system import EventCounts, clock, once, tracing
 from rendezvous_raft.tracking.blocks import is_confirming, suppress
 from rendezvous_raft.tracking.decision import EvidenceGap
 from rendezvous_raft.tracking.marker_retries import retries
@@ -76,7 +76,7 @@ a few may accumulate first.
 """
 
 _ids = IdFactory(now_ms=clock.time_ms)
-_failures = Tally(
+_failures = EventCounts(
     "rendezvous_failed_markers", "Markers that could not be written with their call.", "service"
 )
 

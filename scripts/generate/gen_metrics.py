@@ -21,7 +21,7 @@ from rendezvous_raft.server.gateway.process import Gateway
 from rendezvous_raft.server.gateway.settings import GatewayConfig
 from rendezvous_raft.system import read_metrics
 
-COUNTERS = ("optional_counter", "Tally")
+COUNTERS = ("optional_counter", "EventCounts")
 """The calls with which the SDK creates a counter."""
 PAGE = """\
 # All metrics
@@ -87,7 +87,7 @@ def of_applications() -> CollectorRegistry:
         for node in ast.walk(ast.parse(text)) if any(f"{one}(" in text for one in COUNTERS) else ():
             if not (isinstance(node, ast.Call) and ast.unparse(node.func).endswith(COUNTERS)):
                 continue
-            # A `Tally` passes its own arguments on to `optional_counter`.
+            # `EventCounts` passes its own arguments on to `optional_counter`.
             if not isinstance(node.args[0], ast.Starred):
                 name, description, label = map(ast.literal_eval, node.args)
                 Counter(name, description, [label], registry=registry)
