@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from sql_rig import BOTH, BUMP, INSERT, READ, ROWS, is_held, using
 
+from rendezvous_raft import current_context
 from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument import StaleSnapshot
 from rendezvous_raft.instrument.request.incoming import new_request
@@ -55,6 +56,26 @@ def test_a_later_read_waits_for_a_write_during_its_transaction(rig):
 
 
 @using(BOTH)
+def test_a_snapshot_that_began_with_all_writes_is_examined_once(rig, monkeypatch):
+    rig.instrument(standalone=True)
+    with request():
+        rig.connect().execute(INSERT)
+        rig.servers.replicate()
+        reader = rig.connect("us", autocommit=False)
+        reader.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        reader.execute(READ), reader.execute(READ), reader.end("commit")
+        reader.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        reader.execute(READ)
+        with monkeypatch.context() as patch:
+            patch.setattr(call, "SqlMarkerCheck", None)
+            assert reader.execute(READ) == ROWS
+        rig.connect().execute(BUMP)
+        rig.servers.replicate()
+        with pytest.raises(StaleSnapshot):
+            reader.execute(READ)
+
+
+@using(BOTH)
 def test_each_later_read_of_an_old_snapshot_raises(rig):
     rig.instrument(standalone=True)
     with request():
@@ -78,7 +99,7 @@ def test_each_request_that_writes_in_a_transaction_gets_a_marker(rig):
 
 
 @using(BOTH)
-def test_a_connection_that_a_later_change_loses_holds_no_read(rig):
+def test_a_later_change_that_loses_its_connection_withdraws_the_marker(rig):
     rig.instrument(standalone=True)
     writer, is_mysql = rig.connect(autocommit=False), rig.servers.is_mysql
     with request():
@@ -87,8 +108,9 @@ def test_a_connection_that_a_later_change_loses_holds_no_read(rig):
         )
         writer.execute(INSERT)
         writer.execute(BUMP)
+        assert current_context().lineage.markers
         kill = "KILL {}" if is_mysql else "SELECT pg_terminate_backend({}, 60000)"
         rig.servers.unseen(kill.format(backend))
         with pytest.raises(writer.raw.OperationalError):
             writer.execute(BUMP)
-        assert not is_held(rig.connect("us"))
+        assert current_context().lineage is None

@@ -103,6 +103,8 @@ class TransactionState:
         """The isolation level that a statement has set for this transaction."""
         self.is_read_committed = False
         """Whether each statement of this transaction is known to take a new snapshot."""
+        self.settled_for: object = None
+        """`SeenMarkers.settled_for` as it was before the snapshot, which has those writes."""
         self.may_have_committed = False
         """Whether a part of the writes may be committed, so that a rollback proves nothing."""
         self.has_commit_probe = False
