@@ -178,9 +178,11 @@ class OrderedInstrumentor(Instrumentor):
             return self._whole[server].copy()
         if self._served_by is not self.rules or len(self._served) >= SERVERS_MAX:
             self._served, self._whole, self._served_by = {}, {}, self.rules
-        if (served := self._served.get(server)) is None or self._unmatched_servers.is_watching:
-            served = self._served[server] = self.rules_of(server) if served is None else served
+        if (served := self._served.get(server)) is None:
+            served = self._served[server] = self.rules_of(server)
             self._note_server(server, served)
+        elif self._unmatched_servers.is_watching:
+            self._unmatched_servers.count_call()
         # The fast path stays off while the warnings of misspelled patterns need to see every call.
         is_watching = self._unmatched.is_watching or self._unmatched_servers.is_watching
         if not is_watching and all(one.is_whole for one in served):

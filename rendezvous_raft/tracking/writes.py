@@ -349,7 +349,7 @@ async def find_earlier_markers(
     seen.serve(session)
     unknown = [
         branch_id
-        for owner, branch_id, written_to in _earlier_markers(session, rule)
+        for owner, branch_id, written_to in _earlier_markers(session, rule, at_least)
         if written_to == origin and branch_id not in seen.found
         if recent_writes.is_needed(branch_id, owner)
         and not recent_writes.is_committed(branch_id, seen.identity)
@@ -360,10 +360,15 @@ async def find_earlier_markers(
             seen.found.update(await resolved(find_markers(rule, unknown[:MARKERS_PER_CHECK_MAX])))
 
 
-def _earlier_markers(session: Session, rule: RuleSettings) -> list[tuple[Session, str, str]]:
-    """Returns the session, id and origin of a service's markers in a request and its cookie."""
+def _earlier_markers(
+    session: Session, rule: RuleSettings, at_least: int = 1
+) -> list[tuple[Session, str, str]]:
+    """Returns the session, id and origin of a service's markers in a request and its cookie.
+
+    The result may be empty if there are fewer than `at_least`.
+    """
     earlier = session.needs.earlier
-    if earlier is None and not session.writes.markers:
+    if earlier is None and len(session.writes.markers) < at_least:
         return []
     prefix = branch_prefix(rule.service)
     # `earlier` holds other requests whose writes this request needs. Those from a cookie have their

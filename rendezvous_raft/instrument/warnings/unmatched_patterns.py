@@ -49,7 +49,7 @@ class UnmatchedPatterns:
 
     @property
     def is_watching(self) -> bool:
-        """Whether `note` needs every call: a pattern is unmatched, and its time is not up."""
+        """Whether every call must be noted: a pattern is unmatched, and its time is not up."""
         return bool(self._unmatched) and not self._is_due
 
     def note(self, names: Sequence[str], *, is_covered: bool = False) -> None:
@@ -63,6 +63,10 @@ class UnmatchedPatterns:
         for service, pattern in self._unmatched.copy():
             if any(fnmatchcase(name, pattern) for name in names):
                 self._unmatched.pop((service, pattern), None)
+        self.count_call()
+
+    def count_call(self) -> None:
+        """Counts a call whose names `note` has compared, and warns once the time is up."""
         # Calls outside of requests do not count: a script may need none of the protected data.
         if entered_session() is None:
             return
