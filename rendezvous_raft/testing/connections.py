@@ -124,6 +124,10 @@ class _DirectAsyncTransport(AsyncTransport):
         self.closed = False
         self._node = node
 
+    @property
+    def cluster_busy_at(self) -> float:
+        return -math.inf
+
     async def send(self, call: Call[AnswerT, ResultT], attempt: Attempt) -> AnswerT:
         timeout_s = call.prepare(attempt, time.monotonic())
         method = call.method
