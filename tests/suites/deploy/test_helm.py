@@ -122,6 +122,17 @@ def test_prometheus_scrapes_each_pod_once_and_only_nodes_with_tls(authorization:
         assert scrape(node=f"shop-{role}-x", role=role) == ("http", None)
 
 
+def test_a_revision_in_maintenance_mode_checks_only_a_rollback_to_it() -> None:
+    chart, values = str(HELM / "rendezvous"), "{insecure: true, maintenance: true}"
+    assert "Job/shop-check" not in render("shop", values)
+    text = helm("template", "shop", chart, "--is-upgrade", values=values).stdout
+    (job,) = (one for one in yaml.safe_load_all(text) if one and one["kind"] == "Job")
+    assert job["metadata"]["annotations"]["helm.sh/hook"] == "pre-rollback"
+    command = job["spec"]["template"]["spec"]["containers"][0]["command"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, "is in maintenance mode" in done.stdout) == (1, True)
+
+
 def test_a_release_is_never_taken_for_a_standalone_installation() -> None:
     rules = render("shop", "insecure: true\nprometheusRule: true")["PrometheusRule/shop"]
     by_name = {one["alert"]: one for group in rules["spec"]["groups"] for one in group["rules"]}
@@ -418,6 +429,7 @@ def test_an_alert_fires_when_the_backups_stop(tmp_path):
         ("insecure: true\ntls: {revocationList: true}", "tls.revocationList: needs certificates"),
         ("tls: {secretName: a, issuerRef: {name: b}}", "either this value or tls.secretName"),
         ("insecure: true\nimage: {digest: abc}", "does not match pattern"),
+        ("insecure: true\nbackups: {schedule: hourly}", "/backups/schedule"),
         ("insecure: true\nbackups: {keep: 0}", "/backups/keep"),
         (
             "insecure: true\nmonitors: {watch: [{service: a, region: eu, probe: {kind: redis}}]}",

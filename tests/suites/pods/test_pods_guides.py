@@ -98,6 +98,10 @@ def test_a_new_user_protects_two_services_and_restores_a_backup(release):
         request("show", "before")
         assert "check the id" in request("show", "after", check=False).stderr
         request("register", "after")
+    refused = release.helm("rollback", "rendezvous", check=False)
+    assert (refused.returncode, "is in maintenance mode" in refused.stderr) == (1, True)
+    assert "nothing was changed" in follow(release, "deploy/helm/restore rendezvous '' 2>&1 || :")
+    request("show", "after")
     assert order() == {"ordered": 20}
 
 

@@ -1,13 +1,14 @@
-{{- if not .Values.maintenance }}
+{{- if or (not .Values.maintenance) .Release.IsUpgrade }}
 # Runs before an upgrade or a rollback, with the new image, settings and memory limit. It refuses a
-# change that would cost the quorum, and makes the members follow `replicas`.
+# change that would cost the quorum, and makes the members follow `replicas`. A rollback runs the Job
+# of the revision to which it returns, so a revision in maintenance mode has a Job that only refuses.
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ .Release.Name }}-check
   labels: {{- include "rendezvous.objectLabels" . | nindent 4 }}
   annotations:
-    helm.sh/hook: pre-upgrade,pre-rollback
+    helm.sh/hook: {{ if not .Values.maintenance }}pre-upgrade,{{ end }}pre-rollback
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
     helm.sh/hook-output-log-policy: hook-failed
 spec:
@@ -27,6 +28,11 @@ spec:
             - sh
             - -ec
             - |
+              {{- if .Values.maintenance }}
+              echo "error: revision {{ .Release.Revision }} is in maintenance mode, which stops all nodes."
+              echo "next: name another revision; to list them, run: helm history {{ .Release.Name }}"
+              exit 1
+              {{- end }}
               {{- /* Upgrade from 0.10.0: its image lacks the module. */}}
               if ! python -c 'import rendezvous_raft.admin.rollout' 2>/dev/null; then
                 echo "error: the image is older than this chart, and may be unable to read the data."
