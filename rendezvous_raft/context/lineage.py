@@ -33,7 +33,7 @@ from rendezvous_raft.protocol.call_limits import GENERATED_ID, ID_ALPHABET, ID_B
 ANY_SERVICE = "*"
 """In `Lineage.unnamed`: writes of which not even the service is known."""
 CUT_OFF = "+"
-"""In `Lineage.unnamed`: markers for which the text had no space, or whose text was unreadable."""
+"""In `Lineage.unnamed`: markers for which the text had no space."""
 UNREPORTED = "?"
 """In `Lineage.unnamed`: a task or a service has ended without saying whether it has written."""
 IN_FLIGHT = "!"
@@ -139,7 +139,7 @@ class Lineage:
                 are_markers_later=fields.get("k") == "m",
             )
         except ValueError:
-            return cls(unnamed=(CUT_OFF,))
+            return DAMAGED
 
     @classmethod
     def union(cls, lineages: Iterable[Lineage]) -> Lineage:
@@ -157,6 +157,10 @@ class Lineage:
             claims=tuple(dict.fromkeys(claim for one in lineages for claim in one.claims)),
             needs_checkpoint=any(one.needs_checkpoint for one in lineages),
         )
+
+
+DAMAGED = Lineage(unnamed=(ANY_SERVICE,))
+"""The one object that stands for every lineage whose text could not be read."""
 
 
 def service_of(branch_id: str) -> str:

@@ -11,8 +11,7 @@ Each takes a new checkpoint, because the next job of a loop may be newer than th
 Within a transaction's snapshot, only the first read needs one.
 
 A script, and a server that is still starting, have a *budget* for that (`script_budget.py`). They
-wait only briefly, and stay on their replica: a nightly report must not end up on the primary. A
-read beyond the budget may be stale, and increments `rendezvous_reads_without_evidence_total`.
+wait only briefly, and stay on their replica: a nightly report must not end up on the primary.
 """
 
 from __future__ import annotations

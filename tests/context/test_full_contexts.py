@@ -66,7 +66,7 @@ def test_an_oversized_list_of_a_task_is_not_parsed():
 
 
 def test_an_origin_that_cannot_be_sent_on_counts_as_damaged():
-    assert RendezvousContext.decode("1;r=r;m=\udcff!a").encode() == "1;r=r;m=;u=+"
+    assert RendezvousContext.decode("1;r=r;m=\udcff!a").encode() == "1;r=r;m=;u=*"
 
 
 def test_a_response_admits_that_its_context_is_full():

@@ -42,6 +42,7 @@ class Cluster(VirtualCluster):
         deadline_s = self.clock.monotonic_s() + 30
         return SimpleNamespace(
             deadline_s=deadline_s,
+            is_admitted=False,
             may_delay=False,
             permit=None,
             sequence=None,
