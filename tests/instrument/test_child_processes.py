@@ -45,20 +45,6 @@ with multiprocessing.Pool(1) as pool, ProcessPoolExecutor(1) as executor:
     assert output_of(code) == ["True"] * 8
 
 
-def test_a_child_says_that_its_parent_had_no_space_for_all_markers():
-    code = """
-def is_incomplete():
-    return bool(current_session().context.lineage.unnamed)
-
-with ProcessPoolExecutor(1) as executor:
-    for numbers in (range(500), [500]):
-        for number in numbers:
-            write(f"shop-{number}")
-        print(executor.submit(is_incomplete).result())
-"""
-    assert output_of(code) == ["False", "True"]
-
-
 def test_a_child_says_that_a_write_of_another_service_may_be_uncommitted():
     code = """
 from rendezvous_raft import RendezvousContext

@@ -509,7 +509,7 @@ FAULTS = {
     "a fresh read without a checkpoint is not counted": (
         STALE, read_wait.ReadWait, "_note_no_checkpoint", "self.problems.append(", "list("),
     "a request keeps its checkpoint after it has lost a context": (
-        STALE, read_wait, "choose", " and known.serves(since_s)", ""),
+        STALE, read_wait, "choose", " and known.serves(requirement.since_s)", ""),
     "a checkpoint serves only the earliest of its causes": (
         STALE, read_wait, "required_checkpoint", "max(", "min("),
 }  # fmt: skip
