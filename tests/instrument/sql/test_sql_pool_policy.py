@@ -162,6 +162,19 @@ def test_an_idle_connection_closes_when_the_manual_says(used, is_pooled, is_hidd
     assert policy.must_close(one, NOW_S + idle_s)
 
 
+@given(percents, st.sampled_from([40, 100]), st.booleans(), st.booleans())
+@example(50, 100, False, False)
+@example(9, 40, False, False)
+def test_a_connection_stays_beside_the_application_only_on_a_server_with_room(
+    used, limit, is_pooled, is_hidden
+):
+    budget = replace(server(used, limit), is_pooled=is_pooled, is_hidden=is_hidden)
+    one = replace(slot(budget, idle_since_s=NOW_S), is_accompanied=lambda: True)
+    has_room = used <= limit / 2 and limit - used >= 32 and not (is_pooled or is_hidden)
+    assert policy.must_close(one, NOW_S + 59) != has_room
+    assert policy.must_close(one, NOW_S + 60)
+
+
 @given(st.floats(0.5, 10), st.booleans())
 def test_a_distant_connection_outlasts_its_login_unless_the_server_is_tight(login_s, is_pooled):
     for used in (10, 75):

@@ -9,7 +9,8 @@ asks the server how full it is (`connection_budget.py`), and follows the same ru
 
 1. The fuller the server is, the fewer connections a process may have (`fits`).
 2. A read reuses an idle connection, opens one if rule 1 allows that, or waits (`choose`).
-3. An idle connection closes after `IDLE_S`, or `GAP_S` on a nearly full server (`must_close`).
+3. An idle connection closes after `IDLE_S`, or `GAP_S` on a nearly full server (`must_close`). One
+   for checkpoints stays while the server has ample room, and the application is connected too.
 4. If the server refuses a login of the application, the process closes its connections there. It
    repeats the login for at most `LOGIN_WAIT_S`, if Rendezvous may be the cause (`retry_pause_s`).
    Every process that finds the server full opens nothing there for that long (`must_stay_away`).
@@ -25,7 +26,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Collection, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -103,6 +104,9 @@ class Slot:
     is_in_upkeep: bool = False
     """Whether the pool is using it for a rollback or a usage check."""
     idle_since_s: float | None = None
+    is_accompanied: Callable[[], bool] = lambda: False
+    """Returns whether the application has its own connection to that database. DROP DATABASE then
+    fails anyway, so an idle connection can stay, and spare a quiet API a login for each request."""
 
     @property
     def is_idle(self) -> bool:
@@ -195,7 +199,12 @@ def must_close(slot: Slot, now_s: float, *, can_check: bool = True) -> bool:
     is_tight = budget.is_visible and budget.share > FEW_SHARE_MAX
     can_watch_usage = budget.is_visible and can_check
     idle_s = GAP_S if is_tight else max(IDLE_S if can_watch_usage else TURN_S, several_logins_s)
-    return slot.is_unwanted or now_s >= min(slot.created_s + life_s, last_use_s(slot) + idle_s)
+    if slot.is_unwanted or now_s >= slot.created_s + life_s:
+        return True
+    if now_s < last_use_s(slot) + idle_s:
+        return False
+    has_room = can_watch_usage and is_ample(budget, now_s) and not may_fill(budget)
+    return not (has_room and slot.is_accompanied())
 
 
 def is_check_due(budget: ConnectionBudget, now_s: float) -> bool:
