@@ -7,33 +7,23 @@ Readers cannot wait for the writes that such a context names. Each loss incremen
 from __future__ import annotations
 
 from functools import cache
-from typing import TYPE_CHECKING
 
 from rendezvous_raft.context import DropHook
-from rendezvous_raft.system import Logger
-
-if TYPE_CHECKING:
-    from prometheus_client import Counter
+from rendezvous_raft.system import Counter, Logger, optional_counter
 
 _log = Logger(__name__)
 
 
-@cache
 def dropped_contexts() -> Counter | None:
     """Returns the counter of ignored contexts, in the default registry of `prometheus_client`.
 
-    Returns None if that library is not installed, or if the registry already has such a counter.
+    None if the application has not imported this library, or has the counter from elsewhere.
     """
-    try:
-        from prometheus_client import Counter  # noqa: PLC0415  the SDK does not require it
-
-        return Counter(
-            "rendezvous_context_dropped",
-            "Contexts that could not be read, or did not fit into a message.",
-            ["carrier"],
-        )
-    except (ImportError, ValueError):  # ValueError: this module was reloaded
-        return None
+    return optional_counter(
+        "rendezvous_context_dropped",
+        "Contexts that could not be read, or did not fit into a message.",
+        "carrier",
+    )
 
 
 def counting_drops(carrier: str, on_dropped: DropHook | None) -> DropHook:

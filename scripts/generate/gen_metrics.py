@@ -15,7 +15,6 @@ from rendezvous_raft.admin.scaling.ceilings import Ceilings
 from rendezvous_raft.admin.scaling.metrics import ScalerMetrics
 from rendezvous_raft.monitor.metrics import MonitorMetrics
 from rendezvous_raft.observability.metrics import MetricsRegistry, ReplicaMetrics
-from rendezvous_raft.propagation.dropped_contexts import dropped_contexts
 from rendezvous_raft.server.build import Metrics
 from rendezvous_raft.server.gateway.process import Gateway
 from rendezvous_raft.server.gateway.settings import GatewayConfig
@@ -91,7 +90,6 @@ def of_applications() -> CollectorRegistry:
             if not isinstance(node.args[0], ast.Starred):
                 name, description, label = map(ast.literal_eval, node.args)
                 Counter(name, description, [label], registry=registry)
-    dropped_contexts()
     for family in read_metrics.FAMILIES:
         read_metrics.create(family)
     for name, collector in REGISTRY._names_to_collectors.items():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 from collections.abc import Iterator
 from io import BytesIO
@@ -24,7 +25,6 @@ from web_servers import (
 from rendezvous_raft import Client, RendezvousContext, current_context, use_context
 from rendezvous_raft.context import fold_revision
 from rendezvous_raft.propagation import context_headers, update_context
-from rendezvous_raft.propagation.dropped_contexts import dropped_contexts
 from rendezvous_raft.propagation.wsgi import ContextMiddleware
 
 pytestmark = pytest.mark.slow
@@ -164,13 +164,24 @@ def test_dropped_contexts_are_counted_if_the_application_has_prometheus_client(
     sample = ("rendezvous_context_dropped_total", {"carrier": "http"})
     assert dropped() == 1
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
-    dropped_contexts.cache_clear()
     reasons: list[str] = []
     assert dropped(on_dropped=reasons.append) == 0
     assert reasons == ["malformed"]
     monkeypatch.undo()
-    dropped_contexts.cache_clear()
-    assert dropped() == 0, "the counter of before must not break the application"
+    assert dropped() == 1
+
+
+WITHOUT_METRICS = """
+import sys
+from rendezvous_raft.propagation.wsgi import ContextMiddleware
+ContextMiddleware(lambda *_: [])({"HTTP_RENDEZVOUS_CONTEXT": "unreadable"}, print)
+sys.exit("prometheus_client" in sys.modules)
+"""
+
+
+def test_a_request_does_not_import_prometheus_client():
+    """With that library, each read pays for metrics that the application would never export."""
+    subprocess.run([sys.executable, "-c", WITHOUT_METRICS], check=True, capture_output=True)
 
 
 def test_a_file_wrapper_may_be_a_function():
