@@ -90,13 +90,17 @@ class PsycopgLink(LibpqLink):
         applies = self.connection._num_transactions or not self.has_autocommit()
         return level.name if level and applies else ""
 
-    async def run(self, text: str) -> Rows:
+    async def run(self, text: str, *, is_name: bool = False) -> Rows:
         """Runs an internal statement directly on libpq, so that the driver sends no BEGIN."""
         if self.is_async:
             async with self.connection.lock:
-                return list(await self.connection.wait(self._exchange(text)))
+                return list(await self.connection.wait(self._exchange(text, is_name=is_name)))
         with self.connection.lock:
-            return list(self.connection.wait(self._exchange(text)))
+            return list(self.connection.wait(self._exchange(text, is_name=is_name)))
+
+    async def run_prepared(self, name: str) -> Rows:
+        """Sends only the name. Parsing an EXECUTE would cost the server more than a small query."""
+        return await self.run(name, is_name=True)
 
     async def begin(self) -> None:
         """Sends the BEGIN that the driver would send, with its isolation level and access mode."""
@@ -144,8 +148,11 @@ class PsycopgLink(LibpqLink):
         threshold = self.connection.prepare_threshold
         primary.connection.prepare_threshold = threshold if primary.may_prepare else None
 
-    def _exchange(self, text: str) -> Generator[Any, Any, Rows]:
-        """Sends a text outside of any pipeline, as a generator for psycopg's `wait`."""
+    def _exchange(self, text: str, *, is_name: bool) -> Generator[Any, Any, Rows]:
+        """Sends a text, or a prepared statement's name, outside of any pipeline.
+
+        The result is a generator for psycopg's `wait`.
+        """
         pgconn, encoding = self.connection.pgconn, "utf-8"
         if self.connection.closed or pgconn.parameter_status(b"client_encoding") != b"UTF8":
             encoding = "ascii"
@@ -154,7 +161,10 @@ class PsycopgLink(LibpqLink):
         if has_pipeline := pgconn.pipeline_status:
             pgconn.exit_pipeline_mode()
         try:
-            pgconn.send_query(text.encode(encoding))
+            if is_name:
+                pgconn.send_query_prepared(text.encode(encoding), None)
+            else:
+                pgconn.send_query(text.encode(encoding))
             results = yield from generators.execute(pgconn)
         finally:
             if has_pipeline and not self.connection.closed:

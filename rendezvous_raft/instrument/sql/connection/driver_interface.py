@@ -173,6 +173,10 @@ class Link(ABC):
         Without autocommit, this may begin a transaction.
         """
 
+    async def run_prepared(self, name: str) -> Rows:
+        """Executes a statement that `run` has prepared with PREPARE."""
+        return await self.run(f"EXECUTE {name}")
+
     @abstractmethod
     def cloner(self) -> Clone:
         """Returns a function that repeats the call that has opened this connection.

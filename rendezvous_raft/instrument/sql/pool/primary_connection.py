@@ -244,10 +244,16 @@ class PrimaryConnection(policy.Slot):
         if link.dialect.is_mysql:
             usage = mysql_usage(is_mariadb="MariaDB" in link.connection.get_server_info())
         query = f"SELECT {usage} LIMIT 1"
-        ((answer,),) = await link.run(self.planned_once(query) if self.is_admitted else query)
+        ((answer,),) = await (self.run_planned if self.is_admitted else link.run)(query)
         if not link.has_autocommit():
             await link.end("ROLLBACK")
         self.budget.note_usage(answer, clock.monotonic())
+
+    async def run_planned(self, query: str, prefix: str = "rendezvous") -> Rows:
+        """Runs a frequent query, as a prepared statement if `planned_once` allows that."""
+        if query in self.statements and not self.is_pooled:
+            return await self.link.run_prepared(self.statements[query])
+        return await self.link.run(self.planned_once(query, prefix))
 
     def planned_once(self, query: str, prefix: str = "rendezvous") -> str:
         """Returns the text that runs a query as a prepared statement, where that is possible.
