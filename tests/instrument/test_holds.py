@@ -403,8 +403,8 @@ def revoke_keys(urls, is_held):
         site = flask.Flask("keys")
         site.delete("/<key>", endpoint="revoke")(lambda key: str(primary.delete(key)))
         site.get("/<key>", endpoint="use")(lambda key: ("", 200 if replica.get(key) else 401))
-        accepted = 0
+        accepted, browser = 0, {"Sec-Fetch-Site": "same-origin"}  # It takes no checkpoint.
         for key in range(200):
             assert site.test_client().delete(f"/{key}").text == "1"
-            accepted += site.test_client().get(f"/{key}").status_code == 200
+            accepted += site.test_client().get(f"/{key}", headers=browser).status_code == 200
         return accepted

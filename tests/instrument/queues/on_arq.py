@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 from contextlib import suppress
+from dataclasses import replace
 
 import arq
 import ways
@@ -54,7 +55,8 @@ async def again(_, name, writes):
 class Settings:
     functions = (write, note, idle, fail, forward, again)
     cron_jobs = (arq.cron(note, run_at_startup=True, month=2, day=29),)
-    redis_settings = RedisSettings.from_dsn(ways.BROKER)
+    # The tasks block the loop for as long as arq would wait for a connection by default.
+    redis_settings = replace(RedisSettings.from_dsn(ways.BROKER), conn_timeout=60)
     job_serializer, job_deserializer = (to_json, json.loads) if USES_JSON else (None, None)
     poll_delay = 0.01
 

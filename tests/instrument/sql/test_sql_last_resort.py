@@ -141,7 +141,9 @@ def test_a_missing_table_costs_one_warning(rig, costs):
     recent_writes.__init__()  # as in another process
     for region in ["eu", "us"] * 2:
         with receiving(message):
-            assert rig.connect(region).execute(READ) == ROWS
+            # If the servers hide their replication, only markers can prove a primary for fallback.
+            is_stale = region == "us" and bool(pairs)
+            assert rig.connect(region).execute(READ) == ([] if is_stale else ROWS)
     assert (costs.pauses, costs.counted) == (0, {"cannot_know": 4})
     (warning,) = costs.warnings
     assert "--apply-schema" in warning

@@ -321,7 +321,7 @@ class MLflow(Application):
     set_up = ("mlflow experiments search",)  # It creates the tables.
     commands = ("mlflow server --port {port} --workers 1 --uvicorn-opts=--timeout-keep-alive=900",)
     varying = (r"\b\d{13}\b", r"\b[0-9a-f]{32}\b")
-    checkpoints = 1  # It reads the replica while it starts.
+    checkpoints = 2  # The command reads the replica while it starts, and its worker in a POST.
     api = "/api/2.0/mlflow"
 
     def settings(self, installation, addresses):

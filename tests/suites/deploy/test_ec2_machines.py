@@ -231,24 +231,31 @@ def stored_requests(operator: Client) -> set[str]:
     return {one.request_id for one in operator.iter_requests(timeout=60)}
 
 
+def build_release(commit: str, folder: Path) -> tuple[Path, str]:
+    """Returns the source of a release, and the path of its wheel."""
+    archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
+    (tree := folder / commit).mkdir()
+    subprocess.run(["tar", "-xf", "-", "-C", tree], input=archive, check=True)
+    build_wheel(tree, tree)
+    return tree, str(next(tree.glob("*.whl")))
+
+
 @pytest.mark.timeout(2400)
 def test_a_released_cluster_grows_changes_its_type_and_shrinks_under_load(
     aws: SimulatedAws, config: Path, released: Any
 ) -> None:
-    """The scripts and the wheel of 0.7.0 create the cluster. The new machines run today's wheel."""
+    """0.7.0 creates the cluster. Today's scripts bring it to 0.10.0, and then to today's wheel."""
     regions = (*REGIONS, "sa-east-1")
     before = resources(boto3.Session(), regions)
-    release = released("6c9b43bc")
-    archive = subprocess.check_output(["git", "archive", release.name], cwd=ROOT)
-    (tree := config.parent / "released").mkdir()
-    subprocess.run(["tar", "-xf", "-", "-C", tree], input=archive, check=True)
-    build_wheel(tree, tree)
-    wheels = (read_cluster(config).wheel.name, str(next(tree.glob("*.whl"))))
+    tree, oldest = build_release(released("6c9b43bc").name, config.parent)
+    _, previous = build_release(released("9b472c35").name, config.parent)
     edit(config, 'watches = "watches.toml"', "")
-    edit(config, *wheels)
+    edit(config, current := read_cluster(config).wheel.name, oldest)
     old_up = [sys.executable, "-m", "deploy.aws", "up", "--yes", "--config", config]
     subprocess.run(old_up, cwd=tree, check=True)
-    edit(config, *reversed(wheels))
+    edit(config, oldest, previous)
+    succeed(config, "update", "--yes")
+    edit(config, previous, current)
 
     network = str(read_cluster(config).regions[0].network).replace(".1.0/", ".4.0/")
     fourth = f'[[regions]]\nname = "sa"\naws_region = "{regions[3]}"\nnetwork = "{network}"\n'

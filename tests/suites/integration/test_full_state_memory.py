@@ -51,7 +51,7 @@ def full_state():
     machine.apply(ActivateVersion(ids.command_id(), STORE.command_version))
     state, now_ms = machine.state, round(time.time() * 1000)
     for _ in range(NodeLimits().tombstone_ttl_ms // 1000):
-        state.time_ms += 1000
+        state.time_ms += 500  # so that none expires during the test, where no load replaces them
         for expired in (state.expired_requests, state.expired_branches) * (RATE // 1000):
             # A snapshot needs only the pages, and `add_page` would take half a minute.
             expired.pages.append(Page(state.time_ms, chance.randbytes(1000 * HASH_BYTES)))

@@ -189,7 +189,7 @@ MEMBERSHIP_PLANTS: tuple[tuple[Plant, Kind, range], ...] = (
     (a_change_is_in_force_when_it_is_committed, changing, range(60)),
     (a_snapshot_names_the_initial_members, changing, range(30)),
     (newcomers_vote_before_they_have_the_log, changing, range(70, 100)),
-    (who_came_back_is_taken_to_have_its_log, rejoining, range(30)),
+    (who_came_back_is_taken_to_have_its_log, rejoining, range(80, 110)),
     (who_came_back_cannot_lead_those_who_were_away, rejoining, range(60)),
     (whatever_is_committed_there_is_the_change, changing, range(60)),
 )

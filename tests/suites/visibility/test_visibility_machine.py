@@ -20,6 +20,7 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
+from support import gates
 from support.cluster import DAY, HOUR, MINUTE
 from visibility_world import World, outcome, sent
 
@@ -28,7 +29,6 @@ from rendezvous_raft import RequestExpired, RequestNotFound
 from rendezvous_raft.context import Session
 from rendezvous_raft.core.commands import EVIDENCE_VERSION, GROUPS_VERSION
 from rendezvous_raft.replication.codec import COMMAND_VERSION
-from rendezvous_raft.tracking import waits as reading
 
 pytestmark = pytest.mark.slow
 
@@ -261,7 +261,7 @@ def test_the_machine_finds_the_faults_of_final_expiry(wanted, monkeypatch):
             assert kind != wanted, kind
 
     guess = lambda: suppress(RequestNotFound, RequestExpired)
-    monkeypatch.setattr(reading, "_accepting_absence", guess)
+    monkeypatch.setattr(gates, "accepting_absence", guess)
     search = settings(
         max_examples=500,
         stateful_step_count=15,
