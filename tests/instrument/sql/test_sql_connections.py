@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from contextvars import Context, copy_context
@@ -118,11 +119,19 @@ def test_idle_connections_plan_their_usage_check_once(rig, account, patient):
     rig.servers.unseen(BUMP)
     with request(), fresh():
         rig.connect(url=account.replica).execute(READ)
-    repeating = (
-        f"SELECT 1 FROM pg_stat_activity WHERE usename = '{account.name}'"
-        " AND query ~ '^EXECUTE' AND query !~ 'checkpoint'"
+    # The server shows the text of the PREPARE if a driver runs the statement by its name.
+    checks = (
+        "SELECT pid || ' ' || substring(query FROM 'rendezvous_[0-9]+'), query_start::text"
+        f" FROM pg_stat_activity WHERE usename = '{account.name}'"
+        " AND query ~ '^(PREPARE|EXECUTE) rendezvous_[0-9]' AND query !~ 'txid_current_snapshot'"
     )
-    until_sync(lambda: len(rig.sql(repeating)) == 2)  # for the checkpoint and for the fallback
+    runs = set()
+
+    def repeated_statements():
+        runs.update(map(tuple, rig.sql(checks)))
+        return sum(count > 1 for count in Counter(name for name, _ in runs).values())
+
+    until_sync(lambda: repeated_statements() == 2)  # for the checkpoint and for the fallback
 
 
 OTHER_PROCESS = """

@@ -39,6 +39,25 @@ def test_only_a_tight_server_gets_its_idle_connection_back_at_once(pool):
     assert pool.take(Wanted(tight.address)) is not tight
 
 
+def test_a_pool_at_rest_gives_a_connection_back_once_its_server_is_tight(pool, monkeypatch):
+    monkeypatch.setattr(pool_policy, "CHECK_S", 600.0)
+    sweeps = []
+    connection = pool.take(Wanted(PRIMARY))
+    connection.link = SimpleNamespace(status=lambda: Status.IDLE)  # stands in for a driver
+    connection.is_accompanied = lambda: sweeps.append(1) or True
+    connection.budget.note_usage("10/100", connection.created_s)
+    connection.created_s -= 600
+    pool.give_back(connection)
+    monkeypatch.setattr(pool_policy, "IDLE_S", 0.0)
+    until_sync(lambda: sweeps)
+
+    assert pool.take(Wanted(PRIMARY)) is connection
+    connection.budget.note_usage("75/100", connection.budget.checked_s)
+    pool.give_back(connection)
+
+    until_sync(lambda: not connection.is_idle)
+
+
 def test_a_connection_is_reused_after_its_login_has_revealed_the_user(pool):
     connection = pool.take(Wanted(PRIMARY, factory="a connector"))
     connection.link = SimpleNamespace(status=lambda: Status.IDLE)  # stands in for a driver

@@ -175,6 +175,27 @@ def test_a_connection_stays_beside_the_application_only_on_a_server_with_room(
     assert policy.must_close(one, NOW_S + 60)
 
 
+@given(
+    st.builds(server, percents, is_pooled=st.booleans(), is_hidden=st.booleans()),
+    st.floats(0, 70),
+    st.none() | st.floats(0, 6),
+    st.booleans(),
+)
+@example(server(10), 30, 3.5, False)
+@example(server(10), 59.5, 0, True)
+def test_a_rest_of_the_pool_delays_no_decision(budget, age_s, idle_s, is_accompanied):
+    one = slot(budget, idle_since_s=None if idle_s is None else NOW_S - idle_s)
+    one = replace(one, created_s=NOW_S - age_s, is_accompanied=lambda: is_accompanied)
+    end_s = NOW_S + max(policy.rest_s(one, NOW_S) - 0.001, 0)
+    assert policy.must_close(one, end_s) == policy.must_close(one, NOW_S)
+    assert not policy.is_check_due(budget, end_s)
+
+
+def test_the_pool_rests_between_its_checks_of_a_server_with_room():
+    one = replace(slot(server(10), idle_since_s=NOW_S), created_s=NOW_S - 10)
+    assert policy.rest_s(one, NOW_S) == 1.5
+
+
 @given(st.floats(0.5, 10), st.booleans())
 def test_a_distant_connection_outlasts_its_login_unless_the_server_is_tight(login_s, is_pooled):
     for used in (10, 75):

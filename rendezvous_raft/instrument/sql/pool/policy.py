@@ -203,8 +203,21 @@ def must_close(slot: Slot, now_s: float, *, can_check: bool = True) -> bool:
         return True
     if now_s < last_use_s(slot) + idle_s:
         return False
-    has_room = can_watch_usage and is_ample(budget, now_s) and not may_fill(budget)
-    return not (has_room and slot.is_accompanied())
+    return not (can_check and _has_room(budget, now_s) and slot.is_accompanied())
+
+
+def rest_s(slot: Slot, now_s: float) -> float:
+    """Returns how long a connection needs no decision, unless its server's usage changes.
+
+    A new connection gets no rest, because its event loop may end with its request.
+    """
+    budget, is_new = slot.budget, now_s < slot.created_s + CHECK_S
+    if is_new or slot.is_unwanted or slot.is_in_upkeep or not _has_room(budget, now_s):
+        return 0.0
+    end_s = min(budget.checked_s + CHECK_S, slot.created_s + LIFE_S)
+    if now_s < (idle_end_s := last_use_s(slot) + IDLE_S):
+        end_s = min(end_s, idle_end_s)
+    return end_s - now_s
 
 
 def is_check_due(budget: ConnectionBudget, now_s: float) -> bool:
@@ -258,6 +271,11 @@ def is_ample(budget: ConnectionBudget, now_s: float) -> bool:
 def last_use_s(slot: Slot) -> float:
     """Returns when a connection's last read has ended, or infinity while it is busy."""
     return math.inf if slot.idle_since_s is None else slot.idle_since_s
+
+
+def _has_room(budget: ConnectionBudget, now_s: float) -> bool:
+    """Returns whether the server has shown so much room that no login waits for a place soon."""
+    return budget.is_visible and is_ample(budget, now_s) and not may_fill(budget)
 
 
 def _is_first(slot: Slot, others: Collection[Slot]) -> bool:

@@ -46,8 +46,8 @@ from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
 BUDGETS_MAX = 1_000
 """The databases and users whose budgets a process remembers. This bounds the memory."""
 SWEEP_S = 0.05
-"""How often the pool applies the policy to its idle connections. The interval is short, because a
-refused login of the application may be waiting for one of them to close."""
+"""How often the pool applies the policy to its idle connections, unless they may all rest. The
+interval is short, because a refused login of the application may be waiting for one to close."""
 
 
 class Wanted(NamedTuple):
@@ -93,6 +93,8 @@ class PrimaryPool:
         self._lock = threading.Lock()
         self._holds: set[Hold] = set()
         self._is_sweeping = False
+        self._has_work = threading.Event()
+        """Ends a rest of the sweep."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._budgets: dict[tuple[Address, Hashable], ConnectionBudget] = {}
         self._vacated_until_s: dict[str, float] = {}
@@ -204,6 +206,7 @@ class PrimaryPool:
         hold.primary.is_new = hold.primary.is_blocked = False
         with self._lock:
             self._holds.add(hold)
+        self._has_work.set()
         self._start_sweep()
 
     def resume(self, hold: Hold) -> bool:
@@ -293,6 +296,7 @@ class PrimaryPool:
         """Closes a connection that the caller has taken."""
         with self._lock, ignore(ValueError):
             self._all.remove(primary)
+        self._has_work.set()  # It may have found the server full.
         primary.close()
 
     def close_idle(self, address: Address | None = None) -> None:
@@ -345,6 +349,8 @@ class PrimaryPool:
             return
         with self._lock:
             primary.idle_since_s, primary.is_in_upkeep = idle_since_s, False
+        if _rest_s(primary) <= 0:
+            self._has_work.set()
         self._start_sweep()
 
     def _end_holds(self) -> None:
@@ -386,6 +392,7 @@ class PrimaryPool:
         """Applies the policy to idle connections, until the pool is empty."""
         while True:
             process.pause(SWEEP_S)
+            self._has_work.clear()
             self._end_holds()
             self._close(_closes_without_rollback)
             for primary in self._all.copy():
@@ -395,6 +402,9 @@ class PrimaryPool:
                 if not self._all:
                     self._is_sweeping = False
                     return
+                rest_s = 0.0 if self._holds else min(map(_rest_s, self._all))
+            if rest_s > SWEEP_S:
+                process.pause(rest_s - SWEEP_S, self._has_work)
 
     def _begin_upkeep(self, primary: PrimaryConnection) -> None:
         """Starts `_run_upkeep` in the background, unless a read takes the connection first."""
@@ -464,6 +474,13 @@ def _closes_without_rollback(primary: PrimaryConnection) -> bool:
     if primary.transaction is None:
         return primary.must_close()
     return not primary.can_send and _must_roll_back(primary)
+
+
+def _rest_s(primary: PrimaryConnection) -> float:
+    """Returns how long the sweep can leave a connection alone."""
+    if primary.transaction is not None or not primary.can_send:
+        return 0.0
+    return policy.rest_s(primary, clock.monotonic())
 
 
 def _needs_upkeep(primary: PrimaryConnection) -> bool:
