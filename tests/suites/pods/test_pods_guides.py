@@ -31,6 +31,11 @@ pytestmark = [
 ]
 PAGE = (ROOT / "docs/kubernetes.md").read_text(encoding="utf-8")
 ADMIN = "deployment/rendezvous-admin"
+CONNECT = """
+import socket
+for service in ("orders", "inventory"):
+    socket.create_connection((service, 8000), timeout=30).close()
+"""
 ORDER = """
 import sys
 from urllib.request import urlopen
@@ -66,6 +71,9 @@ def connect_the_shop(release):
     for name in ("orders", "inventory"):
         deploy(release, name)
     release.kubectl("wait", "deployment", "--all", "--for=condition=Available", "--timeout=5m")
+    # kube-proxy refuses the calls to a Service until it has learned of the ready pod.
+    command = "exec", ADMIN, "--", "python", "-c", CONNECT
+    await_pods(lambda: not release.kubectl(*command, check=False).returncode, "the Services")
 
 
 def test_a_new_user_protects_two_services_and_restores_a_backup(release):

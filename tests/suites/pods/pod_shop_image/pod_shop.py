@@ -29,9 +29,13 @@ def order_in_parallel():
     with ThreadPoolExecutor(1) as pool, socket.create_server((os.environ["POD_IP"], 0)) as bell:
         bell.settimeout(30)
         url = "http://inventory:8000/reserve/{}/{}/{}".format(key, *bell.getsockname())
-        pool.submit(urlopen, url, b"", 30)
-        with bell.accept()[0], urlopen(f"http://inventory:8000/orders/{key}", timeout=30) as answer:
-            return answer.read()
+        reservation = pool.submit(urlopen, url, b"", 30)
+        look = f"http://inventory:8000/orders/{key}"
+        try:
+            with bell.accept()[0], urlopen(look, timeout=30) as answer:
+                return answer.read()
+        finally:
+            reservation.result()
 
 
 @app.post("/reserve/<key>/<host>/<int:port>")
