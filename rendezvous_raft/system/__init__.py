@@ -54,7 +54,7 @@ class Logger(logging.LoggerAdapter[logging.Logger]):
             self.warning(message, *arguments, stacklevel=2)
 
 
-class Counter(Protocol):
+class Counter(Hashable, Protocol):
     """A counter of `prometheus_client`."""
 
     def labels(self, value: str, /) -> Counter:
