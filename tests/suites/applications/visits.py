@@ -37,8 +37,8 @@ class Application:
     """Patterns for the times and random values in its pages."""
     checkpoints = 0
     """How many of its processes take checkpoints, for which each connects to the primary."""
-    searches = 0
-    """How many POST requests of an edit read the replica, for which each takes a checkpoint."""
+    checkpoints_per_edit = 0
+    """How many requests of an edit take a checkpoint with the generated rules."""
     headers = SCRIPT_HEADERS
     """What the user's browser sends with each request. Empty: the user is an API client, which
     keeps no cookies."""
@@ -82,6 +82,7 @@ class Application:
 class Pretix(Application):
     name = "pretix"
     checkpoints = 2  # A form reads the replica, and so does the task that it sends.
+    checkpoints_per_edit = 1  # An edit sends a task, whose writes the next page may need.
     headers = PAGE_HEADERS
     set_up = ("python -m pretix_event",)
     commands = (
@@ -282,7 +283,7 @@ class IHateMoneyApi(IHateMoney):
 
 class Prefect(Application):
     name = "prefect"
-    checkpoints = searches = 1  # Its searches are POST requests.
+    checkpoints = checkpoints_per_edit = 1  # Its searches are POST requests.
     set_up = ("prefect server database upgrade --yes",)
     # The lifespan starts services that open connections at times of their own.
     commands = (f"{UVICORN} --lifespan off --factory replica_routing:prefect",)
