@@ -94,14 +94,22 @@ class Application:
             await client.config_set("masterauth", "rotated")
             await client.client_kill_filter(_type="master")
 
-    async def fail_over_and_back(self) -> None:
-        """Promotes the stalled replica, which loses the writes that it lacks, and switches back."""
-        for promoted, demoted in (self._replica, self._primary), (self._primary, self._replica):
-            async with Redis.from_url(promoted.url) as new, Redis.from_url(demoted.url) as old:
-                await new.config_set("masterauth", "")
-                await new.replicaof("no", "one")
-                await old.replicaof(LOOPBACK, promoted.port)
-            await demoted.wait_info("replication", "master_link_status", "up")
+    async def fail_over(self) -> None:
+        """Promotes the stalled replica, which loses the writes that it lacks.
+
+        As with a managed Redis, it takes over the primary's address, and gets a new replica.
+        """
+        promoted, failed = self._replica, self._primary
+        await failed.kill()
+        async with Redis.from_url(promoted.url) as client:
+            await client.replicaof("no", "one")
+            await client.config_set("port", failed.port)
+        promoted.port, failed.port = failed.port, promoted.port
+        self._primary, self._replica = promoted, failed
+        await self._replica.start()
+        async with Redis.from_url(self._replica.url) as client:
+            await client.replicaof(LOOPBACK, self._primary.port)
+        await self._replica.wait_info("replication", "master_link_status", "up")
 
     async def _start_postgres(self) -> tuple[str, ...]:
         # The quick tests import this module, and have no SQL drivers.

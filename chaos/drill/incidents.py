@@ -231,8 +231,11 @@ async def _restart_replica(site: Site) -> Sequence[str]:
 async def _retire_region(site: Site) -> Sequence[str]:
     """Leaves open branches in us, and then runs the commands of the alert's runbook."""
     await site.processes["us-monitor-1"].stop()
-    with site.clients["eu"].request():
-        await site.clients["eu"].register_branches([BranchSpec(SERVICE, regions=["us"])] * 20)
+    client, ids = site.clients["eu"], IdFactory()
+    for branch_id in (ids.branch_id(SERVICE) for _ in range(20)):
+        with client.request():
+            await client.register_branch(SERVICE, regions=REGIONS, branch_id=branch_id)
+        site.spawn(site.replicate(branch_id))
     await _await_alert(site, "MonitorMissing")
     page = (DEPLOY.parent / "docs/alerts.md").read_text("utf-8")
     (script,) = re.findall(r"### RendezvousMonitorMissing\n[^#]*?```sh\n([^`]*)", page)
@@ -281,7 +284,7 @@ async def _lose_writes(site: Site) -> Sequence[str]:
         for number in range(5):
             await (await browser.post(f"/announced/{number}")).read()
     await _await_alert(site, "OldestPendingHigh")
-    await site.application.fail_over_and_back()
+    await site.application.fail_over()
     await _await_alert(site, "OldestPendingHigh", fires=False)
     return ("writes of redis to local",)
 
@@ -335,7 +338,8 @@ async def _abandon_write(site: Site) -> Sequence[str]:
             await asyncio.sleep(0.5)
 
     site.spawn(read())
-    return (US_WRITES,)
+    # A branch also opens in the monitored regions that its writer omits.
+    return [f"writes of {SERVICE} to {region}" for region in REGIONS]
 
 
 async def _add_service(site: Site) -> Sequence[str]:
