@@ -215,28 +215,33 @@ def http():
 def grpc():
     import grpc
 
+    # A quick method can answer before gRPC notices its deadline, even with a timeout of 0.
+    has_ended = threading.Event()
+    methods = {"Answer": lambda *_: b"", "Hang": lambda *_: has_ended.wait() and b""}
+
     def start(create):
-        server = create(ThreadPoolExecutor(1))
-        method = {"Call": grpc.unary_unary_rpc_method_handler(lambda *_: b"")}
-        server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Shop", method)])
+        server = create(ThreadPoolExecutor(3))  # Two calls hang.
+        handlers = {name: grpc.unary_unary_rpc_method_handler(one) for name, one in methods.items()}
+        server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Shop", handlers)])
         port = server.add_insecure_port(f"{HOST}:0")
         server.start()
         return server, f"{HOST}:{port}"
 
-    def from_thread(target, timeout):
+    def from_thread(target, method, timeout):
         with grpc.insecure_channel(target) as channel, suppress(grpc.RpcError):
-            channel.unary_unary("/Shop/Call")(b"", timeout=timeout)
+            channel.unary_unary(f"/Shop/{method}")(b"", timeout=timeout)
 
-    async def on_loop(target, timeout):
+    async def on_loop(target, method, timeout):
         async with grpc.aio.insecure_channel(target) as channel:
             with suppress(grpc.RpcError):
-                await channel.unary_unary("/Shop/Call")(b"", timeout=timeout)
+                await channel.unary_unary(f"/Shop/{method}")(b"", timeout=timeout)
 
     (one, ours), (other, unprotected) = start(grpc.server), start(grpc.server.__wrapped__)
     for name, call in {"thread": from_thread, "loop": lambda *a: asyncio.run(on_loop(*a))}.items():
-        yield f"{name}: unprotected", True, partial(call, unprotected, 60)
-        yield f"{name}: deadline", True, partial(call, ours, 0)
-        yield f"{name}: protected", False, partial(call, ours, 60)
+        yield f"{name}: unprotected", True, partial(call, unprotected, "Answer", 60)
+        yield f"{name}: deadline", True, partial(call, ours, "Hang", 0.05)
+        yield f"{name}: protected", False, partial(call, ours, "Answer", 60)
+    has_ended.set()
     one.stop(None).wait()
     other.stop(None).wait()
 
