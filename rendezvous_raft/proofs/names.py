@@ -24,6 +24,8 @@ from rendezvous_raft.protocol.horizon import split
 WITHOUT_SESSION, WITH_SESSION = limits.NAMING_DIGITS[0], limits.NAMING_DIGITS[1]
 _NAME_LENGTH, _SESSION_LENGTH, _END_LENGTH = 4, 8, 3
 _SESSION_BITS, _SEQUENCE_BITS = 32, 8
+_TO_DIGITS = limits.ULID_DIGITS.encode() * 8
+"""Turns each of the 256 bytes into a digit."""
 
 
 class Writer(NamedTuple):
@@ -84,4 +86,4 @@ def checksum(name: str) -> str:
 
 
 def _random_digits(length: int) -> str:
-    return limits.as_digits(int.from_bytes(os.urandom(length)) % (1 << 5 * length), length)
+    return os.urandom(length).translate(_TO_DIGITS).decode()

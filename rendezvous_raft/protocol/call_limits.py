@@ -84,6 +84,7 @@ _TO_BASE_32 = bytes(
 )
 
 
+@lru_cache(maxsize=256)  # Successive ids differ only in their last digits.
 def as_digits(number: int, length: int = TIME_LENGTH) -> str:
     """Returns a number, such as a time in milliseconds, as a ULID has it.
 
@@ -91,10 +92,8 @@ def as_digits(number: int, length: int = TIME_LENGTH) -> str:
         >>> as_digits(33, 3)
         '011'
     """
-    digits = ""
-    for bits in range((length - 1) // 2 * 10, -1, -10):
-        digits += _DIGIT_PAIRS[number >> bits & 1023]
-    return digits[length % 2 :]
+    last = _DIGIT_PAIRS[number & 1023]
+    return as_digits(number >> 10, length - 2) + last if length > len(last) else last[2 - length :]
 
 
 def ulid_time_ms(ulid: str) -> int:

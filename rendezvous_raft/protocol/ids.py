@@ -66,8 +66,7 @@ class IdFactory:
         last_ms, text = self._time
         now_ms = self._now_ms()
         if now_ms > last_ms:
-            kept = len(text) - 2 if now_ms >> 10 == last_ms >> 10 else 0  # all but ten bits
-            text = text[:kept] + limits.as_digits(now_ms, len(text) - kept)
+            text = limits.as_digits(now_ms)
             self._time = (now_ms, text)
         drawn_ms, pid, unused = self._drawn
         length = count * _RANDOM_LEN
