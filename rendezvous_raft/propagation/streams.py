@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import Enum, auto
-from http import HTTPStatus
 
 from rendezvous_raft.context import late
 from rendezvous_raft.propagation.calls import IncomingCall
@@ -21,6 +20,8 @@ _EVENTS = (
     *("text/event-stream", "multipart/mixed", "multipart/x-mixed-replace"),
     *("application/x-ndjson", "application/jsonl"),
 )
+_SWITCHING_PROTOCOLS, _OK, _NO_CONTENT, _BAD_REQUEST = 101, 200, 204, 400
+"""Status codes. Each use of an `HTTPStatus` would run Python code."""
 
 
 class Body(Enum):
@@ -37,13 +38,13 @@ class Body(Enum):
 
 def body_of(status: int, headers: Iterable[tuple[str, str]], *, has_returned: bool = False) -> Body:
     """Returns the kind of a response, given the headers that the application has set."""
-    if status == HTTPStatus.SWITCHING_PROTOCOLS:
+    if status == _SWITCHING_PROTOCOLS:
         return Body.EVENTS
     values = {name.lower(): value for name, value in headers}
-    if HTTPStatus.OK <= status < HTTPStatus.NO_CONTENT and "content-length" not in values:
+    if _OK <= status < _NO_CONTENT and "content-length" not in values:
         is_events = values.get("content-type", "").lower().startswith(_EVENTS)
         return Body.EVENTS if is_events else Body.STREAM
-    return Body.COMPLETE if has_returned or status >= HTTPStatus.BAD_REQUEST else Body.EARLY
+    return Body.COMPLETE if has_returned or status >= _BAD_REQUEST else Body.EARLY
 
 
 def note_response(call: IncomingCall, body: Body) -> None:
