@@ -79,7 +79,8 @@ def claimed_markers(session: Session, prefix: str, *, has_node: bool = False) ->
 
     `has_node` says that a node has named the request's other writes, unless a context was lost.
     """
-    claims = claims_of(session)
+    if not (claims := claims_of(session)):
+        return []
     signs = {IN_FLIGHT + LOST} if has_node else {ANY_SERVICE, prefix}
     if not signs.isdisjoint(claims):
         return None

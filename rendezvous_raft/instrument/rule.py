@@ -81,6 +81,8 @@ class Rule:
     fresh only if `fresh_paths` names them."""
     primary: str = ""
     """SQL, Redis: `host:port` for checkpoints, in a process that knows only a replica."""
+    is_whole: bool = field(init=False, repr=False, compare=False)
+    """Whether the rule is for all data of a database."""
     _match: Callable[[str], object] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -106,15 +108,11 @@ class Rule:
         check_policy("on_timeout", self.on_timeout)
         pattern = re.compile("|".join(map(translate, self.patterns)))
         object.__setattr__(self, "_match", pattern.match)
+        object.__setattr__(self, "is_whole", "*" in self.patterns)
 
     def matches(self, name: str) -> bool:
         """Returns whether data of this name belongs to the rule."""
         return self._match(name) is not None
-
-    @property
-    def is_whole(self) -> bool:
-        """Whether the rule is for all data of a database."""
-        return "*" in self.patterns
 
     def serves(self, server: str) -> bool:
         """Returns whether the rule is for a server, given as `host:port/database`."""

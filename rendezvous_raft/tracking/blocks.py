@@ -7,12 +7,14 @@ that the instrumentation does not track that write a second time.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, TypeVar
 
 from rendezvous_raft.context import DecoratingBlock
+
+ResultT = TypeVar("ResultT")
 
 suppressed: ContextVar[bool] = ContextVar("rendezvous_suppressed", default=False)
 """Whether the caller is within `suppress`."""
@@ -38,6 +40,11 @@ class _Switch(DecoratingBlock):
         self._variable.reset(self._token)
 
 
+def turning_on(variable: ContextVar[bool]) -> AbstractContextManager[None]:
+    """Returns a block within which a variable is True."""
+    return _Switch(variable)
+
+
 def confirm_writes() -> _Switch:
     """Makes each write in the block wait until its branch is registered.
 
@@ -60,9 +67,17 @@ def suppress() -> _Switch:
     return _Switch(suppressed)
 
 
-def is_suppressed() -> bool:
-    """Returns whether the instrumentation must leave calls alone."""
-    return suppressed.get()
+async def while_suppressed(step: Awaitable[ResultT]) -> ResultT:
+    """Awaits a step as if `suppress` enclosed it, which is quicker than entering that block."""
+    token = suppressed.set(True)
+    try:
+        return await step
+    finally:
+        suppressed.reset(token)
+
+
+is_suppressed: Callable[[], bool] = suppressed.get
+"""Returns whether the instrumentation must leave calls alone."""
 
 
 @contextmanager
@@ -82,9 +97,8 @@ def tracking(service: str) -> Generator[None]:
         own.clear()
 
 
-def tracks_any() -> bool:
-    """Returns whether the caller may be in a `track` block. True may stem from an ended block."""
-    return bool(_tracked.get())
+tracks_any: Callable[[], object] = _tracked.get
+"""Returns a true value if the caller may be in a `track` block, which may have ended."""
 
 
 def is_tracked(service: str) -> bool:

@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.tracking.backoff import Backoff
-from rendezvous_raft.tracking.blocks import suppress
+from rendezvous_raft.tracking.blocks import while_suppressed
 from rendezvous_raft.tracking.call_deadlines import STEP_S_MIN, asking_primary, primary_end_s
 from rendezvous_raft.tracking.primary_liveness import EXTENSION_S_MAX
 from rendezvous_raft.tracking.read_source import CheckpointWriter, NoCheckpoint, RuleSettings
@@ -191,8 +191,8 @@ class CheckpointQueue:
         began_s = clock.monotonic()
         tracing.count_primary_call(rule.service, "checkpoint")
         try:
-            with suppress():  # The instrumentation must not track the checkpoint's statements.
-                branch_id = await writer.commit(rule, timeout_s)
+            # The instrumentation must not track the checkpoint's statements.
+            branch_id = await while_suppressed(writer.commit(rule, timeout_s))
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
             # A copy has no traceback, which would keep the application's connection alive.
             was_hurried = isinstance(error, TimeoutError) and primary_end_s() < math.inf

@@ -118,9 +118,10 @@ def required_checkpoint(
         wanted.append(RequiredCheckpoint(cause, needs.since_s))
     if not wanted:
         return None
-    causes, moments_s = zip(*wanted, strict=True)
-    is_declined = rule.fresh is False and min(causes) in DOUBTS
-    return None if is_declined else RequiredCheckpoint(min(causes), max(moments_s))
+    strictest = wanted[0]
+    if len(wanted) > 1:
+        strictest = RequiredCheckpoint(min(wanted).cause, max(one.since_s for one in wanted))
+    return None if rule.fresh is False and strictest.cause in DOUBTS else strictest
 
 
 def stand_ins(

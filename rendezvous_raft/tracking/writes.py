@@ -346,10 +346,12 @@ async def find_earlier_markers(
     Otherwise a context would grow with each service that writes. The markers that the server has
     are added to `seen`. With fewer than `at_least` candidates, no query is sent. Never raises.
     """
+    if session.needs.earlier is None and len(session.writes.markers) < at_least:
+        return
     seen.serve(session)
     unknown = [
         branch_id
-        for owner, branch_id, written_to in _earlier_markers(session, rule, at_least)
+        for owner, branch_id, written_to in _earlier_markers(session, rule)
         if written_to == origin and branch_id not in seen.found
         if recent_writes.is_needed(branch_id, owner)
         and not recent_writes.is_committed(branch_id, seen.identity)
@@ -360,17 +362,9 @@ async def find_earlier_markers(
             seen.found.update(await resolved(find_markers(rule, unknown[:MARKERS_PER_CHECK_MAX])))
 
 
-def _earlier_markers(
-    session: Session, rule: RuleSettings, at_least: int = 1
-) -> list[tuple[Session, str, str]]:
-    """Returns the session, id and origin of a service's markers in a request and its cookie.
-
-    The result may be empty if there are fewer than `at_least`.
-    """
-    earlier = session.needs.earlier
-    if earlier is None and len(session.writes.markers) < at_least:
-        return []
-    prefix = branch_prefix(rule.service)
+def _earlier_markers(session: Session, rule: RuleSettings) -> list[tuple[Session, str, str]]:
+    """Returns the session, id and origin of a service's markers in a request and its cookie."""
+    earlier, prefix = session.needs.earlier, branch_prefix(rule.service)
     # `earlier` holds other requests whose writes this request needs. Those from a cookie have their
     # own time limit, `patience_s`.
     cookie = earlier.sessions if earlier and earlier.patience_s is not None else ()
@@ -442,9 +436,11 @@ class RecentWrites:
 
     def pending(self, session: Session, service: str) -> list[tuple[str, Write]]:
         """Returns the markers of the caller's open transactions, each with its write."""
+        if not self._open:
+            return []
         return [
             (branch_id, write)
-            for branch_id in (session.writes.markers if self._open else ())
+            for branch_id in session.writes.markers
             if (write := self._open_write(branch_id)) and write.state is State.PENDING
             if write.session.handling is session.handling
             # Outside of requests (`is_lasting`), threads share a session but no transactions.
@@ -470,8 +466,8 @@ class RecentWrites:
 
     def is_committed(self, branch_id: str, identity: str | None) -> bool:
         """Returns whether a server has committed a write for this process."""
-        ended = self._outcome(branch_id) if identity else None
-        return ended is not None and ended[0] == identity
+        ended = self._ended.get(branch_id) or self._older.get(branch_id)
+        return ended is not None and ended[0] == identity and bool(identity)
 
     def lacks_marker(self, branch_id: str, identity: str | None) -> bool:
         """Returns whether a server has committed a write, but not yet its marker."""

@@ -84,6 +84,14 @@ class PsycopgLink(LibpqLink):
         """Returns the connection's `autocommit` attribute."""
         return bool(self.connection.autocommit)
 
+    def backend(self) -> int:
+        """Returns the process id from the handshake, without creating a `ConnectionInfo`."""
+        return int(self.connection.pgconn.backend_pid)
+
+    def fileno(self) -> int:
+        """Returns the descriptor of libpq's socket."""
+        return int(self.connection.pgconn.socket)
+
     def isolation(self) -> str:
         """Returns the connection's `isolation_level`, if the driver sends the BEGIN itself."""
         level = self.connection.isolation_level
@@ -172,11 +180,11 @@ class PsycopgLink(LibpqLink):
         for result in results:
             if result.status == pq.ExecStatus.FATAL_ERROR:
                 raise errors.error_from_result(result, encoding=encoding)
-        last = results[-1]
-        return [
-            [as_text(last.get_value(row, column), encoding) for column in range(last.nfields)]
-            for row in range(last.ntuples)
-        ]
+        last, found = results[-1], []
+        for row in range(last.ntuples):
+            values = map(partial(last.get_value, row), range(last.nfields))
+            found.append([as_text(one, encoding) for one in values])
+        return found
 
 
 def link_to(connection: Any) -> Link | None:
@@ -245,14 +253,18 @@ def _query(cursor: Any, arguments: Any, options: Any, **details: bool) -> _Plan 
     query = arguments[0] if arguments else options.get("query", options.get("statement"))
     connection = cursor.connection
     try:
-        if isinstance(query, sql.Composable):
-            query = query.as_bytes(cursor)
-        elif hasattr(query, "interpolations"):  # a template string
-            query = sql.as_bytes(query, cursor)
-        text = query if isinstance(query, str) else as_text(query, connection.info.encoding)
+        text = query if isinstance(query, str) else _text_of(query, cursor)
     except Exception:  # noqa: BLE001 - the driver reports it
         return _Plan(connection, statements.UNKNOWN)
     return None if cursor.closed else _Plan(connection, text, **details)
+
+
+def _text_of(query: Any, cursor: Any) -> str:
+    if isinstance(query, sql.Composable):
+        query = query.as_bytes(cursor)
+    elif hasattr(query, "interpolations"):  # a template string
+        query = sql.as_bytes(query, cursor)
+    return as_text(query, cursor.connection.info.encoding)
 
 
 def _end(name: str, connection: Any, arguments: Any, options: Any) -> _Plan | None:

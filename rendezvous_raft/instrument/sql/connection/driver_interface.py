@@ -15,7 +15,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl
 
@@ -65,6 +65,7 @@ class Address(NamedTuple):
     """
 
     @property
+    @lru_cache(maxsize=1_024)  # noqa: B019 - bounded. Each statement asks several times.
     def server(self) -> str:
         """`host:port/database`."""
         return f"{self.host}:{self.port}/{self.database}"
@@ -81,6 +82,7 @@ class Address(NamedTuple):
         return f"{'localhost' if is_local else self.host.lower()}:{self.port}"
 
     @property
+    @lru_cache(maxsize=1_024)  # noqa: B019 - as above
     def user(self) -> str:
         """The name with which a connection has logged in."""
         return self.role.partition(" ")[0]
@@ -282,6 +284,8 @@ def redirected(parameters: Mapping[str, Any], address: Address | None) -> dict[s
 
 def as_text(value: object, encoding: str = "utf-8") -> str:
     """Returns a statement or a column as text, whichever type the driver has for it."""
+    if type(value) is str:
+        return value
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value).decode(encoding, "surrogateescape")
     return str(value)

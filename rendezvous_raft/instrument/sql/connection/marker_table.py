@@ -46,6 +46,7 @@ from rendezvous_raft.system import Logger
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 from rendezvous_raft.tracking.read_source import AbsenceReason
+from rendezvous_raft.tracking.writes import Write
 
 NOT_TIDY = (
     "Old markers in %s are not deleted, so their table grows. The application needs the privileges"
@@ -58,7 +59,8 @@ _log = Logger(__name__)
 
 async def origin_of_write(internal: InternalStatements, rule: Rule) -> str:
     """Returns the origin that the context stores with a write. The catalog caches it."""
-    catalog, facts = internal.catalog, await internal.facts()
+    catalog = internal.catalog
+    facts = catalog.known_facts or await internal.facts()
     if (schema := facts.schema(rule)) not in catalog.origins:
         if internal.dialect.is_mysql and await internal.would_fix_snapshot():
             # Reading the notes now would take the transaction's snapshot too early.
@@ -73,13 +75,12 @@ async def origin_of_write(internal: InternalStatements, rule: Rule) -> str:
     return catalog.origins[schema]
 
 
-async def stored_id(internal: InternalStatements, link: Link, rule: Rule) -> str:
+async def stored_id(internal: InternalStatements, link: Link, schema: str) -> str:
     """Returns the id in the origin note, or "". Call it after `origin_of_write`.
 
     If that function could not read the notes, another connection does, once for each process.
     """
-    catalog, schema = internal.catalog, (await internal.facts()).schema(rule)
-    if schema not in catalog.stored_ids:
+    if schema not in (catalog := internal.catalog).stored_ids:
         catalog.stored_ids[schema] = ""
         with ignore(Exception), suppress():  # tidy: allow swallowing: `tidy` reads them again
             async with reopener(link)() as other:
@@ -129,6 +130,15 @@ async def as_server(internal: InternalStatements, rule: Rule) -> SqlServer:
         schema=schema,
         is_mysql=dialect.is_mysql,
     )
+
+
+def is_untidy(catalog: Catalog, write: Write) -> bool:
+    """Returns whether `tidy` has work in a marker table of a write."""
+    if (facts := catalog.known_facts) is not None:
+        for rule, _ in write.markers:
+            if facts.schema(rule) not in catalog.tidy:
+                return True
+    return False
 
 
 async def tidy(internal: InternalStatements, rule: Rule) -> None:

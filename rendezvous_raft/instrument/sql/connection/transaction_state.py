@@ -37,6 +37,7 @@ _CHARACTERISTICS = {
     "write": ("access", "READ WRITE"),
 }
 """For each keyword of SET TRANSACTION: the key in `for_next`, and the clause that repeats it."""
+MAY_BE_IDLE = {Status.IDLE, Status.READY}
 _UNDECIDED = {Status.BUSY, Status.READY}
 """The statuses that do not say whether a transaction is open."""
 _IN_TRANSACTION = {Status.OPEN, Status.FAILED}
@@ -175,6 +176,11 @@ class TransactionState:
         before it.
         """
         was_open, kinds = self.is_open, statement.kinds
+        is_alone = had_autocommit and has_autocommit and not (was_open or self.may_have_committed)
+        has_settings = self.isolation or self.for_next or statement.sets_isolation
+        is_blind = statement.only_kind is Kind.CHANGE and not statement.reads
+        if is_alone and is_blind and status in MAY_BE_IDLE and error is None and not has_settings:
+            return WriteOutcome.COMMITTED  # The change has committed itself, and leaves no state.
         # COMMIT AND CHAIN has the kinds (COMMIT, BEGIN). Other scripts get the kind None.
         is_chain = kinds[1:] == (Kind.BEGIN,) and kinds[0] in _ENDS
         kind = kinds[0] if is_chain else statement.only_kind

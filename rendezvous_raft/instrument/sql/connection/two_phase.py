@@ -29,7 +29,8 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress as ignore
 from contextvars import Context
-from weakref import WeakValueDictionary
+from functools import partial
+from weakref import ref
 
 from rendezvous_raft.context import Session
 from rendezvous_raft.instrument.sql.connection.driver_interface import Link
@@ -62,8 +63,9 @@ _OUTCOMES = {
     "aborted": WriteOutcome.ROLLED_BACK,
 }
 
-pending: WeakValueDictionary[str, PreparedTransaction] = WeakValueDictionary()
-"""The prepared transactions of this process, by the ids of their markers."""
+pending: dict[str, ref[PreparedTransaction]] = {}
+"""The prepared transactions of this process, by the ids of their markers. An abandoned one removes
+itself. Each read asks whether there are any, which a `WeakValueDictionary` answers slowly."""
 
 
 async def transaction_id(internal: InternalStatements, name: str | None = None) -> str:
@@ -79,7 +81,7 @@ async def transaction_id(internal: InternalStatements, name: str | None = None) 
 
 async def catch_up(session: Session | None, *, is_async: bool) -> None:
     """Updates the prepared transactions of a request, or of all requests if `session` is None."""
-    for prepared in {reference() for reference in pending.valuerefs()}:
+    for prepared in {reference() for reference in pending.copy().values()}:
         if prepared is not None and (session is None or prepared.belongs_to(session)):
             await prepared.catch_up(is_async=is_async)
 
@@ -119,7 +121,7 @@ class PreparedTransaction:
         self._reopen, self._is_async = reopener(link), link.is_async
         self._ids = [branch_id for write in writes for _, branch_id in write.markers]
         self._is_over, self._lock = False, process.per_process(threading.Lock)
-        pending.update(dict.fromkeys(self._ids, self))
+        pending.update({one: ref(self, partial(pending.pop, one)) for one in self._ids})
         if link.is_async:
             loop = asyncio.get_running_loop()
             loop.call_later(WATCH_AFTER_S, self._watch, loop, context=Context())

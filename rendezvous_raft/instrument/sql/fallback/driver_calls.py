@@ -10,8 +10,7 @@ server-side cursors and `[[sqlalchemy]]` rules. `already_tried` prevents a secon
 
 from __future__ import annotations
 
-from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 
 from rendezvous_raft.instrument.sql.connection.driver_interface import Link, Status
@@ -21,6 +20,7 @@ from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult, is_about
 from rendezvous_raft.instrument.sql.fallback.transaction import TransactionRead
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.statements import Kind
+from rendezvous_raft.tracking.blocks import turning_on
 from rendezvous_raft.tracking.sync_async import resolved
 
 _has_tried: ContextVar[bool] = ContextVar("rendezvous_fallback", default=False)
@@ -60,7 +60,10 @@ async def run(
     is_query = statements.skim(text, is_mysql=is_mysql).only_kind is Kind.QUERY
     if not is_query or link.status() is Status.LOST:
         return None
-    if is_mysql and await (of_transaction := TransactionRead(owner, link, text)).applies():
+    may_have_snapshot = is_mysql and (
+        owner.tracked(link).state.is_open or not link.has_autocommit()
+    )
+    if may_have_snapshot and await (of_transaction := TransactionRead(owner, link, text)).applies():
         return await of_transaction.run(send_checked)
     if _has_tried.get():
         return None
@@ -70,11 +73,6 @@ async def run(
     return result
 
 
-@contextmanager
-def already_tried() -> Generator[None]:
+def already_tried() -> AbstractContextManager[None]:
     """Keeps the queries of the block on their replica, unless they belong to a snapshot."""
-    token = _has_tried.set(True)
-    try:
-        yield
-    finally:
-        _has_tried.reset(token)
+    return turning_on(_has_tried)

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import NamedTuple
 
 from rendezvous_raft.instrument.rule import Rule
@@ -42,6 +43,8 @@ NAMES_MAX = 20_000
 ASKED_MAX = 1_000
 """The most new names of one statement that the server is asked about, so that catalog queries
 cannot stall a huge generated statement. With more names, all rules cover the statement."""
+
+_is_whole = attrgetter("is_whole")
 
 Rows = Sequence[Sequence[str]]
 Ask = Callable[[str], Awaitable[Rows | None]]
@@ -82,11 +85,12 @@ class DatabaseFacts:
     has_triggers: bool = True
     """Whether a marker table has triggers, rules or partitions, which may refuse a new row."""
     clock: ServerClock = field(default_factory=ServerClock)
+    may_lag: bool = field(init=False)
+    """Whether it applies the writes of other servers, even if it also takes writes itself."""
 
-    @property
-    def may_lag(self) -> bool:
-        """Whether it applies the writes of other servers, even if it also takes writes itself."""
-        return self.is_read_only or self.is_subscriber or self.is_galera or self.is_unordered_group
+    def __post_init__(self) -> None:
+        has_peers = self.is_galera or self.is_unordered_group
+        object.__setattr__(self, "may_lag", self.is_read_only or self.is_subscriber or has_peers)
 
     def allows_horizon(self, schema: str) -> bool:
         """Returns whether writers may delete old markers in a schema. "" stands for all schemas."""
@@ -196,7 +200,7 @@ class Catalog:
         # `calls` has the names that may be functions, which can make a query write. All `words` of
         # the statement matter only if a rule covers just some tables.
         words = frozenset() if changes else statement.calls
-        if (changes or statement.reads) and not all(rule.is_whole for rule in rules):
+        if (changes or statement.reads) and not all(map(_is_whole, rules)):
             words = statement.words
         elif not (words or is_opaque):  # Most statements need no name to find their rules.
             return DataAccess(rules if statement.reads else (), rules if changes else (), ())

@@ -35,12 +35,12 @@ is_plain = re.compile(r"[\w$.:/@~=+ -]*", re.ASCII).fullmatch
 """Whether a text needs no escapes, in any encoding, mode or style of parameters."""
 
 
-def literals(values: Iterable[str]) -> str:
+def literals(values: Iterable[str], separator: str = ", ") -> str:
     """Returns a list of literals. Raises ValueError for a text that is not plain."""
     values = tuple(values)
     if not all(map(is_plain, values)):
         raise ValueError(f"not plain names: {values!r:.200}")
-    return ", ".join(f"'{value}'" for value in values)
+    return separator.join(map("'{}'".format, values))
 
 
 def batches(values: Iterable[str]) -> Iterator[list[str]]:
@@ -108,8 +108,8 @@ class Dialect:
 
     def insert(self, schema: str, branch_ids: Iterable[str]) -> str:
         """Returns the statement that writes markers."""
-        rows = ", ".join(f"({literals([branch_id])})" for branch_id in branch_ids)
-        return f"INSERT INTO {self.table(schema)} (branch_id) VALUES {rows} {self.on_duplicate}"
+        rows = literals(branch_ids, "), (")
+        return f"INSERT INTO {self.table(schema)} (branch_id) VALUES ({rows}) {self.on_duplicate}"
 
     def empty_insert(self, schema: str) -> str:
         """Returns an INSERT that changes nothing, and tells whether its server takes writes.

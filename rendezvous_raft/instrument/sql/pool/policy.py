@@ -203,7 +203,7 @@ def must_close(slot: Slot, now_s: float, *, can_check: bool = True) -> bool:
         return True
     if now_s < last_use_s(slot) + idle_s:
         return False
-    return not (can_check and _has_room(budget, now_s) and slot.is_accompanied())
+    return not (can_check and _has_room(budget) and slot.is_accompanied())
 
 
 def rest_s(slot: Slot, now_s: float) -> float:
@@ -212,7 +212,7 @@ def rest_s(slot: Slot, now_s: float) -> float:
     A new connection gets no rest, because its event loop may end with its request.
     """
     budget, is_new = slot.budget, now_s < slot.created_s + CHECK_S
-    if is_new or slot.is_unwanted or slot.is_in_upkeep or not _has_room(budget, now_s):
+    if is_new or slot.is_unwanted or slot.is_in_upkeep or not _has_room(budget):
         return 0.0
     end_s = min(budget.checked_s + CHECK_S, slot.created_s + LIFE_S)
     if now_s < (idle_end_s := last_use_s(slot) + IDLE_S):
@@ -273,9 +273,9 @@ def last_use_s(slot: Slot) -> float:
     return math.inf if slot.idle_since_s is None else slot.idle_since_s
 
 
-def _has_room(budget: ConnectionBudget, now_s: float) -> bool:
+def _has_room(budget: ConnectionBudget) -> bool:
     """Returns whether the server has shown so much room that no login waits for a place soon."""
-    return budget.is_visible and is_ample(budget, now_s) and not may_fill(budget)
+    return budget.is_visible and budget.share <= AMPLE_SHARE_MAX and not may_fill(budget)
 
 
 def _is_first(slot: Slot, others: Collection[Slot]) -> bool:

@@ -33,6 +33,7 @@ from typing import Any
 
 from rendezvous_raft.context import Session
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link, Reopen
+from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.login_factories import Factory, Target
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.pool import policy
@@ -136,6 +137,8 @@ class PrimaryConnection(policy.Slot):
     """If it has done so at `TimeLimit.end_s`: when the server had last answered."""
     was_lost: bool = False
     """Whether the connection had worked before, and then failed because the server closed it."""
+    internal: InternalStatements | None = field(default=None, repr=False)
+    """Runs the statements of checkpoints, for as long as its catalog is current."""
     _stack: AsyncExitStack = field(default_factory=AsyncExitStack)
 
     def __post_init__(self) -> None:

@@ -25,8 +25,7 @@ import asyncio
 import math
 import threading
 import time
-from collections.abc import Callable, Collection, Coroutine, Generator, Hashable
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Coroutine, Hashable
 from contextlib import suppress as ignore
 from contextvars import Context
 from dataclasses import dataclass
@@ -66,6 +65,17 @@ class Wanted(NamedTuple):
     factory: Hashable | None = None
     """The factory that logs in, if the caller has chosen one. It then identifies the budget,
     because `account` can change: a cloud connector reveals its user only with its first login."""
+
+    def is_kept_from(self, one: PrimaryConnection) -> bool:
+        """Returns whether an idle connection is reserved for another reader's running request."""
+        # `state` stands for the connection's settings, and `user()` for the application's
+        # connection that it has last served.
+        has_other_settings = one.state not in (None, self.state)
+        return has_other_settings and one.user() not in (None, self.user) and _serves_request(one)
+
+    def rank(self, one: PrimaryConnection) -> tuple[bool, bool, bool]:
+        """Orders idle connections: first those not reserved, without set-up, of the same reader."""
+        return self.is_kept_from(one), one.state != self.state, one.user() is not self.user
 
 
 @dataclass(eq=False, slots=True)
@@ -123,20 +133,8 @@ class PrimaryPool:
         """
         if self._holds:
             self._end_holds()
-        address, kind, is_async, account, state, user, factory = wanted
+        address, kind, is_async, account, _, _, factory = wanted
         loop, now_s = asyncio.get_running_loop() if is_async else None, clock.monotonic()
-
-        def is_reserved(one: PrimaryConnection) -> bool:
-            # `state` stands for the connection's settings, and `user()` for the application's
-            # connection that it has last served.
-            is_for_other_reader = one.state not in (None, state) and one.user() not in (None, user)
-            return is_for_other_reader and _serves_request(one)
-
-        def rank(one: PrimaryConnection) -> tuple[bool, bool, bool]:
-            # Prefer a connection that is not reserved, then one that needs no set-up, and then the
-            # one that has last served the same connection of the application.
-            return is_reserved(one), one.state != state, one.user() is not user
-
         with self._lock:
             if len(self._budgets) >= BUDGETS_MAX:
                 self._budgets = {}
@@ -145,9 +143,9 @@ class PrimaryPool:
             budget.account = account
             kind = loop, kind
             idle = [x for x in self._all if x.budget is budget and x.kind == kind and x.is_idle]
-            best = idle[0] if len(idle) == 1 else min(idle, key=rank, default=None)
+            best = idle[0] if len(idle) == 1 else min(idle, key=wanted.rank, default=None)
             choice, replaced = policy.PoolChoice.WAIT, None
-            if best is None or (is_reserved(best) and policy.is_ample(budget, now_s)):
+            if best is None or (wanted.is_kept_from(best) and policy.is_ample(budget, now_s)):
                 new = PrimaryConnection(address, loop, kind=kind, budget=budget)
                 # A refused first connection and a refused further one have separate back-offs.
                 refusals = budget.refusals.get(self._has_others(new))
@@ -195,10 +193,11 @@ class PrimaryPool:
         ):
             budget.multiplexed_s = now_s
         primary.is_new = primary.is_blocked = False
-        self._make_idle(primary, now_s)
+        may_rest = _rest_s(primary) > 0
+        self._make_idle(primary, now_s, may_rest=may_rest)
         # The sweep checks the usage only on idle connections, and so misses those that are always
         # busy.
-        if policy.is_check_due(budget, now_s - SWEEP_S):
+        if not may_rest and policy.is_check_due(budget, now_s - SWEEP_S):
             self._begin_upkeep(primary)
 
     def hold(self, hold: Hold) -> None:
@@ -225,22 +224,13 @@ class PrimaryPool:
             self._all.append(primary)
         self._make_idle(primary, clock.monotonic())
 
-    @contextmanager
-    def closing_on_error(self, primary: PrimaryConnection) -> Generator[None]:
-        """Discards a connection if the block raises, because its session is then unknown.
+    def closing_on_error(self, primary: PrimaryConnection) -> _ClosingOnError:
+        """Returns a block that discards a connection if it raises, as the session is then unknown.
 
         Raises:
             TimeoutError: In place of the driver's error, if a time limit has broken the connection.
         """
-        try:
-            yield
-        except BaseException as error:
-            is_lost = not primary.is_new and primary.link.status() is Status.LOST
-            self.discard(primary)
-            if primary.has_expired and isinstance(error, Exception):
-                raise TimeoutError from None
-            primary.was_lost = is_lost
-            raise
+        return _ClosingOnError(self, primary)
 
     def may_retry(self, failed: PrimaryConnection, error: Exception) -> bool:
         """Notes the failure of a discarded connection, and returns whether another one may work.
@@ -334,14 +324,19 @@ class PrimaryPool:
             if policy.must_stay_away(budget, now_s)
         )
 
-    def _make_idle(self, primary: PrimaryConnection, idle_since_s: float) -> None:
-        """Makes a connection available, or closes one that cannot serve again."""
+    def _make_idle(
+        self, primary: PrimaryConnection, idle_since_s: float, *, may_rest: bool = False
+    ) -> None:
+        """Makes a connection available, or closes one that cannot serve again.
+
+        `may_rest` says that the policy has nothing to decide for the connection yet.
+        """
         status = primary.link.status()
         # A connection with a transaction stays even if it `must_close`, so that the upkeep can roll
         # back first. See `_closes_without_rollback`.
         stays_open = primary.transaction is not None and status in {Status.OPEN, Status.READY}
         can_serve_again = stays_open or (
-            status in {Status.IDLE, Status.READY} and not primary.must_close()
+            status in {Status.IDLE, Status.READY} and (may_rest or not primary.must_close())
         )
         # The watchdog has shut the socket down (`has_expired`), or may do so (`has_yielded`).
         if primary.has_expired or primary.has_yielded or not can_serve_again:
@@ -349,9 +344,10 @@ class PrimaryPool:
             return
         with self._lock:
             primary.idle_since_s, primary.is_in_upkeep = idle_since_s, False
-        if _rest_s(primary) <= 0:
+        if not may_rest or primary.is_unwanted:
             self._has_work.set()
-        self._start_sweep()
+        if not self._is_sweeping:  # A running sweep ends only once the pool is empty.
+            self._start_sweep()
 
     def _end_holds(self) -> None:
         """Takes back the connections whose holds have ended. The upkeep then rolls them back."""
@@ -449,6 +445,24 @@ class PrimaryPool:
                     await primary.check_usage()
                     self._retire(policy.surplus(primary.budget, self._at({primary.address.place})))
             self._make_idle(primary, since_s)
+
+
+@dataclass(slots=True)
+class _ClosingOnError:
+    pool: PrimaryPool
+    primary: PrimaryConnection
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if error is not None:
+            primary = self.primary
+            is_lost = not primary.is_new and primary.link.status() is Status.LOST
+            self.pool.discard(primary)
+            if primary.has_expired and isinstance(error, Exception):
+                raise TimeoutError from None
+            primary.was_lost = is_lost
 
 
 def _serves_request(primary: PrimaryConnection) -> bool:
