@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -71,7 +72,7 @@ def track_mode(
     socket, before = (
         _modes.get(connection, (None, DEFAULT_MODE)) if _modes else (None, DEFAULT_MODE)
     )
-    if socket is not None and socket is not _socket(connection):
+    if socket is not None and socket is not socket_of(connection):
         before = DEFAULT_MODE  # The connection has reconnected, which resets its mode.
     after = before
     for command in commands:
@@ -92,7 +93,7 @@ def track_mode(
         has_selected = after.has_selected or name in {"RESET", "SELECT"}
         after = ConnectionMode(has_selected, is_occupied, is_customized)
     if after is not DEFAULT_MODE:
-        _modes[connection] = _socket(connection), after
+        _modes[connection] = socket_of(connection), after
     return before, after
 
 
@@ -117,7 +118,7 @@ class BorrowedConnection:
     @property
     def socket(self) -> object:
         """The current socket, or None. After a reconnect, the server may be another one."""
-        return _socket(self.connection)
+        return socket_of(self.connection)
 
     @property
     def is_connected(self) -> bool:
@@ -190,7 +191,7 @@ class CommandAppender(_ConnectionProxy):
     """
 
     def __init__(self, connection: Any, commands: Sequence[Command]) -> None:
-        self._connection = connection
+        self._connection, self.read_response = connection, connection.read_response
         self._packed = _pack(commands)
         self.is_sent = False
 
@@ -240,12 +241,16 @@ class CommandPrepender(_ConnectionProxy):
 
 def _pack(commands: Sequence[Command]) -> bytes:
     """Encodes commands as UTF-8, whatever encoding the application has chosen."""
-    packed = bytearray()
+    packed = b""
     for command in commands:
-        packed += b"*%d\r\n" % len(command)
-        for word in map(str.encode, map(str, command)):
-            packed += b"$%d\r\n%b\r\n" % (len(word), word)
-    return bytes(packed)
+        packed += b"*%d\r\n%b" % (len(command), b"".join(map(_pack_word, command)))
+    return packed
+
+
+@lru_cache(maxsize=256, typed=True)  # A marker has only one new word.
+def _pack_word(word: object) -> bytes:
+    encoded = str(word).encode()
+    return b"$%d\r\n%b\r\n" % (len(encoded), encoded)
 
 
 def _without_cache(connection: Any) -> Any:
@@ -253,7 +258,8 @@ def _without_cache(connection: Any) -> Any:
     return getattr(connection, "_conn", connection)
 
 
-def _socket(connection: Any) -> object:
-    plain = _without_cache(connection)
+def socket_of(connection: Any) -> object:
+    """Returns the current socket of a connection, or None."""
+    plain = getattr(connection, "_conn", connection)  # as in `_without_cache`
     # A synchronous connection has `_sock`, and one for asyncio has `_writer`.
     return getattr(plain, "_sock", None) or getattr(plain, "_writer", None)

@@ -126,9 +126,9 @@ class CommandEffects(NamedTuple):
 def effects_of(commands: Sequence[Command]) -> CommandEffects:
     """Returns what commands may do. Accepts malformed ones too, for Redis to refuse."""
     if len(commands) == 1:
-        return _effects_of(commands[0])
+        return effects_of_one(commands[0])
     # The call has each effect that any of its commands has.
-    return CommandEffects(*map(any, zip(*set(map(_effects_of, commands)), strict=True)))
+    return CommandEffects(*map(any, zip(*set(map(effects_of_one, commands)), strict=True)))
 
 
 def can_fall_back(commands: Iterable[Command]) -> bool:
@@ -142,13 +142,14 @@ def keys_of(commands: Iterable[Command], *, written: bool) -> Iterator[str]:
     It is a generator because most rules cover a whole server, and never look at the keys.
     """
     for command in commands:
-        effects = _effects_of(command)
+        effects = effects_of_one(command)
         if effects.writes if written else effects.reads:
             words = words_of(command)
             yield from map(text, words[_key_positions(words[0], words)])
 
 
-def _effects_of(command: Command) -> CommandEffects:
+def effects_of_one(command: Command) -> CommandEffects:
+    """Returns what one command may do."""
     effects = _EFFECTS.get(name := name_of(command), _UNKNOWN)
     if effects.has_script:
         # A script whose `numkeys` is 0 names no keys, so it may write any key.
