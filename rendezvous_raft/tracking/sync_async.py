@@ -16,7 +16,7 @@ ResultT = TypeVar("ResultT")
 
 async def resolved(result: Awaitable[ResultT] | ResultT) -> ResultT:
     """Returns the result of a call, which is awaited if necessary."""
-    if hasattr(result, "__await__") and (type(result) is CoroutineType or isawaitable(result)):
+    if isinstance(result, CoroutineType) or isawaitable(result):
         awaited: ResultT = await result
         return awaited
     return result

@@ -273,6 +273,19 @@ def test_many_readers_share_few_connections_which_close_when_idle(shop, monkeypa
     until_sync(lambda: shop.do(asyncio.sleep(0, not shop.readers_on(PRIMARY))))
 
 
+def test_a_request_that_only_polls_closes_the_idle_connections(shop, monkeypatch):
+    shop.start()
+    with shop.after_write():
+        assert shop.do(shop.reader.get("order")) == b"new"
+    with use_session(new_request()):
+        for _ in range(3):
+            shop.do(shop.reader.get("order"))
+        assert shop.readers_on(PRIMARY)
+        monkeypatch.setattr(primary_pool, "IDLE_S", 0)
+        shop.do(shop.reader.get("order"))
+    until_sync(lambda: shop.do(asyncio.sleep(0, not shop.readers_on(PRIMARY))))
+
+
 def test_a_nearly_full_primary_keeps_its_connections_for_the_writers(shop):
     shop.start()
     with counted(1), shop.after_write():

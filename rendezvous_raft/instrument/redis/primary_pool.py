@@ -243,6 +243,11 @@ class PrimaryPool:
                 self._admitted.discard(oldest := self._idle.pop(0))
             await oldest.close()
 
+    @property
+    def has_idle(self) -> bool:
+        """Whether `close_expired` may find a connection, now or later."""
+        return bool(self._idle)
+
     async def close_expired(self) -> None:
         """Closes the connections that no read has needed for `IDLE_S`."""
         since_s = clock.monotonic() - IDLE_S
@@ -259,6 +264,11 @@ class PrimaryPools:
     def __bool__(self) -> bool:
         """Returns whether any read has tried to fall back."""
         return bool(self._pools)
+
+    @property
+    def has_idle(self) -> bool:
+        """Whether a later call has to close a connection."""
+        return bool(self._pools) and any(one.has_idle for one in self._pools.copy().values())
 
     def current(self, *, is_async: bool) -> PrimaryPool:
         """Returns the pool of the running event loop, or that of the blocking clients."""

@@ -5,7 +5,7 @@ other servers are recognised (`related_servers.py`), but not once all listed ser
 write can then get no marker, and a read can skip its marker check.
 
 An application may also use Sentinel for data that it leaves unprotected on purpose, such as a task
-queue on a primary. The instrumentor passes each call to `check`, but only these calls to an
+queue on a primary. The instrumentor passes the calls to `check`, but only these calls to an
 uncovered server increment `rendezvous_reads_without_evidence_total` and cause a warning:
 
 - a read through `slave_for` whose keys and database number match a rule;

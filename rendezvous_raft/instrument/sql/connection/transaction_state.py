@@ -180,7 +180,8 @@ class TransactionState:
         has_settings = self.isolation or self.for_next or statement.sets_isolation
         is_blind = statement.only_kind is Kind.CHANGE and not statement.reads
         if is_alone and is_blind and status in MAY_BE_IDLE and error is None and not has_settings:
-            return WriteOutcome.COMMITTED  # The change has committed itself, and leaves no state.
+            self.snapshot = Snapshot()  # The change was a transaction, which leaves no other state.
+            return WriteOutcome.COMMITTED
         # COMMIT AND CHAIN has the kinds (COMMIT, BEGIN). Other scripts get the kind None.
         is_chain = kinds[1:] == (Kind.BEGIN,) and kinds[0] in _ENDS
         kind = kinds[0] if is_chain else statement.only_kind
