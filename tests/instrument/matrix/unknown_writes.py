@@ -160,7 +160,12 @@ def http():
     import requests
     import urllib3
 
-    def protected(_, start_response):
+    def protected(environ, start_response):
+        if environ["PATH_INFO"] == "/relay":
+            requests.post(own, timeout=60)
+        if environ["PATH_INFO"] == "/lock":
+            with tempfile.TemporaryFile() as file:
+                fcntl.flock(file, fcntl.LOCK_EX)
         start_response("200 OK", [("Content-Length", "0")])
         return []
 
@@ -197,6 +202,8 @@ def http():
     calls = {
         True: [
             ("POST", own),
+            ("GET", f"{ours}/relay"),
+            ("POST", f"{ours}/lock"),
             ("GET", f"{own}/reset"),
             ("GET", f"{own}/gateway"),
             ("GET", f"{other}/token"),
