@@ -490,6 +490,7 @@ class RequestWrites:
         requests: tuple[str, ...] = (),
         *,
         earlier_open: bool = False,
+        is_fresh: bool = False,
     ) -> RendezvousContext:
         """Returns a context with these writes, and notes that they have left.
 
@@ -498,6 +499,7 @@ class RequestWrites:
             earlier: The markers of the user's earlier requests, from a cookie.
             requests: Those requests, in the form of `Lineage.earlier_requests`.
             earlier_open: Whether one of those markers may be uncommitted.
+            is_fresh: Whether the context leaves a `fresh()` block, so its receiver is fresh too.
         """
         with self.lock:
             self.exports += 1
@@ -505,7 +507,7 @@ class RequestWrites:
             self._unsent.clear()
             lineage = None
             # Code that no request bounds may have learned of a write at any time.
-            later = set() if self.handling.quiet_s == 0 else self.later
+            later = set() if is_fresh or self.handling.quiet_s == 0 else self.later
             has_lists = self._markers or earlier or requests or self.claims
             if has_lists or later is not None or self._would_mislead_readers():
                 is_open = self.open or earlier_open or self.others_open
