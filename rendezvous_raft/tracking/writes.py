@@ -466,8 +466,8 @@ class RecentWrites:
 
     def is_committed(self, branch_id: str, identity: str | None) -> bool:
         """Returns whether a server has committed a write for this process."""
-        ended = self._ended.get(branch_id) or self._older.get(branch_id)
-        return ended is not None and ended[0] == identity and bool(identity)
+        ended = self._outcome(branch_id) if identity else None
+        return ended is not None and ended[0] == identity
 
     def lacks_marker(self, branch_id: str, identity: str | None) -> bool:
         """Returns whether a server has committed a write, but not yet its marker."""

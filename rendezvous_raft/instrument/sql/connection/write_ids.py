@@ -19,7 +19,6 @@ from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection import marker_table
 from rendezvous_raft.instrument.sql.connection.driver_interface import Link, PeerState
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
-from rendezvous_raft.instrument.sql.language.catalog import DatabaseFacts
 from rendezvous_raft.proofs.names import Namer
 from rendezvous_raft.proofs.sql_server import name_in_mysql, name_in_postgres
 from rendezvous_raft.protocol.shard_map import with_hint
@@ -27,7 +26,6 @@ from rendezvous_raft.protocol.shard_map import with_hint
 
 async def ulid_maker(
     internal: InternalStatements,
-    facts: DatabaseFacts,
     link: Link,
     peer: PeerState,
     rule: Rule,
@@ -36,7 +34,7 @@ async def ulid_maker(
     is_xa: bool,
 ) -> Callable[[], str]:
     """Returns the function that makes the ULIDs of a write. `peer` must know its identity."""
-    seen = peer.seen
+    facts, seen = internal.catalog.known_facts or await internal.facts(), peer.seen
     if not seen.identity or is_xa or facts.is_galera or link.of_driver().may_reconnect():
         return partial(facts.clock.ulid, request_id)
     if internal.dialect.is_mysql:
