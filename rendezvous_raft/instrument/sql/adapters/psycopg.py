@@ -84,10 +84,6 @@ class PsycopgLink(LibpqLink):
         """Returns the connection's `autocommit` attribute."""
         return bool(self.connection.autocommit)
 
-    def backend(self) -> int:
-        """Returns the process id from the handshake, without creating a `ConnectionInfo`."""
-        return int(self.connection.pgconn.backend_pid)
-
     def fileno(self) -> int:
         """Returns the descriptor of libpq's socket."""
         return int(self.connection.pgconn.socket)
