@@ -135,6 +135,9 @@ def connection_hooks(kind: type, link: type[MysqlLink]) -> Iterable[tuple[Any, s
         *arguments: Any,
         **options: Any,
     ) -> Any:
+        # Each login sets autocommit. Before the first statement, there is no write to commit.
+        if name == "autocommit" and owner.known(connection) is None:
+            return original(connection, *arguments, **options)
         statement = _COMMANDS[name]
         if name == "select_db":
             database = as_text(next(iter((*arguments, *options.values())), ""))

@@ -85,21 +85,34 @@ class KnownPrimaries:
     _with_factory: dict[tuple[Address, bool], Factory] = field(default_factory=dict)
     """With the same keys: the Django database or SQLAlchemy engine that has made the login. While
     that factory is usable, `note` need not copy the arguments of each new connection."""
+    _latest: tuple[Address, int] | None = None
+    """The address and `id` of the connection that `note` has seen last."""
     _samples: dict[tuple[str, str], tuple[float, list[str]]] = field(default_factory=dict)
     """By identity and service: when the next sample is due, and the sampled markers."""
 
-    def note(self, link: Link, address: Address | None = None) -> None:
-        """Remembers a server to which the application has connected."""
-        by_identity = self.independent_until_s, self.uncontested_until_s
-        for known in (self._calls, self._with_factory, self.chosen, *by_identity):
-            if len(known) >= SERVERS_MAX:
-                known.clear()
+    def note(self, link: Link) -> None:
+        """Remembers the application's latest login to a server, whose password may be new."""
         with suppress(Exception):  # tidy: allow swallowing: it must not fail the application's call
-            key = address or link.address(), link.is_async
+            key = link.address(), link.is_async
+            self._latest = key[0], id(link.connection)
             if not ((factory := self._with_factory.get(key)) and factory.is_usable):
+                if key not in self._calls and len(self._calls) >= SERVERS_MAX:
+                    self._calls, self._with_factory = {}, {}
                 self._calls[key] = RepeatedCall(link, key[0])
             if (factory := login_factories.made_by.get(link.of_driver().connection)) is not None:
                 self._with_factory[key] = factory
+
+    def note_unless_known(self, link: Link, address: Address) -> None:
+        """Calls `note` at a connection's first statement, unless its login has just done so."""
+        is_latest = self._latest == (address, id(link.connection))
+        if not is_latest or link.connection in login_factories.made_by:
+            self.note(link)
+
+    def limit_memory(self) -> None:
+        """Forgets the findings of a process that has examined very many servers."""
+        for known in (self.chosen, self.independent_until_s, self.uncontested_until_s):
+            if len(known) >= SERVERS_MAX:
+                known.clear()
 
     def targets(self, own: Address, *, is_mysql: bool) -> Iterator[Target]:
         """Yields the application's MySQL or PostgreSQL servers, for a reader at `own`."""
