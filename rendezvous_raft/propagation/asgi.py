@@ -119,10 +119,10 @@ def _describe(scope: Scope) -> CallDetails:
     )
 
 
-def _size_of(scope: Scope, cookies: str) -> RequestSize:
+def _size_of(scope: Scope, cookies: str) -> RequestSize | None:
     """Measures a request, so that Rendezvous's cookies do not make the next one too large."""
     if not (buffer_bytes := uwsgi_buffer_bytes(scope)):  # uWSGI can serve ASGI through a bridge.
-        return RequestSize(cookies=cookies)
+        return RequestSize(cookies=cookies) if cookies else None
     url_bytes = len(scope.get("path", "")) + len(scope.get("query_string", b""))
     header_bytes = sum(len(name) + len(value) + len(": \r\n") for name, value in scope["headers"])
     return RequestSize(url_bytes + header_bytes, cookies, buffer_bytes)

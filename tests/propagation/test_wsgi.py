@@ -217,3 +217,24 @@ def test_a_body_keeps_its_length_and_bytes_stay_bytes():
     assert len(ContextMiddleware(lambda *_: {b"x"})({}, None)) == 1
     assert not hasattr(ContextMiddleware(lambda *_: iter([b"x"]))({}, None), "__len__")
     assert ContextMiddleware(lambda *_: b"x")({}, None) == b"x"
+
+
+@pytest.mark.parametrize("is_computed", [False, True])
+def test_a_response_that_claims_to_be_whole_still_runs_its_code_within_the_request(is_computed):
+    """A stand-in for Django's `HttpResponse`, whose subclasses may compute their parts."""
+    closed = []
+
+    class Whole:
+        streaming = False
+
+        def __iter__(self):
+            parts = (request_id().encode() for _ in range(2))
+            return parts if is_computed else iter(list(parts))
+
+        def close(self):
+            closed.append(request_id())
+
+    body = ContextMiddleware(lambda *_: Whole())({"HTTP_RENDEZVOUS_CONTEXT": "1;r=r1"}, None)
+    assert list(body) == [b"r1", b"r1"]
+    body.close()
+    assert closed == ["r1"]
