@@ -16,6 +16,7 @@ from web_servers import check_that_waits_cover, run_documented
 from rendezvous_raft import Client, RendezvousContext, current_context, use_context
 from rendezvous_raft.context import current_session
 from rendezvous_raft.context.deadline import note_timeout, seconds_to_deadline
+from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.propagation import calls
 from rendezvous_raft.propagation.grpc import (
     AioServerInterceptor,
@@ -288,6 +289,26 @@ def test_a_server_counts_what_it_cannot_read_and_may_start_requests() -> None:
                 channel.unary_unary("/test/unknown")(b"")
     assert len({*found} - {b"none"}) == 3
     assert reasons == ["version", "malformed", "too_long"]
+
+
+@pytest.mark.parametrize("has_lock", [False, True])
+def test_a_caller_needs_the_writes_behind_a_lock_that_its_callee_has_taken(has_lock):
+    def handle(request, _):
+        if has_lock:  # This is what the hooks of locks do.
+            current_session().needs.note_unknown_writes(are_own=False)
+        return request
+
+    methods = {"unary_unary": grpc.unary_unary_rpc_method_handler(handle)}
+    service = grpc.method_handlers_generic_handler("test", methods)
+    with (
+        ThreadPoolExecutor(1) as pool,
+        threaded_server(pool, service, admission=IncomingPolicy()) as address,
+        grpc.intercept_channel(grpc.insecure_channel(address), ClientInterceptor()) as channel,
+        use_context(RendezvousContext("r1")),
+    ):
+        channel.unary_unary("/test/unary_unary")(b"")
+        assert current_context().request_id == "r1"
+        assert (current_session().needs.since_s is not None) == has_lock
 
 
 def test_the_health_service_works_behind_the_interceptor() -> None:
