@@ -39,7 +39,7 @@ from rendezvous_raft.settings.node import NodeConfig
 pytestmark = [
     pytest.mark.long(reason="takes minutes of CPU time, and 3 GB of memory"),
     pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),
-    pytest.mark.timeout(900),
+    pytest.mark.timeout(2_400),  # Beside four other workers on two cores, it needs over 900 s.
 ]
 
 RATE, MEMORY_BYTES, PATIENCE_S = 2_000, 2**30, 300
