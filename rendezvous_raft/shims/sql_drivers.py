@@ -38,11 +38,12 @@ def unwrapped(connection: Any) -> Any:
 def packages_of(connection: object) -> frozenset[str]:
     """Returns the packages that define the class of an object and its base classes."""
     kind: type = type(unwrapped(connection))
-    return _packages_of(kind)
+    return packages_of_class(kind)
 
 
 @lru_cache(maxsize=256)
-def _packages_of(kind: type) -> frozenset[str]:
+def packages_of_class(kind: type) -> frozenset[str]:
+    """Returns the packages that define a class and its base classes."""
     return frozenset(one.__module__.partition(".")[0] for one in kind.__mro__)
 
 

@@ -8,7 +8,7 @@ that the instrumentation does not track that write a second time.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
@@ -38,11 +38,6 @@ class _Switch(DecoratingBlock):
 
     def __exit__(self, *_: object) -> None:
         self._variable.reset(self._token)
-
-
-def turning_on(variable: ContextVar[bool]) -> AbstractContextManager[None]:
-    """Returns a block within which a variable is True."""
-    return _Switch(variable)
 
 
 def confirm_writes() -> _Switch:

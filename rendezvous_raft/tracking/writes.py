@@ -303,13 +303,12 @@ class Write:
     def _is_here(self, branch_id: str, origin: str) -> bool:
         """Returns whether this write's server is known to have an earlier write."""
         # An address is no evidence: after a failover, its server may have lost the write.
-        seen = self.seen_markers
-        if seen is None:
-            return recent_writes.is_committed(branch_id, self.server)
+        is_own = recent_writes.is_committed(branch_id, self._identity)
+        if is_own or (seen := self.seen_markers) is None:
+            return is_own
         seen.serve(self.session)  # Forgets what was valid only for the previous request.
         # The origin must match: a horizon also makes other shards' old markers count as found.
-        is_found = branch_id in seen.found and origin == self._origin
-        return is_found or recent_writes.is_committed(branch_id, seen.identity)
+        return branch_id in seen.found and origin == self._origin
 
     def _end(self, state: State, identity: str) -> bool:
         """Records the outcome, and drops the replaced markers. Returns False if called again."""

@@ -18,7 +18,12 @@ import pytest
 
 from rendezvous_raft import RendezvousContext, current_context, use_context
 from rendezvous_raft.instrument.patching import versions
-from rendezvous_raft.instrument.patching.patcher import Always, Library, LibraryPatcher
+from rendezvous_raft.instrument.patching.patcher import (
+    Always,
+    Library,
+    LibraryPatcher,
+    takes_any_call,
+)
 from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagation
 from rendezvous_raft.propagation import asgi, wsgi
 
@@ -74,6 +79,26 @@ def test_a_call_uses_the_names_of_the_library_and_gets_its_errors(load):
     assert kind().send(text="hi") == kind.send(text="hi", self=kind()) == "HI"
     with pytest.raises(TypeError, match=r"Box.send\(\) missing .* 'text'"):
         kind().send()
+
+
+def test_a_kept_method_runs_no_hook_after_uninstrument(tmp_path, monkeypatch):
+    """A hook that takes any call has no wrapper that could notice its removal."""
+
+    class Shouter(LibraryPatcher):
+        def libraries(self):
+            hook = takes_any_call(lambda original, box, text: original(box, text.upper()))
+            return {"shouter": Library("1", {"shouter:Box.send": Always(hook)})}
+
+    (tmp_path / "shouter.py").write_text("class Box:\n def send(self, text): return text")
+    monkeypatch.syspath_prepend(tmp_path)
+    patcher = Shouter(()).instrument()
+    try:
+        kept = import_module("shouter").Box().send
+        assert kept("hi") == kept(text="hi") == "HI"
+    finally:
+        patcher.uninstrument()
+        del sys.modules["shouter"]
+    assert kept("hi") == "hi"
 
 
 @pytest.mark.parametrize(

@@ -42,6 +42,10 @@ class FunctionProxy:
         for name in ("__module__", "__name__", "__qualname__", "__doc__"):
             vars(self)[name] = getattr(original, name)
 
+    def disconnect(self) -> None:
+        """Makes further calls go straight to the original."""
+        object.__setattr__(self, "__call__", self.__wrapped__)
+
     def __getattr__(self, name: str) -> Any:
         if name not in _SHARED:
             raise AttributeError(f"'function' object has no attribute {name!r}")

@@ -25,7 +25,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from importlib import import_module
 from pkgutil import resolve_name
-from typing import Any, ClassVar, Self, TypeAlias
+from types import FunctionType
+from typing import Any, ClassVar, Self, TypeAlias, TypeVar
 
 from rendezvous_raft.client.evidence import count_use_without_request
 from rendezvous_raft.context import claim_missing_context, current_session, entered_session
@@ -34,6 +35,7 @@ from rendezvous_raft.instrument.patching.imports import after_each_import, forge
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.tracking.blocks import suppressed
 
+_ANY_CALL = "takes_any_call"
 _UNSUPPORTED = "Install a version of this library that Rendezvous supports"
 _REPLACED = (
     "{} stands in the place of the library's class. Turn off this integration of the other package"
@@ -45,12 +47,22 @@ Hook: TypeAlias = Callable[..., Any]
 the arguments is its instance. Required arguments come by position, even if the caller has named
 them. All others come as the caller has passed them. `Library.bind` supplies one more argument, in
 front of `original`."""
+HookT = TypeVar("HookT", bound=Hook)
 Hooks: TypeAlias = Mapping[str, Hook]
 """Hooks by the functions that they replace, for example `flask:Flask.__call__`."""
 
 
 class Always(partial[Any]):
     """A hook that also runs outside of a request, and within `suppress()`."""
+
+
+def takes_any_call(hook: HookT) -> HookT:
+    """Marks a hook of a frequent call that accepts its function's arguments by keyword too.
+
+    With `Always`, such a hook needs nothing from its patch, and so runs without a wrapper.
+    """
+    setattr(hook, _ANY_CALL, True)
+    return hook
 
 
 @dataclass(slots=True)
@@ -171,6 +183,8 @@ class Patcher(ABC):
         adapter.subscriptions.close()
         while adapter.patches:
             owner, name, patch, original = adapter.patches.pop()
+            if type(patch) is function_proxy.FunctionProxy:
+                patch.disconnect()
             if vars(owner).get(name) is patch:
                 while original in self._buried:
                     original = self._buried.pop(original)
@@ -192,6 +206,9 @@ class Patcher(ABC):
             hook = partial(hook.func, *hook.args, **hook.keywords)
 
         is_unconditional = runs_always and not is_of_datastore
+        is_plain = type(original) is FunctionType and not inspect.iscoroutinefunction(original)
+        if is_unconditional and is_plain and hasattr(getattr(hook, "func", None), _ANY_CALL):
+            return function_proxy.FunctionProxy(partial(hook, original), original)
 
         def call(*arguments: Any, **options: Any) -> Any:
             if is_unconditional and patches and len(arguments) >= required:

@@ -23,7 +23,7 @@ from inspect import isawaitable
 from typing import Any
 
 from rendezvous_raft.context import current_session, workload
-from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks, Library
+from rendezvous_raft.instrument.patching.patcher import Always, Hook, Hooks, Library, takes_any_call
 from rendezvous_raft.tracking.blocks import is_suppressed
 
 SCRIPTS_MAX = 1_000
@@ -104,6 +104,7 @@ def _redis_hooks(package: str, client: str) -> Hooks:
     return hooks
 
 
+@takes_any_call
 def _execute_command(original: Hook, /, *arguments: Any, **options: Any) -> Any:
     result, words = original(*arguments, **options), arguments[1:]
     if not _is_candidate(words):

@@ -24,7 +24,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.utils import CursorWrapper
 
-from rendezvous_raft.instrument.patching.patcher import Hook
+from rendezvous_raft.context import current_session
+from rendezvous_raft.instrument.patching.patcher import Hook, takes_any_call
+from rendezvous_raft.instrument.sql.connection import two_phase
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link, redirected
 from rendezvous_raft.instrument.sql.connection.login_factories import (
     DRIVERS,
@@ -33,7 +35,7 @@ from rendezvous_raft.instrument.sql.connection.login_factories import (
     time_limits,
 )
 from rendezvous_raft.instrument.sql.fallback.cursor import FallbackCursor, QueryResult, fetch
-from rendezvous_raft.instrument.sql.fallback.driver_calls import already_tried
+from rendezvous_raft.instrument.sql.fallback.driver_calls import has_tried
 from rendezvous_raft.instrument.sql.fallback.read import FallbackRead, may_fall_back
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
 from rendezvous_raft.tracking.sync_async import run_now
@@ -117,6 +119,7 @@ def _note_factory(owner: SqlInstrumentor, database: Any) -> None:
             owner.primaries.note(link)
 
 
+@takes_any_call
 def _execute(
     owner: SqlInstrumentor, original: Hook, cursor: Any, sql: Any, params: Any, *rest: Any
 ) -> Any:
@@ -124,6 +127,9 @@ def _execute(
     if type(cursor.cursor) is FallbackCursor:
         cursor.cursor = cursor.cursor.own
     database = cursor.db
+    tracked = owner.known(database.connection)
+    if tracked and tracked.peer.seen.has_all(current_session()) and not two_phase.pending:
+        return original(cursor, sql, params, *rest)
     if database.vendor in _VENDORS and database.connection not in made_by:
         _note_factory(owner, database)
     if (
@@ -132,16 +138,18 @@ def _execute(
         and (link := link_to(database.connection, owner.libraries))
     ):
         fallback = FallbackRead(owner, link, sql)
-        arguments = (sql,) if params is None else (sql, params)
         streams = bool(getattr(cursor.cursor, "name", None))
         with database.wrap_database_errors:
-            result = run_now(fallback.run(partial(_send, cursor, arguments), streams=streams))
+            result = run_now(fallback.run(partial(_send, cursor, sql, params), streams=streams))
         if result is not None:
             cursor.cursor = FallbackCursor(cursor.cursor, result)
             # `...` means that the driver's `execute` has returned its own cursor.
             return cursor.cursor if result.returned is ... else result.returned
-        with already_tried():
+        token = has_tried.set(True)  # This is `with already_tried()`, but faster.
+        try:
             return original(cursor, sql, params, *rest)
+        finally:
+            has_tried.reset(token)
     return original(cursor, sql, params, *rest)
 
 
@@ -153,8 +161,9 @@ def _suits_fallback(cursor: Any, sql: Any) -> bool:
     return isinstance(sql, str) and not (is_outer_wrapper or must_fail)
 
 
-def _send(cursor: Any, arguments: tuple[Any, ...], primary: Link) -> QueryResult:
+def _send(cursor: Any, sql: str, params: Any, primary: Link) -> QueryResult:
     """Runs the query on a primary connection, with the kind of cursor that Django would use."""
+    arguments = (sql,) if params is None else (sql, params)
     database = copy.copy(cursor.db)
     database.connection = primary.connection
     primary_cursor = database.create_cursor(getattr(cursor.cursor, "name", None))

@@ -22,13 +22,14 @@ from collections.abc import AsyncGenerator, Generator, Hashable, Iterable
 from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import repeat
 from typing import Any
 
 import psycopg
 from psycopg import adapt, conninfo, errors, generators, pq, rows, sql
 
 from rendezvous_raft.context import current_session
-from rendezvous_raft.instrument.patching.patcher import Hook
+from rendezvous_raft.instrument.patching.patcher import Hook, takes_any_call
 from rendezvous_raft.instrument.sql.adapters.libpq import LIBPQ_STATUS, LibpqLink
 from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.connection.driver_interface import (
@@ -67,7 +68,7 @@ class PsycopgLink(LibpqLink):
 
     def status(self) -> Status:
         """Returns libpq's status. A pipeline is busy, except directly after a synchronization."""
-        status = LIBPQ_STATUS[int(self.connection.pgconn.transaction_status)]
+        status: Status = LIBPQ_STATUS[self.connection.pgconn.transaction_status]
         pipeline = self.connection._pipeline
         if not (pipeline and pipeline.level) or status is Status.LOST:
             return status
@@ -113,24 +114,9 @@ class PsycopgLink(LibpqLink):
     def cloner(self) -> Clone:
         """Returns a function that connects with libpq's parameters of this connection."""
         pgconn = self.connection.pgconn
-        kind: Any = psycopg.AsyncConnection if self.is_async else psycopg.Connection
-        given, password = pgconn.info, pgconn.password
+        kind = psycopg.AsyncConnection if self.is_async else psycopg.Connection
         encoding = self.connection.info.parameter_status("client_encoding")
-
-        @asynccontextmanager
-        async def clone(address: Address | None) -> AsyncGenerator[Link]:
-            chosen = (one for one in given if one.val is not None)
-            parameters = {as_text(one.keyword): as_text(one.val) for one in chosen}
-            parameters = redirected(parameters | {"password": as_text(password) or None}, address)
-            if address is not None:
-                parameters["client_encoding"] = encoding
-            connection = await resolved(kind.connect(**parameters, autocommit=True))
-            try:
-                yield PsycopgLink(unwrapped(connection))
-            finally:
-                await resolved(connection.close())
-
-        return clone
+        return partial(_clone, kind, pgconn.info, pgconn.password, encoding)
 
     async def use_autocommit(self) -> None:
         """Commits any setup statements of a new primary connection, and turns autocommit on."""
@@ -178,9 +164,24 @@ class PsycopgLink(LibpqLink):
                 raise errors.error_from_result(result, encoding=encoding)
         last, found = results[-1], []
         for row in range(last.ntuples):
-            values = map(partial(last.get_value, row), range(last.nfields))
-            found.append([as_text(one, encoding) for one in values])
+            values = map(last.get_value, repeat(row), range(last.nfields))
+            found.append(list(map(as_text, values, repeat(encoding))))
         return found
+
+
+@asynccontextmanager
+async def _clone(
+    kind: Any, given: Iterable[Any], password: bytes, encoding: str | None, address: Address | None
+) -> AsyncGenerator[Link]:
+    chosen = {as_text(one.keyword): as_text(one.val) for one in given if one.val is not None}
+    parameters = redirected(chosen | {"password": as_text(password) or None}, address)
+    if address is not None:
+        parameters["client_encoding"] = encoding
+    connection = await resolved(kind.connect(**parameters, autocommit=True))
+    try:
+        yield PsycopgLink(unwrapped(connection))
+    finally:
+        await resolved(connection.close())
 
 
 def link_to(connection: Any) -> Link | None:
@@ -252,7 +253,7 @@ def _query(cursor: Any, arguments: Any, options: Any, **details: bool) -> _Plan 
         text = query if isinstance(query, str) else _text_of(query, cursor)
     except Exception:  # noqa: BLE001 - the driver reports it
         return _Plan(connection, statements.UNKNOWN)
-    return None if cursor.closed else _Plan(connection, text, **details)
+    return None if cursor.closed or query is None else _Plan(connection, text, **details)
 
 
 def _text_of(query: Any, cursor: Any) -> str:
@@ -316,11 +317,14 @@ def _begin(owner: SqlInstrumentor, plan: _Plan | None) -> tuple[Call, PsycopgLin
     return call, link, plan
 
 
+@takes_any_call
 def _execute(
     owner: SqlInstrumentor, original: Hook, cursor: Any, /, *arguments: Any, **options: Any
 ) -> Any:
     """Hooks the synchronous `execute`. A routine query with autocommit needs not even a `Call`."""
     connection, text = cursor.connection, arguments[0] if arguments else None
+    if type(text) is str and statements.begins_with_change(text):
+        return _call(_query, owner, original, cursor, *arguments, **options)
     needs_no_call = (
         type(text) is str
         and connection.pgconn.transaction_status == _IDLE

@@ -25,7 +25,7 @@ from pymysql.connections import Connection
 from pymysql.constants import CLIENT, COMMAND, SERVER_STATUS
 from pymysql.cursors import SSCursor
 
-from rendezvous_raft.instrument.patching.patcher import Hook
+from rendezvous_raft.instrument.patching.patcher import Hook, takes_any_call
 from rendezvous_raft.instrument.sql.adapters.mysql import (
     MysqlLink,
     connection_hooks,
@@ -108,21 +108,8 @@ class PymysqlLink(MysqlLink):
 
     def cloner(self) -> Clone:
         """Returns a function that connects with a copy of this connection's attributes."""
-        given = vars(self.connection) | dict.fromkeys(("_sock", "_rfile", "_result"))
-
-        @asynccontextmanager
-        async def clone(address: Address | None) -> AsyncGenerator[Link]:
-            connection = Connection.__new__(Connection)
-            settings = vars(connection)
-            settings |= given
-            if address is not None:
-                settings |= place_of(address) | {"db": address.database or None, "_secure": False}
-                settings |= {"server_public_key": None, "_read_timeout": CONNECT_S_MAX}
-            connection.connect()
-            with connection:
-                yield PymysqlLink(connection)
-
-        return clone
+        unconnected = dict.fromkeys(("_sock", "_rfile", "_result"))
+        return partial(_clone, vars(self.connection) | unconnected)
 
     def startup(self) -> Hashable:
         """Returns the driver, the encoding, the flags that affect parsing, and `init_command`."""
@@ -142,6 +129,19 @@ class PymysqlLink(MysqlLink):
         return bool(self.connection.server_status & SERVER_STATUS.SERVER_STATUS_IN_TRANS)
 
 
+@asynccontextmanager
+async def _clone(given: dict[str, Any], address: Address | None) -> AsyncGenerator[Link]:
+    connection = Connection.__new__(Connection)
+    settings = vars(connection)
+    settings |= given
+    if address is not None:
+        settings |= place_of(address) | {"db": address.database or None, "_secure": False}
+        settings |= {"server_public_key": None, "_read_timeout": CONNECT_S_MAX}
+    connection.connect()
+    with connection:
+        yield PymysqlLink(connection)
+
+
 def link_to(connection: Any) -> Link | None:
     """Returns the link to a connection."""
     return PymysqlLink(connection) if isinstance(connection, Connection) else None
@@ -158,6 +158,7 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
     yield SSCursor, "fetchall", _next_result
 
 
+@takes_any_call
 def _query(
     owner: SqlInstrumentor, original: Hook, connection: Any, sql: Any, *more: Any, **options: Any
 ) -> Any:

@@ -33,6 +33,7 @@ each login to an unreachable server would keep a thread and a socket."""
 NO_TRANSACTION = {"25P01", 1305}
 """The errors of PostgreSQL and MySQL for a savepoint outside of a transaction."""
 _ENDS = {Kind.COMMIT, Kind.ROLLBACK}
+_BINARY = bytes, bytearray, memoryview
 
 
 class Status(Enum):
@@ -286,7 +287,7 @@ def as_text(value: object, encoding: str = "utf-8") -> str:
     """Returns a statement or a column as text, whichever type the driver has for it."""
     if type(value) is str:
         return value
-    if isinstance(value, (bytes, bytearray, memoryview)):
+    if isinstance(value, _BINARY):
         return bytes(value).decode(encoding, "surrogateescape")
     return str(value)
 

@@ -49,6 +49,7 @@ from collections import deque
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import lru_cache
 from typing import NamedTuple
 
 from rendezvous_raft.instrument.rule import Rule
@@ -351,13 +352,14 @@ def allowed_by_pairs(
     return list(filter(is_allowed, servers))
 
 
-def _pairs_of(rule: Rule) -> list[list[str]]:
+def _pairs_of(rule: Rule) -> list[tuple[str, ...]]:
     return [_plain(*pair) for pair in rule.pairs] if isinstance(rule, SqlRule) else []
 
 
-def _plain(*places: str) -> list[str]:
+@lru_cache(maxsize=1_024)  # A search for the primary compares each candidate with each pair.
+def _plain(*places: str) -> tuple[str, ...]:
     """Returns each `host:port` in a comparable form: lower case, without IPv6 brackets."""
-    return [one.replace("[", "").replace("]", "").lower() for one in places]
+    return tuple(one.replace("[", "").replace("]", "").lower() for one in places)
 
 
 class _Standby(Replica):

@@ -10,7 +10,8 @@ server-side cursors and `[[sqlalchemy]]` rules. `already_tried` prevents a secon
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from collections.abc import Generator
+from contextlib import contextmanager
 from contextvars import ContextVar
 
 from rendezvous_raft.instrument.sql.connection.driver_interface import Link, Status
@@ -20,10 +21,10 @@ from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult, is_about
 from rendezvous_raft.instrument.sql.fallback.transaction import TransactionRead
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.statements import Kind
-from rendezvous_raft.tracking.blocks import turning_on
 from rendezvous_raft.tracking.sync_async import resolved
 
-_has_tried: ContextVar[bool] = ContextVar("rendezvous_fallback", default=False)
+has_tried: ContextVar[bool] = ContextVar("rendezvous_fallback", default=False)
+"""Whether the caller is within `already_tried`."""
 
 
 def may_fall_back(owner: OwningInstrumentor, connection: object, text: object) -> bool:
@@ -40,7 +41,7 @@ def may_fall_back(owner: OwningInstrumentor, connection: object, text: object) -
 
 async def is_due(owner: OwningInstrumentor, link: Link, text: str) -> bool:
     """Does what `FallbackRead.is_due` does, for a query that the application only prepares."""
-    return not _has_tried.get() and await read.FallbackRead(owner, link, text).is_due()
+    return not has_tried.get() and await read.FallbackRead(owner, link, text).is_due()
 
 
 async def run(
@@ -65,7 +66,7 @@ async def run(
     )
     if may_have_snapshot and await (of_transaction := TransactionRead(owner, link, text)).applies():
         return await of_transaction.run(send_checked)
-    if _has_tried.get():
+    if has_tried.get():
         return None
     result = await read.FallbackRead(owner, link, text).run(send_checked)
     if result is not None and link.status() is Status.IDLE and not link.has_autocommit():
@@ -73,6 +74,11 @@ async def run(
     return result
 
 
-def already_tried() -> AbstractContextManager[None]:
+@contextmanager
+def already_tried() -> Generator[None]:
     """Keeps the queries of the block on their replica, unless they belong to a snapshot."""
-    return turning_on(_has_tried)
+    token = has_tried.set(True)
+    try:
+        yield
+    finally:
+        has_tried.reset(token)

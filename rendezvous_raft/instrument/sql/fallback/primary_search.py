@@ -89,16 +89,17 @@ _findings: WeakKeyDictionary[PeerState, _ReplicaFindings] = WeakKeyDictionary()
 class PrimarySearch:
     """The search for the primary, for one query. `step_s_min` is that of `Attempt`."""
 
+    chosen: tuple[Attempt, Route, PrimaryConnection] | None = None
+    settings_query = ""
+    """A query that reveals whether the application's query has changed a setting. It is empty if
+    the application's query cannot change any."""
+    _obstacle: str | None = None
+    """Why the query cannot fall back to any server, or None if no obstacle is known. An empty text
+    stands for an obstacle that needs no further warning."""
+    _has_read_settings = False
+
     def __init__(self, reader: SqlMarkerCheck, statement: Statement, step_s_min: float) -> None:
         self._reader, self._statement, self._step_s_min = reader, statement, step_s_min
-        self.chosen: tuple[Attempt, Route, PrimaryConnection] | None = None
-        self.settings_query = ""
-        """A query that reveals whether the application's query has changed a setting. It is empty
-        if the application's query cannot change any."""
-        self._obstacle: str | None = None
-        """Why the query cannot fall back to any server, or None if no obstacle is known. An empty
-        text stands for an obstacle that needs no further warning."""
-        self._has_read_settings = False
 
     async def choose(self, rule: Rule, left_s: float) -> bool | None:
         """Tries to find the primary in the time that is left. See `Source.fall_back`."""

@@ -21,7 +21,6 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.rule_types.sql import SqlRule
 from rendezvous_raft.instrument.server_clock import ServerClock
 from rendezvous_raft.instrument.sql.language.dialects import (
     COMMIT_ORDER,
@@ -98,8 +97,8 @@ class DatabaseFacts:
 
     def schema(self, rule: Rule) -> str:
         """Returns the schema of a rule's marker table, or "" for the connection's current one."""
-        if isinstance(rule, SqlRule) and rule.schema:
-            return rule.schema
+        if own := getattr(rule, "schema", ""):  # Only a `SqlRule` has one.
+            return own
         if len(self.schemas) == 1:
             return self.schemas[0]
         # Migrations may copy the marker table into each tenant's schema. A rule for all tables

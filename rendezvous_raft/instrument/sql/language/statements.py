@@ -147,9 +147,8 @@ def skim(text: str, *, is_mysql: bool) -> Statement:
     return describe(text, is_mysql=is_mysql)
 
 
-def begins_with_change(text: object) -> bool:
-    """Returns whether a text's first word shows that it is no query. Scans nothing else."""
-    return isinstance(text, str) and (plain := _PLAIN.match(text)) is not None and not plain[1]
+begins_with_change = re.compile(r"\s*(?:insert|update|delete)\b", re.IGNORECASE).match
+"""Matches a text whose first word shows that it is no query. Scans nothing else."""
 
 
 def first_table(text: str) -> str:
