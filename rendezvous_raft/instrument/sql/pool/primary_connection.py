@@ -131,8 +131,6 @@ class PrimaryConnection(policy.Slot):
     """Whether the connection's query was waiting for a lock at the last check."""
     is_new: bool = True
     """Whether no caller has given the connection back to the pool yet."""
-    rest_until_s: float = -math.inf
-    """Until when the policy has nothing to decide for the connection, by the pool's last sweep."""
     has_expired: bool = False
     """Whether the watchdog has shut the connection's socket down."""
     answered_s: float = -math.inf

@@ -34,7 +34,6 @@ from typing import Any, NamedTuple
 from rendezvous_raft.context.handling import Handling
 from rendezvous_raft.instrument.ordered import QUEUE_PAUSE_S
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Status
-from rendezvous_raft.instrument.sql.connection.transaction_state import MAY_BE_IDLE
 from rendezvous_raft.instrument.sql.pool import connection_budget, policy
 from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted, ConnectionBudget
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
@@ -194,8 +193,7 @@ class PrimaryPool:
         ):
             budget.multiplexed_s = now_s
         primary.is_new = primary.is_blocked = False
-        is_spare = primary.transaction is None and not primary.is_unwanted
-        may_rest = is_spare and now_s < primary.rest_until_s
+        may_rest = _rest_s(primary) > 0
         self._make_idle(primary, now_s, may_rest=may_rest)
         # The sweep checks the usage only on idle connections, and so misses those that are always
         # busy.
@@ -340,7 +338,7 @@ class PrimaryPool:
         # back first. See `_closes_without_rollback`.
         stays_open = primary.transaction is not None and status in {Status.OPEN, Status.READY}
         can_serve_again = stays_open or (
-            status in MAY_BE_IDLE and (may_rest or not primary.must_close())
+            status in {Status.IDLE, Status.READY} and (may_rest or not primary.must_close())
         )
         # The watchdog has shut the socket down (`has_expired`), or may do so (`has_yielded`).
         if primary.has_expired or primary.has_yielded or not can_serve_again:
@@ -402,8 +400,7 @@ class PrimaryPool:
                 if not self._all:
                     self._is_sweeping = False
                     return
-                rest_s = min(map(_plan_rest, self._all))
-                rest_s = 0.0 if self._holds else rest_s
+                rest_s = 0.0 if self._holds else min(map(_rest_s, self._all))
             if rest_s > SWEEP_S:
                 process.pause(rest_s - SWEEP_S, self._has_work)
 
@@ -495,12 +492,11 @@ def _closes_without_rollback(primary: PrimaryConnection) -> bool:
     return not primary.can_send and _must_roll_back(primary)
 
 
-def _plan_rest(primary: PrimaryConnection) -> float:
-    """Notes and returns how long the sweep can leave a connection alone."""
-    now_s, is_at_rest = clock.monotonic(), primary.transaction is None and primary.can_send
-    rest_s = policy.rest_s(primary, now_s) if is_at_rest else 0.0
-    primary.rest_until_s = now_s + rest_s
-    return rest_s
+def _rest_s(primary: PrimaryConnection) -> float:
+    """Returns how long the sweep can leave a connection alone."""
+    if primary.transaction is not None or not primary.can_send:
+        return 0.0
+    return policy.rest_s(primary, clock.monotonic())
 
 
 def _needs_upkeep(primary: PrimaryConnection) -> bool:
