@@ -114,9 +114,24 @@ class PsycopgLink(LibpqLink):
     def cloner(self) -> Clone:
         """Returns a function that connects with libpq's parameters of this connection."""
         pgconn = self.connection.pgconn
-        kind = psycopg.AsyncConnection if self.is_async else psycopg.Connection
+        kind: Any = psycopg.AsyncConnection if self.is_async else psycopg.Connection
+        given, password = pgconn.info, pgconn.password
         encoding = self.connection.info.parameter_status("client_encoding")
-        return partial(_clone, kind, pgconn.info, pgconn.password, encoding)
+
+        @asynccontextmanager
+        async def clone(address: Address | None) -> AsyncGenerator[Link]:
+            chosen = (one for one in given if one.val is not None)
+            parameters = {as_text(one.keyword): as_text(one.val) for one in chosen}
+            parameters = redirected(parameters | {"password": as_text(password) or None}, address)
+            if address is not None:
+                parameters["client_encoding"] = encoding
+            connection = await resolved(kind.connect(**parameters, autocommit=True))
+            try:
+                yield PsycopgLink(unwrapped(connection))
+            finally:
+                await resolved(connection.close())
+
+        return clone
 
     async def use_autocommit(self) -> None:
         """Commits any setup statements of a new primary connection, and turns autocommit on."""
@@ -167,21 +182,6 @@ class PsycopgLink(LibpqLink):
             values = map(last.get_value, repeat(row), range(last.nfields))
             found.append(list(map(as_text, values, repeat(encoding))))
         return found
-
-
-@asynccontextmanager
-async def _clone(
-    kind: Any, given: Iterable[Any], password: bytes, encoding: str | None, address: Address | None
-) -> AsyncGenerator[Link]:
-    chosen = {as_text(one.keyword): as_text(one.val) for one in given if one.val is not None}
-    parameters = redirected(chosen | {"password": as_text(password) or None}, address)
-    if address is not None:
-        parameters["client_encoding"] = encoding
-    connection = await resolved(kind.connect(**parameters, autocommit=True))
-    try:
-        yield PsycopgLink(unwrapped(connection))
-    finally:
-        await resolved(connection.close())
 
 
 def link_to(connection: Any) -> Link | None:

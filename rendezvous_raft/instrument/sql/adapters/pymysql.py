@@ -108,8 +108,21 @@ class PymysqlLink(MysqlLink):
 
     def cloner(self) -> Clone:
         """Returns a function that connects with a copy of this connection's attributes."""
-        unconnected = dict.fromkeys(("_sock", "_rfile", "_result"))
-        return partial(_clone, vars(self.connection) | unconnected)
+        given = vars(self.connection) | dict.fromkeys(("_sock", "_rfile", "_result"))
+
+        @asynccontextmanager
+        async def clone(address: Address | None) -> AsyncGenerator[Link]:
+            connection = Connection.__new__(Connection)
+            settings = vars(connection)
+            settings |= given
+            if address is not None:
+                settings |= place_of(address) | {"db": address.database or None, "_secure": False}
+                settings |= {"server_public_key": None, "_read_timeout": CONNECT_S_MAX}
+            connection.connect()
+            with connection:
+                yield PymysqlLink(connection)
+
+        return clone
 
     def startup(self) -> Hashable:
         """Returns the driver, the encoding, the flags that affect parsing, and `init_command`."""
@@ -127,19 +140,6 @@ class PymysqlLink(MysqlLink):
 
     def _has_flag(self) -> bool:
         return bool(self.connection.server_status & SERVER_STATUS.SERVER_STATUS_IN_TRANS)
-
-
-@asynccontextmanager
-async def _clone(given: dict[str, Any], address: Address | None) -> AsyncGenerator[Link]:
-    connection = Connection.__new__(Connection)
-    settings = vars(connection)
-    settings |= given
-    if address is not None:
-        settings |= place_of(address) | {"db": address.database or None, "_secure": False}
-        settings |= {"server_public_key": None, "_read_timeout": CONNECT_S_MAX}
-    connection.connect()
-    with connection:
-        yield PymysqlLink(connection)
 
 
 def link_to(connection: Any) -> Link | None:

@@ -1,0 +1,23 @@
+"""Error reports show the `repr` of local variables, so that of a saved login has no password."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pymysql
+
+from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
+from rendezvous_raft.instrument.sql.adapters.pymysql import PymysqlLink
+
+
+def test_a_saved_login_of_pymysql_shows_no_password():
+    connection = pymysql.Connection(user="shop", password="hunter2", defer_connect=True)
+    assert "hunter2" not in repr(PymysqlLink(connection).reopener())
+
+
+def test_a_saved_login_of_psycopg_shows_no_password():
+    connection = SimpleNamespace(  # stands in for a connection, which would need a server
+        pgconn=SimpleNamespace(info=[], password=b"hunter2"),
+        info=SimpleNamespace(parameter_status=lambda _: "UTF8"),
+    )
+    assert "hunter2" not in repr(PsycopgLink(connection).reopener())
