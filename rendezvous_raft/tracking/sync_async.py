@@ -12,15 +12,14 @@ from types import CoroutineType
 from typing import Any, TypeVar
 
 ResultT = TypeVar("ResultT")
-_VALUES = frozenset({bool, bytes, int, list, str, type(None)})  # `isawaitable` is slow for these
 
 
 async def resolved(result: Awaitable[ResultT] | ResultT) -> ResultT:
     """Returns the result of a call, which is awaited if necessary."""
-    if type(result) not in _VALUES and (isinstance(result, CoroutineType) or isawaitable(result)):
+    if isinstance(result, CoroutineType) or isawaitable(result):
         awaited: ResultT = await result
         return awaited
-    return result  # type: ignore[return-value]  # `cast` would cost each call of a driver
+    return result
 
 
 def run_now(steps: Coroutine[Any, Any, ResultT]) -> ResultT:
