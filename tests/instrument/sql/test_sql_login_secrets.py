@@ -9,15 +9,17 @@ import pymysql
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.instrument.sql.adapters.pymysql import PymysqlLink
 
+CANARY = "hunter2"
+
 
 def test_a_saved_login_of_pymysql_shows_no_password():
-    connection = pymysql.Connection(user="shop", password="hunter2", defer_connect=True)
-    assert "hunter2" not in repr(PymysqlLink(connection).reopener())
+    connection = pymysql.Connection(user="shop", password=CANARY, defer_connect=True)
+    assert CANARY not in repr(PymysqlLink(connection).reopener())
 
 
 def test_a_saved_login_of_psycopg_shows_no_password():
     connection = SimpleNamespace(  # stands in for a connection, which would need a server
-        pgconn=SimpleNamespace(info=[], password=b"hunter2"),
+        pgconn=SimpleNamespace(info=[], password=CANARY.encode()),
         info=SimpleNamespace(parameter_status=lambda _: "UTF8"),
     )
-    assert "hunter2" not in repr(PsycopgLink(connection).reopener())
+    assert CANARY not in repr(PsycopgLink(connection).reopener())
