@@ -27,6 +27,7 @@ from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.lab.channels import Channel, ChannelError
 from rendezvous_raft.lab.stores.geo import GeoStore, GeoStoreError
 from rendezvous_raft.lab.traces import PostTrace
+from rendezvous_raft.monitor.pacing import raise_if_cancelled
 from rendezvous_raft.propagation import context_headers, find_context
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.tracking import registrar
@@ -453,6 +454,7 @@ class Workload:
     async def _receive(self, tasks: asyncio.TaskGroup) -> None:
         """Starts a reader for each notification, until it is cancelled."""
         while True:
+            raise_if_cancelled()
             try:
                 notifications = await self._channel.receive()
             except ChannelError:

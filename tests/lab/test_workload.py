@@ -155,6 +155,27 @@ async def test_readers_that_do_not_wait_miss_the_posts() -> None:
     assert raw.errors == ()
 
 
+async def test_a_run_ends_although_the_driver_of_its_channel_loses_a_cancellation() -> None:
+    class Forgetful(QueueChannel):
+        """Stands in for redis-py on Python 3.11, if it is cancelled just as it has sent."""
+
+        has_lost_one = False
+
+        async def receive(self):
+            try:
+                return await super().receive()
+            except asyncio.CancelledError:
+                if self.has_lost_one:
+                    raise
+                self.has_lost_one = True
+                return []
+
+    async with asyncio.timeout(20):
+        raw = await run(SlowStore(), NoCoordination(), channel=(channel := Forgetful(0)))
+    assert channel.has_lost_one
+    assert len(raw.traces) == 20
+
+
 async def test_readers_that_wait_find_them() -> None:
     store = SlowStore()
     raw = await run(store, HonestCoordination(store))

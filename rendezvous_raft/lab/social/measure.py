@@ -14,6 +14,7 @@ from rendezvous_raft.lab.report import Report
 from rendezvous_raft.lab.social.figures import BASELINE, KILLED, NCC, RENDEZVOUS, Run, summarize
 from rendezvous_raft.lab.social.network import READY_TIMEOUT_S, SocialNetwork
 from rendezvous_raft.lab.stores.geo import GeoStoreError
+from rendezvous_raft.monitor.pacing import raise_if_cancelled
 from rendezvous_raft.monitor.ports import ProbeError
 from rendezvous_raft.protocol.markers import MARKER_TABLE
 
@@ -144,6 +145,7 @@ class _Load:
         standby = store.connect(self._network.reader_region)
         try:
             while True:
+                raise_if_cancelled()
                 # Asking for a post that the link still holds would only cost CPU time.
                 now_s = time.monotonic()
                 due_s = min(self._absent_at_s.values(), default=now_s + self._network.lag_s)
