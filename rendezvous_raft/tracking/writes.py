@@ -319,6 +319,7 @@ class Write:
             recent_writes.end(branch_id, identity, is_marked=is_marked)
             if is_marked:
                 tracing.count_primary_call(rule.service, "marker")
+            self.session.writes.note_end_of_write(branch_id, is_sure=state is not State.IN_DOUBT)
         for session, branch_id, rule in self._replaces:
             # If other services may know the old marker, the context tells them to drop it too.
             if not session.writes.is_unsent(branch_id):
@@ -326,8 +327,6 @@ class Write:
             # An explicit wait for the rule's tag still needs the old marker's branch.
             session.writes.drop_markers([branch_id], keeps_branches=bool(rule.tag and self._client))
         self._replaces = []
-        for _, branch_id in self.markers:
-            self.session.writes.note_end_of_write(branch_id, is_sure=state is not State.IN_DOUBT)
         return True
 
 
@@ -345,7 +344,7 @@ async def find_earlier_markers(
     Otherwise a context would grow with each service that writes. The markers that the server has
     are added to `seen`. With fewer than `at_least` candidates, no query is sent. Never raises.
     """
-    if session.needs.earlier is None and len(session.writes.markers) < at_least:
+    if has_few_markers(session, at_least):
         return
     seen.serve(session)
     unknown = [
@@ -359,6 +358,11 @@ async def find_earlier_markers(
         # `suppress` keeps the instrumentation from treating the query as an application's read.
         with ignore(Exception), suppress():  # tidy: allow swallowing: they stay in the context
             seen.found.update(await resolved(find_markers(rule, unknown[:MARKERS_PER_CHECK_MAX])))
+
+
+def has_few_markers(session: Session, at_least: int = UNREPLACED_MAX) -> bool:
+    """Returns whether `find_earlier_markers` is sure to send no query."""
+    return session.needs.earlier is None and len(session.writes.markers) < at_least
 
 
 def _earlier_markers(session: Session, rule: RuleSettings) -> list[tuple[Session, str, str]]:

@@ -54,6 +54,7 @@ COUNTER_MS = 600_000
 owners, which bounds the server's memory."""
 SEQUENCE_BITS = 10
 """The low bits of a counter's value, which number its writes within one millisecond."""
+_SEQUENCE_DIGITS = counters.VALUE_LENGTH - horizon.TIME_LENGTH
 HISTORIES_MAX = 1_000
 """How many primaries a process remembers, which bounds its memory."""
 
@@ -71,7 +72,11 @@ class MarkerCounter:
     def advance(self, now_ms: int) -> str:
         """Raises the value for a new write. Returns the end of that write's branch id."""
         self.value = max(now_ms << SEQUENCE_BITS, self.value + 1)
-        return horizon.as_digits(self.value, counters.VALUE_LENGTH) + self.name
+        time_ms, sequence = divmod(self.value, 1 << SEQUENCE_BITS)
+        # Each part repeats often, so `as_digits` finds it in its cache.
+        return (
+            horizon.as_digits(time_ms) + horizon.as_digits(sequence, _SEQUENCE_DIGITS) + self.name
+        )
 
     def commands(self, branch_id: str, place: MarkerPlace) -> list[Command]:
         """Returns the SET that is the marker. A new counter also gets a ZADD, which may fail."""
@@ -116,6 +121,11 @@ class PrimaryHistory:
     def forget_notes(self) -> None:
         """Makes the next write read the notes again, because a flush deletes them."""
         self._origins = {}
+
+    def known_origin(self, place: MarkerPlace) -> str:
+        """Returns the last result of `origin`, or "" if that is outdated, or `is_sharded`."""
+        origin, due_s = self._origins.get(place, ("", 0.0))
+        return origin if clock.monotonic() < due_s and not self.is_sharded else ""
 
     async def origin(self, borrowed: BorrowedConnection, place: MarkerPlace, role: Role) -> str:
         """Returns the origin that a context names for a write. See `DatabaseIdentity.text`.

@@ -325,7 +325,19 @@ def _execute(
     connection, text = cursor.connection, arguments[0] if arguments else None
     if type(text) is str and statements.begins_with_change(text):
         return _call(_query, owner, original, cursor, *arguments, **options)
-    needs_no_call = (
+    if _needs_no_call(owner, connection, text):
+        return original(cursor, *arguments, **options)
+    if driver_calls.may_fall_back(owner, connection, text) and not connection.closed:
+        with owner.tracked(PsycopgLink(connection)).lock:
+            if run_now(_fall_back(owner, original, cursor, arguments, options)):
+                return cursor
+        if _needs_no_call(owner, connection, text):  # The wait has found the request's writes.
+            return original(cursor, *arguments, **options)
+    return _call(_query, owner, original, cursor, *arguments, **options)
+
+
+def _needs_no_call(owner: SqlInstrumentor, connection: Any, text: object) -> object:
+    return (
         type(text) is str
         and connection.pgconn.transaction_status == _IDLE
         and connection.autocommit
@@ -335,13 +347,6 @@ def _execute(
         and (session := current_session())
         and tracked.is_routine(owner, session, statements.describe(text, is_mysql=False))
     )
-    if needs_no_call:
-        return original(cursor, *arguments, **options)
-    if driver_calls.may_fall_back(owner, connection, text) and not connection.closed:
-        with owner.tracked(PsycopgLink(connection)).lock:
-            if run_now(_fall_back(owner, original, cursor, arguments, options)):
-                return cursor
-    return _call(_query, owner, original, cursor, *arguments, **options)
 
 
 async def _execute_async(

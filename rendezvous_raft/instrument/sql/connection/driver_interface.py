@@ -16,7 +16,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import lru_cache, partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import parse_qsl
 
 from rendezvous_raft.instrument.sql.language.catalog import Rows
@@ -26,6 +26,9 @@ from rendezvous_raft.proofs.names import Namer
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.tracking.read_source import SeenMarkers
 from rendezvous_raft.tracking.sync_async import resolved
+
+if TYPE_CHECKING:
+    from rendezvous_raft.instrument.sql.connection.write_target import WriteTarget
 
 CONNECT_S_MAX = 5
 """The driver's timeout for a login to a primary. The read may give up earlier. Without this limit,
@@ -110,6 +113,8 @@ class PeerState:
     """Opens a connection for a marker that readers still need after this connection has closed."""
     namer: Namer | None = None
     """Makes the ids of the connection's writes."""
+    write_target: WriteTarget | None = None
+    """Where the connection's last write has gone, if the next one may rely on that."""
     settings_version: int = 0
     """Grows with each call that may have changed a setting or the role. A fallback read then has to
     copy the settings again."""

@@ -142,6 +142,11 @@ class TransactionState:
             return statement.reads or "select" in statement.words
         return not (DATA_KINDS.isdisjoint(statement.kinds) or self._has_no_table(statement))
 
+    def is_at_rest(self) -> bool:
+        """Returns whether no transaction is open, and the end of one would reset nothing."""
+        is_in_use = self.is_open or self.may_have_committed or self.is_locked or self.fallback
+        return not (is_in_use or self.isolation or self.for_next or self.snapshot.is_taken)
+
     def is_kept_by(self, statement: Statement) -> bool:
         """Returns whether a successful query or change leaves an open transaction's state alone."""
         is_in_doubt = self.is_unsure or self.may_have_committed or self.has_commit_probe
@@ -176,12 +181,6 @@ class TransactionState:
         before it.
         """
         was_open, kinds = self.is_open, statement.kinds
-        is_alone = had_autocommit and has_autocommit and not (was_open or self.may_have_committed)
-        has_settings = self.isolation or self.for_next or statement.sets_isolation
-        is_blind = statement.only_kind is Kind.CHANGE and not statement.reads
-        if is_alone and is_blind and status in MAY_BE_IDLE and error is None and not has_settings:
-            self.snapshot = Snapshot()  # The change was a transaction, which leaves no other state.
-            return WriteOutcome.COMMITTED
         # COMMIT AND CHAIN has the kinds (COMMIT, BEGIN). Other scripts get the kind None.
         is_chain = kinds[1:] == (Kind.BEGIN,) and kinds[0] in _ENDS
         kind = kinds[0] if is_chain else statement.only_kind

@@ -99,9 +99,15 @@ class Statement:
     """Whether it asks for a lock, whose previous holder's writes the request then has to see."""
     only_kind: Kind | None = field(init=False, repr=False, compare=False)
     """The kind of a single statement, or None for a script of several."""
+    is_plain_change: bool = field(init=False, repr=False, compare=False)
+    """Whether it is one change that needs no wait, and does nothing to its connection."""
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "only_kind", self.kinds[0] if len(self.kinds) == 1 else None)
+        kind = self.kinds[0] if len(self.kinds) == 1 else None
+        may_wait = self.reads or self.has_source or self.takes_lock
+        is_plain = kind is Kind.CHANGE and not (may_wait or self.variables or self.sets_isolation)
+        object.__setattr__(self, "only_kind", kind)
+        object.__setattr__(self, "is_plain_change", is_plain)
 
 
 BEGIN = Statement((Kind.BEGIN,))
