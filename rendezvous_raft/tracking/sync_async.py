@@ -7,8 +7,6 @@ synchronous driver it never suspends, so `run_now` can run it without an event l
 from __future__ import annotations
 
 from collections.abc import Awaitable, Coroutine
-from inspect import isawaitable
-from types import CoroutineType
 from typing import Any, TypeVar
 
 ResultT = TypeVar("ResultT")
@@ -16,10 +14,10 @@ ResultT = TypeVar("ResultT")
 
 async def resolved(result: Awaitable[ResultT] | ResultT) -> ResultT:
     """Returns the result of a call, which is awaited if necessary."""
-    if isinstance(result, CoroutineType) or isawaitable(result):
-        awaited: ResultT = await result
-        return awaited
-    return result
+    either: Any = result
+    # Ask the type, because a proxy or a mock may answer any attribute. `isawaitable` is slower.
+    value: ResultT = await either if hasattr(type(result), "__await__") else either
+    return value
 
 
 def run_now(steps: Coroutine[Any, Any, ResultT]) -> ResultT:
