@@ -108,6 +108,17 @@ def test_a_batch_that_fails_halfway_keeps_its_marker(rig):
         assert is_held(rig.connect("us")) or rig.sql(READ) == [(1, 3)]
 
 
+@using(["psycopg", "psycopg2"])
+def test_a_write_that_makes_its_session_read_only_holds_the_read(rig):
+    rig.instrument(standalone=True)
+    read_only = "length(set_config('default_transaction_read_only', 'on', false))"
+    # After the first write, the process believes that this user cannot insert markers.
+    for writer in (seasoned(rig), rig.connect()):
+        with request():
+            writer.execute(f"UPDATE items SET n = n + {read_only}")  # noqa: S608
+            assert is_held(rig.connect("us"))
+
+
 @using(MYSQL)
 def test_a_write_under_a_table_lock_gets_its_marker_afterwards(rig):
     rig.instrument(standalone=True)

@@ -106,8 +106,10 @@ class PossibleWrite:
         has_run_here = is_same_transaction and not (self._is_lazy or state.may_have_committed)
         if has_run_here and not has_written:
             return True
-        # The second proof: the transaction is read-only, and the statement cannot have left it.
-        if not is_writable and statement.only_kind in {Kind.QUERY, Kind.CHANGE}:
+        # The second proof: the transaction is read-only, and the statement cannot have left it, or
+        # have made the session read-only after its write.
+        was_read_only = not is_writable and "set_config" not in statement.words
+        if was_read_only and statement.only_kind in {Kind.QUERY, Kind.CHANGE}:
             return True
         # The third proof: the role has no privilege with which the statement could have written.
         needs_no_table = any(name.startswith(_WITHOUT_TABLES) for name in statement.calls)
