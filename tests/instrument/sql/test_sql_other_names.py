@@ -53,6 +53,50 @@ def test_a_database_without_the_table_gets_no_marker(rig, caplog):
     assert (counts, rig.servers.markers(), caplog.messages) == ({}, set(), [])
 
 
+def in_tenant(rig, region="eu", **options):
+    """Returns a MySQL connection to a database that has no marker table."""
+    connection = rig.connect(region, **options)
+    connection.execute("USE tenant")
+    return connection
+
+
+def add_tenant(rig):
+    rig.sql("CREATE DATABASE tenant", "CREATE TABLE tenant.notes (app int)")
+    rig.callback(rig.sql, "DROP DATABASE tenant")
+    rig.servers.replicate()
+
+
+@pytest.mark.parametrize("name", ["app", "development"])
+@pytest.mark.parametrize("table", ["app.items", "`app` . `items`"])
+@pytest.mark.parametrize("has_worked", [False, True])
+@using(["pymysql", "mysqlclient", long("mysql+pymysql")])
+def test_a_table_is_protected_from_another_default_database(rig, name, table, has_worked):
+    add_tenant(rig)
+    start(rig, [f"*/{name}"])
+    writer, reader = in_tenant(rig), in_tenant(rig, "us")
+    with request() as counts:
+        for _ in range(2 * has_worked):
+            writer.execute("INSERT INTO notes (app) VALUES (1)")
+            assert reader.execute("SELECT notes.app FROM notes") == []
+        assert not rig.servers.markers()
+        writer.execute(f"INSERT INTO {table} VALUES (1, 0)")  # noqa: S608
+        assert reader.execute(f"SELECT id, n FROM {table}") == ROWS  # noqa: S608
+    assert counts == {"moved": 1}
+
+
+@using(["pymysql"])
+def test_a_transaction_that_reaches_into_the_protected_database_gets_its_marker(rig):
+    add_tenant(rig)
+    start(rig, ["*/app"])
+    writer = in_tenant(rig, autocommit=False)
+    with request() as counts:
+        for text in ("INSERT INTO notes VALUES (1)", "INSERT INTO app.items VALUES (1, 0)"):
+            writer.execute(text)
+        writer.end("commit")
+        assert rig.connect("us").execute(READ) == ROWS
+    assert counts == {"moved": 1}
+
+
 @using(["pymysql"])
 def test_a_connection_without_a_database_is_protected(rig, monkeypatch):
     monkeypatch.setattr(

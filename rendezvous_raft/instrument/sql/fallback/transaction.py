@@ -113,7 +113,7 @@ class TransactionRead(read.FallbackRead):
         if request is None or request.is_lasting or request.handling.has_ended:
             return False
         if tracked.may_be_alias:
-            await database_aliases.resolve(self._owner, tracked, internal)
+            await database_aliases.resolve(self._owner, tracked, internal, self._statement)
         is_first = state.is_pristine if state.is_open else not self._link.has_autocommit()
         return bool(
             is_first
