@@ -11,24 +11,22 @@ opened. A primary connection runs *fallback reads*, whose replica lags. It also 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl
 
-from rendezvous_raft.instrument.sql.language.catalog import Rows
+from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.sql.language.catalog import Catalog, DatabaseFacts, Rows
 from rendezvous_raft.instrument.sql.language.dialects import SAVEPOINT, Dialect
 from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
 from rendezvous_raft.proofs.names import Namer
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.tracking.read_source import SeenMarkers
 from rendezvous_raft.tracking.sync_async import resolved
-
-if TYPE_CHECKING:
-    from rendezvous_raft.instrument.sql.connection.write_target import WriteTarget
 
 CONNECT_S_MAX = 5
 """The driver's timeout for a login to a primary. The read may give up earlier. Without this limit,
@@ -96,6 +94,27 @@ Reopen = Callable[[], AbstractAsyncContextManager["Link"]]
 """Opens another connection to the same server, and closes it after the block."""
 Clone = Callable[[Address | None], AbstractAsyncContextManager["Link"]]
 """Like `Reopen`, but connects to a given address. None stands for the original address."""
+
+
+@dataclass(slots=True)
+class WriteTarget:
+    """What a `Write` needs to know about the server that takes it."""
+
+    rules: Sequence[Rule]
+    facts: DatabaseFacts
+    identity: str
+    """The server's `SeenMarkers.identity`."""
+    origin: str
+    """Identifies the data that this primary shares with its replicas."""
+    locator: bytes
+    ulid: Callable[[str], str]
+    """Gets the id of a request, and returns the ULID for its next branch."""
+
+    def is_current(self, link: Link, peer: PeerState, catalog: Catalog) -> bool:
+        """Returns whether `write_target.find` would give the same answer. Asks no server."""
+        seen = peer.seen
+        is_same = self.facts is catalog.known_facts and self.identity == seen.identity
+        return is_same and not (seen.is_pooled or link.of_driver().may_reconnect())
 
 
 @dataclass(eq=False, slots=True, weakref_slot=True)

@@ -16,38 +16,15 @@ A direct connection to a primary keeps its `WriteTarget`, so that its further wr
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection import marker_table
-from rendezvous_raft.instrument.sql.connection.driver_interface import Link, PeerState
+from rendezvous_raft.instrument.sql.connection.driver_interface import Link, PeerState, WriteTarget
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
-from rendezvous_raft.instrument.sql.language.catalog import Catalog, DatabaseFacts
 from rendezvous_raft.proofs.names import Namer
 from rendezvous_raft.proofs.sql_server import name_in_mysql, name_in_postgres
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.protocol.shard_map import with_hint
-
-
-@dataclass(slots=True)
-class WriteTarget:
-    """What a `Write` needs to know about the server that takes it."""
-
-    rules: Sequence[Rule]
-    facts: DatabaseFacts
-    identity: str
-    """The server's `SeenMarkers.identity`."""
-    origin: str
-    """Identifies the data that this primary shares with its replicas."""
-    locator: bytes
-    ulid: Callable[[str], str]
-    """Gets the id of a request, and returns the ULID for its next branch."""
-
-    def is_current(self, link: Link, peer: PeerState, catalog: Catalog) -> bool:
-        """Returns whether `find` would give the same answer, without asking the server."""
-        seen = peer.seen
-        is_same = self.facts is catalog.known_facts and self.identity == seen.identity
-        return is_same and not (seen.is_pooled or link.of_driver().may_reconnect())
 
 
 async def find(
