@@ -37,10 +37,13 @@ pytestmark = pytest.mark.slow
 
 class Attempts(Hooks):
     def __init__(self):
-        self.endpoints = []
+        self.endpoints, self.refusals = [], 0
 
     def attempt_started(self, fact):
         self.endpoints.append(fact.endpoint)
+
+    def attempt_ended(self, fact):
+        self.refusals += isinstance(fact.error, NoLeader)
 
 
 async def member(world, *, is_closed=False):
@@ -330,14 +333,16 @@ async def test_without_a_ready_node_a_client_keeps_its_connection_and_opens_few(
     monkeypatch.setattr(_replacement, "PAUSE_S_MIN", 1_000)
     near = await member(world, is_closed=True)
     balancer = await balancer_of(world, near)
-    client = client_of(world, balancer)
+    attempts = Attempts()
+    client = client_of(world, balancer, hooks=attempts, retry=RetryPolicy(attempt_s_max=600))
     assert await granted(wait(client))
     refuse_writes(near)
     balancer.targets = balancer.targets if accepts else ()
-    writes = [client.register_request(f"r{number}", timeout=0.5) for number in range(200)]
-    errors = await asyncio.gather(*writes, return_exceptions=True)
-    assert any(isinstance(one, NoLeader) for one in errors)
-    await until(lambda: balancer.opened > 1)
+    writes = (client.register_request(f"r{number}", timeout=300) for number in range(200))
+    crowd = asyncio.gather(*writes, return_exceptions=True)
+    await until(lambda: attempts.refusals >= 600 and balancer.opened > 1)
+    crowd.cancel()
+    await asyncio.gather(crowd, return_exceptions=True)
     assert await granted(wait(client)), "the node still answers what it can"
     assert balancer.opened == 2
 

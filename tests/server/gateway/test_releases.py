@@ -9,6 +9,7 @@ needs no commit. The fixture `world` starts nodes, shards and gateways.
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -16,8 +17,9 @@ import pytest
 from routing_world import failure_of, id_in
 from support.waiting import until
 
-from rendezvous_raft import AsyncClient, CloseSpec, Consistency
+from rendezvous_raft import AsyncClient, CloseSpec, Consistency, RetryPolicy
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.client import relay
 from rendezvous_raft.errors import InvalidArgument, NoLeader
 from rendezvous_raft.monitor.sdk import SdkMetadataService
 
@@ -82,7 +84,9 @@ async def test_a_release_passes_a_stream_that_is_full_of_closes(world, through_g
     await asyncio.gather(stuck, return_exceptions=True)
 
 
-async def test_a_gateway_keeps_no_backlog_and_repeats_no_refused_write(world):
+async def test_a_gateway_keeps_no_backlog_and_repeats_no_refused_write(world, monkeypatch):
+    # A gateway does repeat an attempt that has timed out, as one may on a stalled host.
+    monkeypatch.setattr(relay, "RetryPolicy", partial(RetryPolicy, attempt_s_max=600))
     nodes = [await world.node(), await world.node()]
     stub = world.stub(await world.gateway(*nodes))
     for server in nodes:
