@@ -19,7 +19,7 @@ RUN python -m venv /opt/rendezvous \
        --build-constraint constraints.txt '.[server,cli,monitor,redis,postgres,mysql,mongodb,aws]'
 
 FROM ${PYTHON}
-ARG VERSION=0.11.0
+ARG VERSION=0.12.0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="rendezvous-raft" \
       org.opencontainers.image.description="A Raft-replicated, multi-region metadata store that prevents cross-service inconsistencies." \

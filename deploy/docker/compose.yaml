@@ -7,7 +7,7 @@ name: rendezvous
 
 x-rendezvous: &rendezvous
   # Only `eu` builds the image. Services that build one tag at the same time get in each other's way.
-  image: rendezvous-raft:0.11.0
+  image: rendezvous-raft:0.12.0
   pull_policy: never
   read_only: true
   cap_drop: [ALL]

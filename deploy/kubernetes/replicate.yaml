@@ -95,7 +95,7 @@ spec:
       containers:
         # The interceptor starts the application, so both are in one image and one container.
         - name: replica
-          image: rendezvous-raft:0.11.0
+          image: rendezvous-raft:0.12.0
           args: [replicate, --, python, -m, rendezvous_raft.lab.log_app]
           securityContext:
             allowPrivilegeEscalation: false

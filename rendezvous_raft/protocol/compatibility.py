@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import re
 
-RELEASE = "0.11.0"
-PREVIOUS_RELEASE = "0.10.0"
+RELEASE = "0.12.0"
+PREVIOUS_RELEASE = "0.11.0"
 USER_AGENT = f"rendezvous-raft/{RELEASE}"
 
 

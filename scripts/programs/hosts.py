@@ -37,7 +37,7 @@ PARTS = {
     "ec2": "test_hosts_ec2.py",
 }
 """In the order in which they run. The first four share one cluster."""
-PREVIOUS_RELEASE = "9b472c35"
+PREVIOUS_RELEASE = "ccb72a8e"
 DEBIAN, PYTHON = "bookworm", (3, 11)
 """The system of the hosts, and its Python, for which the wheels must be."""
 HOST_PACKAGES = (

@@ -19,7 +19,7 @@ from rendezvous_raft.admin import machines
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
 
-OLD, NEW = (f"rendezvous_raft-{version}-py3-none-any.whl" for version in ("0.8.0", "0.11.0"))
+OLD, NEW = (f"rendezvous_raft-{version}-py3-none-any.whl" for version in ("0.8.0", "0.12.0"))
 RELEASED_PARTS = (
     "2bd8a627:deploy/aws/install_rendezvous.sh",
     "2bd8a627:rendezvous_raft/admin/files/install_service.sh",

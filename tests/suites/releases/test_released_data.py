@@ -11,7 +11,9 @@ import json
 
 import pytest
 import stored_backlogs
+import stored_coverage
 import stored_shards
+from released_contexts import MARKER, SECRET
 from released_formats import formats
 from stored_replica import BODIES, SNAPSHOTS, Replica
 from stored_shards import HOME
@@ -20,6 +22,9 @@ from support.waiting import until_sync
 from versions import HERE, Node, application, leaves, releases_with, unpack
 
 from rendezvous_raft import Client, RendezvousContext, RequestExpired, Status, use_context
+from rendezvous_raft.context import CONTEXT_HEADER
+from rendezvous_raft.context.lineage import Lineage
+from rendezvous_raft.propagation.signatures import are_signed
 from rendezvous_raft.replication.codec import COMMAND_VERSION
 from scripts.checks.check_releases import RELEASES
 
@@ -53,6 +58,38 @@ def test_an_evicted_request_stays_in_doubt_only_where_it_was_open(release, sourc
             node.wait_until_ready()
             assert stored_backlogs.answers(client, expected["requests"]) == expected["answers"]
             client.take_snapshot()
+
+
+@pytest.mark.parametrize("source", ["directory", pytest.param("backup", marks=pytest.mark.long)])
+@pytest.mark.parametrize("release", releases_with("coverage.json"))
+def test_a_region_that_only_a_monitor_has_named_stays_protected(release, source, tmp_path):
+    expected = json.loads((HERE / release / "coverage.json").read_bytes())
+    assert list(expected.values()) == [["eu", "us"]] * 2
+    unpack(HERE / release / "coverage.tar.xz", tmp_path)
+    node = Node(tmp_path if source == "directory" else tmp_path / "restored")
+    if source == "backup":
+        CURRENT.command("snapshot restore", tmp_path / "backup", "--config", node.config)
+    for _ in range(2):  # The second run reads the snapshot of the first one.
+        with node.run(CURRENT), Client(node.grpc, region="us") as client:
+            node.wait_until_ready()
+            for service, regions in expected.items():
+                assert stored_coverage.regions_of(client, service) == regions
+                assert client.wait_request(service, service=service, timeout=0.05).timed_out
+                assert stored_coverage.write(client, service) == regions
+            client.take_snapshot()
+
+
+@pytest.mark.parametrize("release", releases_with("contexts.json"))
+def test_signed_contexts_are_believed_and_keep_their_claims(release):
+    texts = json.loads((HERE / release / "contexts.json").read_bytes())
+    assert {name: RendezvousContext.decode(text).lineage for name, text in texts.items()} == {
+        "marker": Lineage(((MARKER, ""),)),
+        "claim": Lineage(claims=(MARKER,), needs_checkpoint=True),
+        "incomplete claims": Lineage(claims=("*", MARKER), needs_checkpoint=True),
+    }
+    for text in texts.values():
+        assert are_signed(SECRET, {CONTEXT_HEADER: text})
+        assert not are_signed("another secret", {CONTEXT_HEADER: text})
 
 
 @pytest.mark.parametrize("release", releases_with("formats.json"))
