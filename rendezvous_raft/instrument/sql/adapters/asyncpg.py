@@ -27,12 +27,15 @@ from asyncpg import connect_utils
 from asyncpg.cursor import Cursor, CursorIterator
 from asyncpg.prepared_stmt import PreparedStatement
 
+from rendezvous_raft.instrument.encryption import Encryption
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters import asyncpg_codecs
 from rendezvous_raft.instrument.sql.call import Call
+from rendezvous_raft.instrument.sql.connection import tls_options
 from rendezvous_raft.instrument.sql.connection.driver_interface import (
     Address,
     Clone,
+    Destination,
     Link,
     Status,
     as_rows,
@@ -125,6 +128,8 @@ class AsyncpgLink(Link):
                 host, port = address.host or "localhost", address.port
                 options["addr"] = f"{host}/.s.PGSQL.{port}" if host[0] == "/" else (host, port)
                 options["params"] = given["params"]._replace(database=address.database)
+            if isinstance(address, Destination):
+                options["params"] = tls_options.for_asyncpg(options["params"], address.encryption)
             connection = await connect_utils._connect_addr(
                 loop=asyncio.get_running_loop(), connection_class=asyncpg.Connection, **options
             )
@@ -134,6 +139,10 @@ class AsyncpgLink(Link):
                 connection.terminate()
 
         return clone
+
+    def encryption(self) -> Encryption:
+        """Returns the options that the driver has made of its arguments and the environment."""
+        return tls_options.of_asyncpg(self.connection._params)
 
     async def close(self) -> None:
         """Closes the socket without waiting for the server."""

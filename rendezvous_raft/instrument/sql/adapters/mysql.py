@@ -20,7 +20,12 @@ from weakref import WeakKeyDictionary
 
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.call import outermost
-from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link, as_text
+from rendezvous_raft.instrument.sql.connection.driver_interface import (
+    Address,
+    Link,
+    as_text,
+    encrypted_for,
+)
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
@@ -116,7 +121,7 @@ def redirected_mysql(options: Mapping[str, Any], address: Address) -> dict[str, 
     changed["db" if "db" in options else "database"] = address.database
     if not changed["unix_socket"]:
         del changed["unix_socket"]
-    return changed
+    return encrypted_for(changed, address)
 
 
 def connection_hooks(kind: type, link: type[MysqlLink]) -> Iterable[tuple[Any, str, Hook]]:

@@ -28,6 +28,7 @@ from MySQLdb import _mysql
 from MySQLdb.connections import Connection
 from MySQLdb.cursors import BaseCursor, CursorUseResultMixIn
 
+from rendezvous_raft.instrument.encryption import Encryption
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters.mysql import (
     MysqlLink,
@@ -36,6 +37,7 @@ from rendezvous_raft.instrument.sql.adapters.mysql import (
     redirected_mysql,
 )
 from rendezvous_raft.instrument.sql.call import outermost
+from rendezvous_raft.instrument.sql.connection import tls_options
 from rendezvous_raft.instrument.sql.connection.driver_interface import (
     CONNECT_S_MAX,
     Address,
@@ -133,6 +135,11 @@ class MysqldbLink(MysqlLink):
                 yield MysqldbLink(connection)
 
         return clone
+
+    def encryption(self) -> Encryption | None:
+        """Returns the options in the recorded arguments."""
+        given = _settings.get(self.connection)
+        return None if given is None else tls_options.of_mysqlclient(given)
 
     def may_reconnect(self) -> bool:
         """Returns whether the application has called `ping(True)`."""

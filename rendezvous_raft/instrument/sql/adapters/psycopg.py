@@ -29,9 +29,11 @@ import psycopg
 from psycopg import adapt, conninfo, errors, generators, pq, rows, sql
 
 from rendezvous_raft.context import current_session
+from rendezvous_raft.instrument.encryption import Encryption
 from rendezvous_raft.instrument.patching.patcher import Hook, takes_any_call
 from rendezvous_raft.instrument.sql.adapters.libpq import LIBPQ_STATUS, LibpqLink
 from rendezvous_raft.instrument.sql.call import Call
+from rendezvous_raft.instrument.sql.connection import tls_options
 from rendezvous_raft.instrument.sql.connection.driver_interface import (
     Address,
     Clone,
@@ -61,6 +63,8 @@ class PsycopgLink(LibpqLink):
 
     is_synchronized = False
     """Whether the call has emptied the pipeline."""
+    _parameters: Any = None
+    """libpq's parameters, once `cloner` or `encryption` has fetched them, which is slow."""
 
     def __init__(self, connection: Any) -> None:
         self.connection = connection
@@ -115,7 +119,8 @@ class PsycopgLink(LibpqLink):
         """Returns a function that connects with libpq's parameters of this connection."""
         pgconn = self.connection.pgconn
         kind: Any = psycopg.AsyncConnection if self.is_async else psycopg.Connection
-        given, password = pgconn.info, pgconn.password
+        given = self._parameters = self._parameters or pgconn.info
+        password = pgconn.password
         encoding = self.connection.info.parameter_status("client_encoding")
 
         @asynccontextmanager
@@ -132,6 +137,18 @@ class PsycopgLink(LibpqLink):
                 await resolved(connection.close())
 
         return clone
+
+    def encryption(self) -> Encryption:
+        """Returns libpq's options, with those from the environment and from a service file."""
+        given = self._parameters = self._parameters or self.connection.pgconn.info
+        return tls_options.of_libpq({x.keyword.decode(): as_text(x.val) for x in given if x.val})
+
+    def may_be_encrypted(self) -> bool:
+        """Returns whether the connection uses TLS or GSSAPI."""
+        pgconn = self.connection.pgconn
+        with suppress(AttributeError, psycopg.NotSupportedError):  # an older psycopg or libpq
+            return bool(pgconn.ssl_in_use or pgconn.used_gssapi)
+        return False
 
     async def use_autocommit(self) -> None:
         """Commits any setup statements of a new primary connection, and turns autocommit on."""

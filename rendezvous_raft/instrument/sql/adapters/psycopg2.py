@@ -26,6 +26,7 @@ from weakref import WeakValueDictionary
 import psycopg2
 from psycopg2 import extensions, sql
 
+from rendezvous_raft.instrument.encryption import Encryption
 from rendezvous_raft.instrument.patching.function_proxy import (
     by_position,
     looking_like,
@@ -35,6 +36,7 @@ from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters import psycopg2_results
 from rendezvous_raft.instrument.sql.adapters.libpq import LIBPQ_STATUS, LibpqLink
 from rendezvous_raft.instrument.sql.call import outermost
+from rendezvous_raft.instrument.sql.connection import tls_options
 from rendezvous_raft.instrument.sql.connection.driver_interface import (
     Address,
     Clone,
@@ -116,6 +118,17 @@ class Psycopg2Link(LibpqLink):
                 yield Psycopg2Link(connection)
 
         return clone
+
+    def encryption(self) -> Encryption:
+        """Returns libpq's options, with those from the environment and from a service file."""
+        if self.connection.closed:
+            given = extensions.parse_dsn(self.connection.dsn)
+            return tls_options.of_libpq(tls_options.with_libpq_defaults(given))
+        return tls_options.of_libpq(self.connection.info.dsn_parameters)
+
+    def may_be_encrypted(self) -> bool:
+        """Returns whether the connection uses TLS, or its DSN asks for GSSAPI's encryption."""
+        return bool(self.connection.info.ssl_in_use) or "gssencmode" in self.connection.dsn
 
     async def use_autocommit(self) -> None:
         """Commits any setup statements of a new primary connection, and turns autocommit on."""

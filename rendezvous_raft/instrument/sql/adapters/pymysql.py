@@ -25,6 +25,7 @@ from pymysql.connections import Connection
 from pymysql.constants import CLIENT, COMMAND, SERVER_STATUS
 from pymysql.cursors import SSCursor
 
+from rendezvous_raft.instrument.encryption import Encryption
 from rendezvous_raft.instrument.patching.patcher import Hook, takes_any_call
 from rendezvous_raft.instrument.sql.adapters.mysql import (
     MysqlLink,
@@ -33,10 +34,12 @@ from rendezvous_raft.instrument.sql.adapters.mysql import (
     place_of,
 )
 from rendezvous_raft.instrument.sql.call import outermost
+from rendezvous_raft.instrument.sql.connection import tls_options
 from rendezvous_raft.instrument.sql.connection.driver_interface import (
     CONNECT_S_MAX,
     Address,
     Clone,
+    Destination,
     Link,
     Status,
     as_rows,
@@ -118,11 +121,17 @@ class PymysqlLink(MysqlLink):
             if address is not None:
                 settings |= place_of(address) | {"db": address.database or None, "_secure": False}
                 settings |= {"server_public_key": None, "_read_timeout": CONNECT_S_MAX}
+            if isinstance(address, Destination):
+                settings |= tls_options.for_pymysql(settings["client_flag"], address.encryption)
             connection.connect()
             with connection:
                 yield PymysqlLink(connection)
 
         return clone
+
+    def encryption(self) -> Encryption:
+        """Returns the options that the driver has made of its arguments and its option file."""
+        return tls_options.of_pymysql(vars(self.connection))
 
     def startup(self) -> Hashable:
         """Returns the driver, the encoding, the flags that affect parsing, and `init_command`."""

@@ -35,7 +35,13 @@ from rendezvous_raft.instrument.sql.adapters.sqlalchemy_private_names import (
     require,
     warn_of_loss,
 )
-from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link, redirected
+from rendezvous_raft.instrument.sql.connection import tls_options
+from rendezvous_raft.instrument.sql.connection.driver_interface import (
+    Address,
+    Link,
+    encrypted_for,
+    redirected,
+)
 from rendezvous_raft.instrument.sql.connection.login_factories import (
     DRIVERS,
     MapperFactory,
@@ -94,6 +100,7 @@ class _EngineFactory(MapperFactory):
     def __init__(self, engine: Any) -> None:
         dialect, creator, url = engine.dialect, engine.pool._creator, engine.url
         super().__init__(is_mysql=dialect.name != "postgresql", is_async=dialect.is_async)
+        self._driver, self.takes_encryption = dialect.driver, True
         self._engine_pool = ref(engine.pool)
         driver_call = _call_of_default_creator(creator)
         self.is_opaque = driver_call is None
@@ -115,6 +122,15 @@ class _EngineFactory(MapperFactory):
 
     def options(self) -> dict[str, Any]:
         return dict(self._options)
+
+    @property
+    def driver(self) -> str:
+        return str(self._driver)
+
+    def hides_options(self) -> bool:
+        pool: Any = self._engine_pool()
+        has_listener = pool is not None and bool(pool._dialect.dispatch.do_connect)
+        return has_listener or any(self._arguments) or super().hides_options()
 
     async def connect(self, address: Address | None) -> Link | None:
         return await run_sync(self._connect, address, is_async=self.is_async)
@@ -154,7 +170,10 @@ class _EngineFactory(MapperFactory):
             if (connection := listener(dialect, record, arguments, options)) is not None:
                 return connection
         # Set the address again, because a listener may have overwritten it.
-        return dialect.connect(*arguments, **self._with_address(options, driver, address))
+        options = self._with_address(options, driver, address)
+        if address is None and driver == "mysqldb":  # Without hooks, its connections show nothing.
+            self.encryption = tls_options.of_mysqlclient(options)
+        return dialect.connect(*arguments, **options)
 
     def _with_address(
         self, options: dict[str, Any], driver: str, address: Address | None
@@ -166,7 +185,8 @@ class _EngineFactory(MapperFactory):
             return redirected_mysql(options, address)
         if driver == "asyncpg":
             place = {"host": address.host or None, "port": address.port}
-            return options | place | {"database": address.database, "target_session_attrs": "any"}
+            choice = {"database": address.database, "target_session_attrs": "any"}
+            return encrypted_for(options | place | choice, address)
         options.pop("database", None)  # `redirected` sets its synonym `dbname`.
         return redirected(options, address)
 

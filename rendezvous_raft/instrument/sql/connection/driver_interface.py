@@ -17,9 +17,10 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
-from urllib.parse import parse_qsl
 
+from rendezvous_raft.instrument.encryption import Encryption
 from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.sql.connection import tls_options
 from rendezvous_raft.instrument.sql.language.catalog import Catalog, DatabaseFacts, Rows
 from rendezvous_raft.instrument.sql.language.dialects import SAVEPOINT, Dialect
 from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
@@ -60,11 +61,7 @@ class Address(NamedTuple):
     port: int
     database: str
     role: str
-    """What else the server's answers depend on: the user, the options, and `in_hot_standby`.
-
-    If the address is the target of a new primary connection, this field holds the encryption
-    options instead, as a URL's query string.
-    """
+    """What else the server's answers depend on: the user, the options, and `in_hot_standby`."""
 
     @property
     @lru_cache(maxsize=1_024)  # noqa: B019 - bounded. Each statement asks several times.
@@ -88,6 +85,12 @@ class Address(NamedTuple):
     def user(self) -> str:
         """The name with which a connection has logged in."""
         return self.role.partition(" ")[0]
+
+
+class Destination(Address):
+    """The address for one login that must not use its own TLS options."""
+
+    encryption: Encryption
 
 
 Reopen = Callable[[], AbstractAsyncContextManager["Link"]]
@@ -211,10 +214,19 @@ class Link(ABC):
         The function takes another address, or None. It also works after this connection is closed.
         """
 
+    def encryption(self) -> Encryption | None:
+        """Returns the TLS options with which the connection was opened, if they are known."""
+        return None
+
+    def may_be_encrypted(self) -> bool:
+        """Returns False if the connection is plain, and `encryption` would be slow."""
+        return True
+
     def reopener(self) -> Reopen:
         """Returns a function that connects to the same server with the same arguments.
 
-        Most callers need `login_factories.reopener`, which also renews an expired password.
+        Most callers need `login_factories.reopener`, which also renews an expired password, and
+        keeps the server's TLS options.
         """
         return partial(self.cloner(), None)
 
@@ -304,7 +316,14 @@ def redirected(parameters: Mapping[str, Any], address: Address | None) -> dict[s
         return dict(parameters)
     place = {"host": address.host, "port": address.port, "dbname": address.database}
     choice = {"hostaddr": "", "target_session_attrs": "any", "connect_timeout": CONNECT_S_MAX}
-    return {**parameters, **place, **choice, **dict(parse_qsl(address.role))}
+    return encrypted_for({**parameters, **place, **choice}, address)
+
+
+def encrypted_for(arguments: dict[str, Any], address: Address) -> dict[str, Any]:
+    """Returns the arguments of a driver's `connect`, with the TLS options of a `Destination`."""
+    if isinstance(address, Destination):
+        return tls_options.with_options(arguments, address.encryption)
+    return arguments
 
 
 def as_text(value: object, encoding: str = "utf-8") -> str:

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
 from rendezvous_raft.context import Session
-from rendezvous_raft.instrument.sql.connection import login_factories
+from rendezvous_raft.instrument.sql.connection import login_factories, server_logins
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link
 from rendezvous_raft.instrument.sql.connection.login_factories import Factory, RepeatedCall, Target
 from rendezvous_raft.instrument.sql.connection.replication_proof import StandbyProof
@@ -90,17 +90,25 @@ class KnownPrimaries:
     _samples: dict[tuple[str, str], tuple[float, list[str]]] = field(default_factory=dict)
     """By identity and service: when the next sample is due, and the sampled markers."""
 
+    def __post_init__(self) -> None:
+        login_factories.configurations.add(self.configured)
+
     def note(self, link: Link) -> None:
         """Remembers the application's latest login to a server, whose password may be new."""
         with suppress(Exception):  # tidy: allow swallowing: it must not fail the application's call
             key = link.address(), link.is_async
             self._latest = key[0], id(link.connection)
+            native = link.of_driver()
+            maker = login_factories.made_by.get(native.connection)
             if not ((factory := self._with_factory.get(key)) and factory.is_usable):
                 if key not in self._calls and len(self._calls) >= SERVERS_MAX:
                     self._calls, self._with_factory = {}, {}
-                self._calls[key] = RepeatedCall(link, key[0])
-            if (factory := login_factories.made_by.get(link.of_driver().connection)) is not None:
-                self._with_factory[key] = factory
+                call = self._calls[key] = RepeatedCall(link, key[0])
+                server_logins.note(native, key[0], call.own_encryption())
+            elif maker is None and native.may_be_encrypted():
+                server_logins.note(native, key[0], native.encryption())
+            if maker is not None:
+                self._with_factory[key] = maker
 
     def note_unless_known(self, link: Link, address: Address) -> None:
         """Calls `note` at a connection's first statement, unless its login has just done so."""

@@ -12,25 +12,37 @@ The invariant is that the application never has the same connection. So a factor
 application's pool, which may also be exhausted, and its callbacks for new connections, which may
 write. For example, an engine with `creator=lambda: shared` returns one connection twice. Rendezvous
 leaves that connection alone, and never asks this engine again.
+
+A login for one server may be too lax for another. So `Factory.open` keeps the rule of
+`instrument/encryption.py`, with the application's logins and factories for the server.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
+import socket
+import ssl
+import sys
 from abc import ABC, abstractmethod
 from collections import ChainMap
-from collections.abc import AsyncGenerator, Collection, Iterator, Mapping
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import suppress as ignore
+from dataclasses import replace
 from functools import partial
 from itertools import cycle
 from typing import Any, NamedTuple
-from urllib.parse import urlencode
 from weakref import WeakKeyDictionary
 
+from rendezvous_raft.instrument import encryption
+from rendezvous_raft.instrument.encryption import Encryption, WeakerEncryption
+from rendezvous_raft.instrument.sql.connection import server_logins, tls_options
 from rendezvous_raft.instrument.sql.connection.driver_interface import (
     CONNECT_S_MAX,
     Address,
+    Destination,
     Link,
     Reopen,
     Status,
@@ -43,11 +55,6 @@ DRIVERS = ("psycopg", "psycopg2", "asyncpg", "pymysql", "MySQLdb")
 CALLS_MAX = 32
 """The most unfinished logins of one factory. Nothing can end a login that has no time limit, so
 this bounds the threads that a dead server ties up."""
-_ENCRYPTION = (
-    *("sslmode", "sslrootcert", "sslcrl", "sslcrldir", "ssl_min_protocol_version"),
-    *("channel_binding", "gssencmode"),
-)
-"""The options of libpq that belong to a server. A client's certificate belongs to its user."""
 _custom_variables = re.compile(r"[a-z_]\w*\.\w+").findall
 _is_about_user = re.compile(
     r"authentication failed|password|pg_hba\.conf|role \".*\" (does not exist|is not permitted)"
@@ -57,6 +64,8 @@ _is_about_user = re.compile(
 
 made_by: WeakKeyDictionary[Any, MapperFactory] = WeakKeyDictionary()
 """The factory that has made each of the drivers' connections."""
+configurations: set[Callable[[], Iterable[Factory]]] = set()
+"""The functions that return the application's databases and engines."""
 
 
 class UnsuitableFactory(Exception):
@@ -83,9 +92,46 @@ class Factory(ABC):
     def addresses(self) -> list[Address]:
         """Returns the factory's own servers. PostgreSQL allows several."""
 
+    @asynccontextmanager
+    async def open(self, address: Address | None) -> AsyncGenerator[Link]:
+        """Opens a new connection to an address, or with None to the factory's own server.
+
+        Raises:
+            WeakerEncryption: It would be less strict than a login of the application there.
+            UnsuitableFactory: Another factory may do better.
+            Exception: Any error of the driver or of the application.
+        """
+        server = address or self.addresses()[0]
+        own, required = await _encryptions(self, server)
+        if any(one.host_and_port == server.host_and_port for one in self.addresses()):
+            required += [own] if own else []
+        elif own is None and required:
+            raise UnsuitableFactory("the application's code chooses the TLS options")
+        offers = (x for one in required if own for x in tls_options.offers(one, own))
+        left = [*encryption.choices(own, required, offers)] if own else [None]
+        async with AsyncExitStack() as stack:
+            while True:
+                chosen, destination = left.pop(0), address
+                if own and chosen and chosen is not own:
+                    destination = Destination(*server)
+                    destination.encryption = tls_options.replacing(own, chosen)
+                try:
+                    link = await _enter_as_own(stack, self._open(destination))
+                    break
+                except Exception as error:
+                    if not (left and encryption.may_be_cause(error)):
+                        raise
+            if isinstance(self, MapperFactory):
+                _check_outcome(link, chosen, required)
+            yield link
+
     @abstractmethod
-    def open(self, address: Address | None) -> AbstractAsyncContextManager[Link]:
-        """Opens a new connection to an address, or with None to the factory's own server."""
+    def own_encryption(self) -> Encryption | None:
+        """Returns the factory's TLS options. None: only a new connection can show them."""
+
+    @abstractmethod
+    def _open(self, address: Address | None) -> AbstractAsyncContextManager[Link]:
+        """Connects with the factory's TLS options, unless the address is a `Destination`."""
 
 
 class Target(NamedTuple):
@@ -100,7 +146,8 @@ class RepeatedCall(Factory):
 
     def __init__(self, link: Link, address: Address) -> None:
         self.is_mysql, self.is_async = link.dialect.is_mysql, link.is_async
-        self._open, self._address = link.cloner(), address
+        self._clone, self._address = link.cloner(), address
+        self._encryption = link.of_driver().encryption()
         self._key = address, type(link.of_driver()), link.is_async
 
     def __eq__(self, other: object) -> bool:
@@ -118,9 +165,12 @@ class RepeatedCall(Factory):
         """Returns the address of the original connection."""
         return [self._address._replace(role="")]
 
-    def open(self, address: Address | None) -> AbstractAsyncContextManager[Link]:
-        """Repeats the driver's call, with another address if one is given."""
-        return self._open(address)
+    def own_encryption(self) -> Encryption | None:
+        """Returns the options of the original connection."""
+        return self._encryption
+
+    def _open(self, address: Address | None) -> AbstractAsyncContextManager[Link]:
+        return self._clone(address)
 
 
 class MapperFactory(Factory):
@@ -130,6 +180,10 @@ class MapperFactory(Factory):
         self.is_mysql, self.is_async = is_mysql, is_async
         self.reached: Address | None = None
         """The address of the last connection. The application's code may override the options."""
+        self.encryption: Encryption | None = None
+        """The TLS options of the last connection, or else the configured ones once known."""
+        self.takes_encryption = not is_mysql
+        """Whether `connect` follows the TLS options of a `Destination`."""
         self._calls = process.per_process(list[None])
         """One entry for each unfinished call. Threads can append and pop without a lock."""
 
@@ -149,9 +203,40 @@ class MapperFactory(Factory):
         """The user of the last connection, or else the configured one."""
         return self.reached.user if self.reached else str(self.options().get("user") or "")
 
+    @property
+    def driver(self) -> str:
+        """The name of the driver. PyMySQL can install itself as `MySQLdb`."""
+        return getattr(sys.modules.get("MySQLdb"), "__name__", "") if self.is_mysql else "libpq"
+
+    def hides_options(self) -> bool:
+        """Returns whether `options` may lack TLS options that the driver gets."""
+        options = self.options() if self.is_mysql else self._with_defaults()
+        return self.is_opaque or not options.keys().isdisjoint(("dsn", "conninfo", "service"))
+
+    def own_encryption(self) -> Encryption | None:
+        """Returns the options of the last connection, or else the configured ones."""
+        if self.encryption is None and not self.hides_options():
+            self.encryption = tls_options.of_configuration(
+                self.driver, self.options(), is_mysql=self.is_mysql
+            )
+        if self.encryption and (self.is_opaque or not self.takes_encryption):
+            return replace(self.encryption, is_fixed=True)
+        return self.encryption
+
+    def servers(self) -> set[tuple[str, int]]:
+        """Returns the servers for which the factory has its options, also from a service file."""
+        found = self.addresses()
+        if self.reached is None and not self.is_mysql:
+            found = list(addresses_in(self._with_defaults(), is_mysql=False))
+        return {server_logins.server_of(one) for one in found if one.host or not self.is_opaque}
+
     def note(self, link: Link) -> None:
-        """Notes a connection that the factory has made to its own server."""
+        """Notes a connection that the factory has made to its own server, with its own options."""
+        is_first = self.reached is None
         made_by[link.connection], self.reached = self, link.address()
+        if is_first or link.may_be_encrypted():
+            self.encryption = link.encryption() or self.encryption
+            server_logins.note(link, self.reached, self.encryption)
 
     def addresses(self) -> list[Address]:
         """Returns where the last connection has gone, or else the configured servers."""
@@ -159,14 +244,17 @@ class MapperFactory(Factory):
         if self.reached is None or len(given) > 1:
             return given
         database = self.reached.database or given[0].database
-        return [self.reached._replace(database=database, role=given[0].role)]
+        return [self.reached._replace(database=database, role="")]
+
+    def _with_defaults(self) -> Mapping[str, Any]:
+        return tls_options.with_libpq_defaults(self.options())
 
     @asynccontextmanager
-    async def open(self, address: Address | None) -> AsyncGenerator[Link]:
-        """Opens a connection. Raises `UnsuitableFactory`, or any error of the application."""
+    async def _open(self, address: Address | None) -> AsyncGenerator[Link]:
         own, *others = self.addresses()
         # `is_own` means that the factory can connect as it is configured, without another address.
         is_own = address is None or (not others and _is_same_database(address, own))
+        is_own &= not isinstance(address, Destination)
         if self.is_opaque and not is_own:
             raise UnsuitableFactory("the engine's creator cannot connect to another server")
         # Connect twice the first time, to find out whether the function always returns the same
@@ -216,9 +304,15 @@ def factories_of(link: Link, address: Address) -> list[Factory]:
 def reopener(link: Link) -> Reopen:
     """Returns a function that opens a connection like this one, even after this one has closed."""
     factory = made_by.get(link.of_driver().connection)
-    if factory is None or not factory.is_usable or link.status() is Status.LOST:
+    try:
+        address = link.of_driver().address()
+    except Exception:  # noqa: BLE001 - a closed connection may not show its address
         return link.reopener()
-    return partial(_reopen, factory, link.of_driver().address(), link.reopener())
+    call = RepeatedCall(link, address)
+    repeat = partial(call.open, None) if call.own_encryption() else link.reopener()
+    if factory is None or not factory.is_usable or link.status() is Status.LOST:
+        return repeat
+    return partial(_reopen, factory, address, repeat)
 
 
 def check_suitable(primary: Link, reader: Link, added: Collection[str]) -> None:
@@ -241,7 +335,8 @@ def check_suitable(primary: Link, reader: Link, added: Collection[str]) -> None:
 
 def is_refusal(error: BaseException) -> bool:
     """Returns whether a login has failed at the server or on the way, and not in a factory."""
-    return isinstance(error, ConnectionError) or not packages_of(error).isdisjoint(DRIVERS)
+    is_on_the_way = isinstance(error, ConnectionError | ssl.SSLError)
+    return is_on_the_way or not packages_of(error).isdisjoint(DRIVERS)
 
 
 def is_denied(error: BaseException) -> bool:
@@ -270,10 +365,91 @@ def addresses_in(options: Mapping[str, Any], *, is_mysql: bool) -> Iterator[Addr
 
     database = ",".join(first("dbname", "database", "db", "PGDATABASE"))
     hosts = first("unix_socket", "host", "hostaddr", "PGHOST")
-    encryption = urlencode({name: options[name] for name in _ENCRYPTION if options.get(name)})
     default_port = 3306 if is_mysql else 5432
     for host, port in zip(hosts, cycle(first("port", "PGPORT"))):
-        yield Address(host, int(port) if port.isdigit() else default_port, database, encryption)
+        yield Address(host, int(port) if port.isdigit() else default_port, database, "")
+
+
+async def _encryptions(
+    factory: Factory, address: Address
+) -> tuple[Encryption | None, list[Encryption]]:
+    """Returns a factory's TLS options, and those of the application's logins to a server."""
+    server, known = server_logins.server_of(address), server_logins.logins()
+    for other in {one for configured in configurations.copy() for one in configured()}:
+        if not isinstance(other, MapperFactory) or other.is_mysql != factory.is_mysql:
+            continue
+        servers = other.servers()
+        if server in servers and other is not factory and other.own_encryption() is None:
+            await _reveal(other, factory, is_known=any(at == server for at, _ in known))
+        if found := other.own_encryption() if server in servers else other.encryption:
+            known += ((at, found) for at in servers)
+    own = factory.own_encryption()
+    if address.host.startswith("/") and not factory.is_mysql:
+        # PostgreSQL has no TLS on a Unix socket, but a client can check the server's user.
+        return own, [one for at, one in known if at == server and "requirepeer" in one.options]
+    if required := [one for at, one in known if at == server]:
+        return own, required
+    # A rule may give the server another name than the application does.
+    rivals = [
+        (host, one)
+        for (host, port), one in known
+        if port == server[1] and host[0] != "/" and not (own and own.demands.covers(one.demands))
+    ]
+
+    def of_aliases() -> list[Encryption]:
+        ips = {host: _ips(host) for host in {server[0], *(host for host, _ in rivals)}}
+        return [one for host, one in rivals if ips[host] & ips[server[0]]]
+
+    if not rivals:
+        return own, []
+    return own, await asyncio.to_thread(of_aliases) if factory.is_async else of_aliases()
+
+
+async def _reveal(hidden: MapperFactory, asking: Factory, *, is_known: bool) -> None:
+    """Lets a factory connect once, because its own code chooses its TLS options.
+
+    If that is impossible, the server must be known from another login of the application.
+    """
+    if hidden.is_usable and hidden.is_async == asking.is_async and hidden.reached is None:
+        try:
+            async with AsyncExitStack() as stack:
+                await _enter_as_own(stack, hidden._open(None))  # noqa: SLF001 - of this module
+        except Exception as error:
+            if not is_known and (is_refusal(error) or isinstance(error, OSError)):
+                raise
+    if not (is_known or hidden.own_encryption()):
+        raise WeakerEncryption(
+            "an engine or a database chooses its TLS options when it connects, and has not done so"
+        )
+
+
+async def _enter_as_own(stack: AsyncExitStack, login: AbstractAsyncContextManager[Link]) -> Link:
+    """Logs in, and keeps that login from counting as one of the application."""
+    token = server_logins.is_own_login.set(True)
+    try:
+        link = await stack.enter_async_context(login)
+    finally:
+        # The reset fails if the garbage collector ends an abandoned task in another context.
+        with ignore(ValueError):
+            server_logins.is_own_login.reset(token)
+    server_logins.own_connections.add(link.connection)
+    return link
+
+
+def _check_outcome(link: Link, chosen: Encryption | None, required: list[Encryption]) -> None:
+    """Raises `WeakerEncryption` if the application's code has connected with laxer options."""
+    used = link.encryption()
+    # A connection shows only a part of the options from which its context was made.
+    if used and (chosen is None or used.level < chosen.level):
+        encryption.choices(replace(used, is_fixed=True), [used, *required], ())
+
+
+def _ips(host: str) -> set[object]:
+    """Returns the IP addresses of a host, or none if it has no such name. Blocks."""
+    try:
+        return {one[4][0] for one in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
+    except (OSError, UnicodeError):
+        return set()
 
 
 def _is_same_database(wanted: Address, own: Address) -> bool:

@@ -25,6 +25,7 @@ from dataclasses import dataclass
 from weakref import ref
 
 from rendezvous_raft.context import Session
+from rendezvous_raft.instrument.encryption import WeakerEncryption
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection import (
     login_factories,
@@ -227,13 +228,16 @@ class Attempt(Limits):
                 return
         if any(map(is_full, errors)):
             raise BudgetExhausted
+        weaker = [one for one in errors if isinstance(one, WeakerEncryption)]
         cause = next(
-            filter(login_factories.is_refusal, errors),
+            iter([*filter(login_factories.is_refusal, errors), *weaker[-1:]]),
             errors[0] if errors else login_factories.UnsuitableFactory("no factory leads there"),
         )
         text = str(cause).partition("\n")[0]
         # If the server is stopped, starting or unreachable, the user's privileges are no remedy.
-        is_of_server = isinstance(cause, OSError) or login_factories.is_refusal(cause)
+        is_of_server = isinstance(cause, OSError | WeakerEncryption) or login_factories.is_refusal(
+            cause
+        )
         if not is_of_server or login_factories.is_denied(cause):
             text += ". The replica's user must be able to log in there"
         raise ResultMayDiffer(text)

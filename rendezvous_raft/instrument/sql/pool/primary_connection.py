@@ -32,6 +32,7 @@ from functools import partial
 from typing import Any
 
 from rendezvous_raft.context import Session
+from rendezvous_raft.instrument.sql.connection import server_logins
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link, Reopen
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.login_factories import Factory, Target
@@ -139,11 +140,19 @@ class PrimaryConnection(policy.Slot):
     """Whether the connection had worked before, and then failed because the server closed it."""
     internal: InternalStatements | None = field(default=None, repr=False)
     """Runs the statements of checkpoints, for as long as its catalog is current."""
+    logins_version: int = 0
+    """The `server_logins.version` from before the login."""
     _stack: AsyncExitStack = field(default_factory=AsyncExitStack)
 
     def __post_init__(self) -> None:
         self.created_s = clock.monotonic()
         self.is_for_checkpoints = self.address.role == CHECKPOINTS
+        self.logins_version = server_logins.version(self.address)
+
+    @property
+    def may_be_lax(self) -> bool:
+        """Whether the application has logged in with further TLS checks since this login."""
+        return self.logins_version != server_logins.version(self.address)
 
     @property
     def can_send(self) -> bool:
@@ -152,7 +161,9 @@ class PrimaryConnection(policy.Slot):
 
     def must_close(self) -> bool:
         """Returns whether the policy says that the connection must serve no further read."""
-        return policy.must_close(self, clock.monotonic(), can_check=self.can_send)
+        return self.may_be_lax or policy.must_close(
+            self, clock.monotonic(), can_check=self.can_send
+        )
 
     async def open(
         self,
@@ -205,7 +216,7 @@ class PrimaryConnection(policy.Slot):
                 self.budget.full_s = clock.monotonic()
             raise
         self.link, self.reopen, self.factory = new.link, new.reopen, new.factory
-        self._stack = new._stack
+        self._stack, self.logins_version = new._stack, new.logins_version
 
     def _begin_login(self, timeout_s: float) -> Future[None] | asyncio.Future[None]:
         """Logs in on another task or thread, with the context that a factory may need."""

@@ -159,6 +159,9 @@ class PrimaryPool:
                     self._all.append(new)
             if best is not None:
                 best.idle_since_s = None  # The connection now belongs to the caller.
+        if best is not None and best.factory is not None and best.may_be_lax:
+            self.discard(best)
+            return self.take(wanted, waited_s)
         if choice is policy.PoolChoice.GIVE_UP:
             raise BudgetExhausted
         # The policy may have chosen a connection that closes in exchange for the new one.
