@@ -20,11 +20,12 @@ from __future__ import annotations
 
 import os
 import re
+import socket
 import ssl
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 MODES = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
 """The values of `sslmode`, the weakest first. The *level* of a mode is its index."""
@@ -48,6 +49,8 @@ _is_about_encryption = re.compile(
     re.IGNORECASE,
 ).search
 """MySQL answers a missing or wrong client certificate with "Access denied"."""
+
+LoginT = TypeVar("LoginT")
 
 
 class WeakerEncryption(Exception):
@@ -111,6 +114,12 @@ class Encryption:
     def version(self) -> ssl.TLSVersion:
         """The oldest version of TLS that the login accepts."""
         return VERSIONS[self.options.get("ssl_min_protocol_version", "TLSv1.2").lower()]
+
+    @property
+    def kind(self) -> Hashable:
+        """The driver and the kinds of checks, without the names of files and authorities."""
+        given = self.options
+        return self.driver, given.get("sslmode"), given.get("ssl_min_protocol_version"), *given
 
     @cached_property
     def demands(self) -> Demands:
@@ -181,6 +190,20 @@ def may_be_cause(error: BaseException) -> bool:
     return bool(is_named) and "password authentication failed" not in text
 
 
+def server_of(host: str, port: int) -> tuple[str, int]:
+    """Returns the host and the port, with one name for the local machine's TCP addresses."""
+    return "localhost" if host in {"", "127.0.0.1", "::1"} else host.lower(), port
+
+
+def of_aliases(
+    server: tuple[str, int], logins: Iterable[tuple[tuple[str, int], LoginT]]
+) -> list[LoginT]:
+    """Returns the logins to a server under other names, which a rule may use. Blocks for DNS."""
+    others = [(host, one) for (host, port), one in logins if port == server[1] and host[0] != "/"]
+    ips = {host: _ips(host) for host in {server[0], *(host for host, _ in others)} if others}
+    return [one for host, one in others if ips[host] & ips[server[0]]]
+
+
 def load_roots(context: ssl.SSLContext, options: Mapping[str, Any]) -> None:
     """Makes a context trust the authorities that the options name, or else the system's."""
     file, directory, certificates = map(options.get, ROOTS)
@@ -188,3 +211,10 @@ def load_roots(context: ssl.SSLContext, options: Mapping[str, Any]) -> None:
         context.load_default_certs()
     else:
         context.load_verify_locations(file and os.fspath(file), directory, certificates)
+
+
+def _ips(host: str) -> set[object]:
+    try:
+        return {one[4][0] for one in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
+    except (OSError, UnicodeError):
+        return set()

@@ -192,9 +192,8 @@ class FallbackRead:
             known.clear()
         routes = {
             address: known.setdefault((self.reader.server, address, user), _Route())
-            for address, pool in self.addresses(rule, role)
-            # The reader's password must not go in the clear to a server that expects TLS.
-            if address != self.reader.address and (_has_tls(self.reader_pool) or not _has_tls(pool))
+            for address, _ in self.addresses(rule, role)
+            if address != self.reader.address
         }
         return dict(sorted(routes.items(), key=lambda one: not one[1].is_proven))
 
@@ -328,7 +327,3 @@ def _differs(answer: object) -> bool:
     # redis-py has subclasses only for errors that concern the server or the user.
     is_plain = type(answer) is redis.ResponseError
     return not is_plain or _is_denial(answer) or bool(_is_of_server(str(answer)))
-
-
-def _has_tls(pool: Any) -> bool:
-    return issubclass(pool.connection_class, redis.SSLConnection | redis.asyncio.SSLConnection)

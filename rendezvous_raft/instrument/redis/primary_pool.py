@@ -1,10 +1,10 @@
 """Opens, limits and closes the connections on which Redis reads fall back to a primary.
 
 A *primary connection* has the class and the options of the application's connection to the replica:
-its login, encryption, database, protocol and decoding. Only the address, the timeouts and the
-retries differ. A `Login` holds these options, and only reads with an equal `Login` share
-connections. A read never borrows from the application's own pool for the primary, whose user may
-have other rights, and whose writers need their connections.
+its login, database, protocol and decoding. Only the address, the timeouts and the retries differ,
+and the encryption suits the primary (`tls_options.py`). A `Login` holds these options, and only
+reads with an equal `Login` share connections. A read never borrows from the application's own pool
+for the primary, whose user may have other rights, and whose writers need their connections.
 
 An asyncio connection belongs to its event loop, so each loop has a `PrimaryPool` of its own. All
 blocking clients of a process share one. No thread or timer watches a pool: a later call of the
@@ -20,7 +20,7 @@ import re
 import threading
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress as ignore
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -29,6 +29,8 @@ import redis.asyncio
 import redis.asyncio.sentinel
 import redis.sentinel
 
+from rendezvous_raft.instrument.encryption import Encryption, may_be_cause
+from rendezvous_raft.instrument.redis import tls_options
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.redis.commands import Command, text
 from rendezvous_raft.system import clock
@@ -72,10 +74,11 @@ class Login:
     """How to open a connection to one address that behaves like the reader's connection."""
 
     address: str
-    kind: Any
-    identity: Hashable
-    """Compares the options. It has the `id` of each option that is no plain value."""
+    kind: Any = field(compare=False)
+    identity: Hashable = field(repr=False)
+    """Compares the class and the options. It has the `id` of each option that is no plain value."""
     options: dict[str, Any] = field(compare=False, repr=False)
+    of_pool: tls_options.PoolLogin = field(compare=False, repr=False)
 
     @classmethod
     def of(cls, reader: BorrowedConnection, pool: Any, address: str, *, is_async: bool) -> Login:
@@ -98,7 +101,25 @@ class Login:
             kind = module.Connection if port.isdigit() else module.UnixDomainSocketConnection
         options |= {"host": host, "port": int(port)} if port.isdigit() else {"path": address}
         options |= {"socket_timeout": ATTEMPT_S_MIN, "socket_connect_timeout": ATTEMPT_S_MIN}
-        return cls(address, kind, identity, options)
+        # A connection from before a stricter pool of the application serves no further read.
+        current = kind, identity, tls_options.version()
+        return cls(address, kind, current, options, tls_options.PoolLogin.of(pool))
+
+    def with_encryption(self, chosen: Encryption, *, is_async: bool) -> Login:
+        """Returns an equal login for the pool, whose connections have these TLS options."""
+        if chosen == self.of_pool.encryption:
+            return self
+        module: Any = redis.asyncio if is_async else redis
+        options = {name: one for name, one in self.options.items() if not name.startswith("ssl_")}
+        if chosen.native is None:
+            kind = module.UnixDomainSocketConnection if "path" in options else module.Connection
+            return replace(self, kind=kind, options=options)
+        kind, arguments = chosen.native
+        # The application's class for plain connections may do a part of the login.
+        is_subclass = module.Connection in self.kind.__mro__[1:]
+        if is_subclass and not issubclass(self.kind, module.SSLConnection):
+            kind = type(self.kind.__name__, (self.kind, kind), {})
+        return replace(self, kind=kind, options=options | dict(arguments))
 
 
 class PrimaryConnection(BorrowedConnection):
@@ -209,8 +230,22 @@ class PrimaryPool:
 
         Raises:
             ServerFull: The server has no room even for the first connection.
+            WeakerEncryption: The connection could not be as strict as the application's own.
             Exception: The login has failed.
         """
+        is_async = self._is_async
+        choose = partial(tls_options.choices, login.of_pool, login.address, is_async=is_async)
+        may_block = is_async and tls_options.version()
+        *first, last = await asyncio.to_thread(choose) if may_block else choose()
+        for chosen in first:
+            try:
+                return await self._add(login.with_encryption(chosen, is_async=is_async))
+            except (redis.ConnectionError, OSError) as error:
+                if not may_be_cause(error):
+                    raise
+        return await self._add(login.with_encryption(last, is_async=is_async))
+
+    async def _add(self, login: Login) -> bool:
         primary = PrimaryConnection(login, is_async=self._is_async)
         with self._lock:
             if not self.can_grow(login):

@@ -22,8 +22,9 @@ from typing import Any
 
 import redis
 
+from rendezvous_raft.instrument.encryption import WeakerEncryption
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
-from rendezvous_raft.instrument.redis.checkpoint_writer import address_of, connection_to
+from rendezvous_raft.instrument.redis.checkpoint_writer import address_of, connect
 from rendezvous_raft.instrument.redis.server_role import Role
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.rule_types.redis import covers_related
@@ -124,8 +125,9 @@ class RelatedServers:
             errors: list[Exception] = []
             for address in _addresses(rule, database):
                 pool = next((one for one in pools if address_of(one) == address), pools[0])
-                connection = connection_to(address, pool, database, ANSWER_S)
+                connection = None
                 try:
+                    connection = connect(address, pool, database, ANSWER_S)
                     answer = run_now(BorrowedConnection(connection).ask(("INFO", "replication")))
                 except (redis.AuthenticationError, redis.ResponseError):
                     continue
@@ -135,7 +137,8 @@ class RelatedServers:
                     self.note_covered(f"{address}/{database}", Role.of(answer))
                     break
                 finally:
-                    connection.disconnect()
+                    if connection is not None:
+                        connection.disconnect()
             else:
                 failures += errors
         return failures
@@ -145,7 +148,10 @@ def is_related(rule: Rule, url: str) -> bool:
     """Returns whether an application would find the server of a URL related to a rule. Blocks."""
     pool = redis.ConnectionPool.from_url(url)
     database = int(pool.connection_kwargs.get("db", 0))
-    borrowed = BorrowedConnection(connection_to(address_of(pool), pool, database, ANSWER_S))
+    try:
+        borrowed = BorrowedConnection(connect(address_of(pool), pool, database, ANSWER_S))
+    except (redis.RedisError, WeakerEncryption):
+        return False
     steps = RelatedServers().examine(
         borrowed, [rule], lambda: Role.ask(borrowed), [pool], is_async=False
     )

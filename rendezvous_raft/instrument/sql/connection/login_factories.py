@@ -22,7 +22,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import socket
 import ssl
 import sys
 from abc import ABC, abstractmethod
@@ -228,7 +227,11 @@ class MapperFactory(Factory):
         found = self.addresses()
         if self.reached is None and not self.is_mysql:
             found = list(addresses_in(self._with_defaults(), is_mysql=False))
-        return {server_logins.server_of(one) for one in found if one.host or not self.is_opaque}
+        return {
+            encryption.server_of(*one.host_and_port)
+            for one in found
+            if one.host or not self.is_opaque
+        }
 
     def note(self, link: Link) -> None:
         """Notes a connection that the factory has made to its own server, with its own options."""
@@ -374,7 +377,7 @@ async def _encryptions(
     factory: Factory, address: Address
 ) -> tuple[Encryption | None, list[Encryption]]:
     """Returns a factory's TLS options, and those of the application's logins to a server."""
-    server, known = server_logins.server_of(address), server_logins.logins()
+    server, known = encryption.server_of(*address.host_and_port), server_logins.logins()
     for other in {one for configured in configurations.copy() for one in configured()}:
         if not isinstance(other, MapperFactory) or other.is_mysql != factory.is_mysql:
             continue
@@ -389,20 +392,11 @@ async def _encryptions(
         return own, [one for at, one in known if at == server and "requirepeer" in one.options]
     if required := [one for at, one in known if at == server]:
         return own, required
-    # A rule may give the server another name than the application does.
-    rivals = [
-        (host, one)
-        for (host, port), one in known
-        if port == server[1] and host[0] != "/" and not (own and own.demands.covers(one.demands))
-    ]
-
-    def of_aliases() -> list[Encryption]:
-        ips = {host: _ips(host) for host in {server[0], *(host for host, _ in rivals)}}
-        return [one for host, one in rivals if ips[host] & ips[server[0]]]
-
-    if not rivals:
-        return own, []
-    return own, await asyncio.to_thread(of_aliases) if factory.is_async else of_aliases()
+    nearby = ((at, one) for at, one in known if at[1] == server[1])
+    stricter = [(at, one) for at, one in nearby if not (own and own.demands.covers(one.demands))]
+    if stricter and factory.is_async:
+        return own, await asyncio.to_thread(encryption.of_aliases, server, stricter)
+    return own, encryption.of_aliases(server, stricter)
 
 
 async def _reveal(hidden: MapperFactory, asking: Factory, *, is_known: bool) -> None:
@@ -442,14 +436,6 @@ def _check_outcome(link: Link, chosen: Encryption | None, required: list[Encrypt
     # A connection shows only a part of the options from which its context was made.
     if used and (chosen is None or used.level < chosen.level):
         encryption.choices(replace(used, is_fixed=True), [used, *required], ())
-
-
-def _ips(host: str) -> set[object]:
-    """Returns the IP addresses of a host, or none if it has no such name. Blocks."""
-    try:
-        return {one[4][0] for one in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
-    except (OSError, UnicodeError):
-        return set()
 
 
 def _is_same_database(wanted: Address, own: Address) -> bool:

@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from typing import Any
 from weakref import WeakSet
 
-from rendezvous_raft.instrument.encryption import Encryption
+from rendezvous_raft.instrument.encryption import Encryption, server_of
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link
 from rendezvous_raft.system import process
 
@@ -34,13 +34,7 @@ def note(link: Link, address: Address, encryption: Encryption | None) -> None:
     """Remembers the TLS options of a driver's connection, unless Rendezvous has opened it."""
     if encryption is None or is_own_login.get() or link.connection in own_connections:
         return
-    server, options = server_of(address), encryption.options
-    kind = (
-        encryption.driver,
-        options.get("sslmode"),
-        options.get("ssl_min_protocol_version"),
-        *options,
-    )
+    server, kind = server_of(address.host, address.port), encryption.kind
     if (logins := _logins.get(server)) and (address.user, kind) in logins:
         logins[address.user, kind] = encryption
         return
@@ -49,7 +43,7 @@ def note(link: Link, address: Address, encryption: Encryption | None) -> None:
             _kinds.pop(oldest := next(iter(_logins)), None)
             del _logins[oldest]
         _logins[server] = {**_logins.get(server, {}), (address.user, kind): encryption}
-        if encryption.level or len(options) > 1:
+        if encryption.level or len(encryption.options) > 1:
             _kinds[server] = _kinds.get(server, frozenset()) | {kind}
 
 
@@ -60,13 +54,7 @@ def logins() -> list[tuple[tuple[str, int], Encryption]]:
 
 def version(address: Address) -> int:
     """Returns a number that grows when the application logs in to a server with new checks."""
-    return len(_kinds.get(server_of(address), ()))
-
-
-def server_of(address: Address) -> tuple[str, int]:
-    """Returns the host and the port, with one name for the local machine's TCP addresses."""
-    host = address.host.lower()
-    return "localhost" if host in {"", "127.0.0.1", "::1"} else host, address.port
+    return len(_kinds.get(server_of(address.host, address.port), ()))
 
 
 def forget() -> None:
