@@ -181,6 +181,26 @@ async def test_reads_of_a_stuck_secondary_fall_back_to_the_primary(
         assert costs.counted == {}
 
 
+@pytest.mark.parametrize(("kind", "cause"), [(MongoClient, "context"), (AsyncMongoClient, "fresh")])
+async def test_a_plain_client_stays_away_from_a_primary_that_another_client_verifies(
+    kind, cause, replica_set, certificates, costs, caplog
+):
+    async with stuck_secondary(replica_set, kind, certificates) as (strict, document, writer):
+        replica_set.link.one_way_s = 0
+        ((host, port), *_) = strict.topology_description.server_descriptions()
+        options = "replicaSet=rendezvous&readPreference=secondary"
+        plain = kind(f"mongodb://app:any@{host}:{port}/blog?{options}")
+        try:
+            with suppress():
+                await call(plain.blog.items.find_one)
+            await until(lambda: plain.topology_description.has_writable_server(), timeout_s=60)
+            with fresh() if cause == "fresh" else use_session(Session(writer.context)):
+                assert await call(plain.blog.items.find_one, document) is None
+        finally:
+            await call(plain.close)
+    assert "its TLS would be less strict than the application's" in caplog.text
+
+
 @pytest.mark.parametrize("kind", [MongoClient, AsyncMongoClient])
 async def test_a_login_that_outlasts_its_read_leaves_a_connection_for_later_reads(
     kind, replica_set, certificates, costs

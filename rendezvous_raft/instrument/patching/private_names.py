@@ -21,7 +21,7 @@ _MONGODB = {
     "change_stream:{}ChangeStream": "_pipeline _target",
     "client_session:{}ClientSession": "_snapshot_time _starting_transaction _transaction",
     "command_cursor:{}CommandCursor": "_data",
-    "mongo_client:{}MongoClient": "_checkout _closed _select_server _topology",
+    "mongo_client:{}MongoClient": "_checkout _clients _closed _select_server _topology",
 }
 PRIVATE_NAMES = {
     "aiohttp": {"aiohttp:ClientSession": "_base_url"},
@@ -54,6 +54,8 @@ PRIVATE_NAMES = {
     "psycopg_pool": {"psycopg:Connection": "_pool"},
     "pymongo": {
         "pymongo:InsertOne": "_namespace",
+        "pymongo.client_options:ClientOptions": "_options",
+        "pymongo.pool_options:PoolOptions": "_ssl_context",
         **{f"pymongo.synchronous.{one.format('')}": _MONGODB[one] for one in _MONGODB},
         **{f"pymongo.asynchronous.{one.format('Async')}": _MONGODB[one] for one in _MONGODB},
     },
