@@ -8,6 +8,7 @@ read what the primary knows of its session.
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import ssl
 from contextlib import ExitStack
@@ -249,7 +250,7 @@ def test_a_server_with_another_certificate_gets_no_login(app, caplog):
     writer, reader = app.writer("verify-full"), app.reader("verify-full")
     proxy.target = app.urls["us"]
     assert read_after_write(writer, reader)[0] == 0
-    assert "certificate" in caplog.text
+    assert re.search("cannot fall back to the primary: .*certificate", caplog.text)
 
 
 @using("psycopg", "asyncpg", *MYSQL, "postgresql+asyncpg")
