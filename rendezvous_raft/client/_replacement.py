@@ -8,6 +8,10 @@ gRPC's health service there. Later calls use the candidate only if its node is r
 Otherwise the old connection stays. Its node still answers what it can without a leader, whereas a
 balancer without a ready node may accept no connection at all. Only a further refusal leads to the
 next candidate, after a growing pause. An outage therefore causes no storm of connections.
+
+After a switch, the client asks the old node too, and repeats its writes in flight only if that node
+is not ready. A ready node refuses calls as well, for example those for a shard without a leader. It
+answers the other writes itself, and the candidate may lead to the very same node.
 """
 
 from __future__ import annotations

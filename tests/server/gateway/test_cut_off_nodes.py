@@ -11,6 +11,7 @@ import socket
 import time
 from contextlib import aclosing, suppress
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from routing_world import id_in, waits_at
@@ -20,6 +21,7 @@ from support.waiting import until
 from rendezvous_raft import (
     AsyncClient,
     Client,
+    CloseSpec,
     Consistency,
     Hooks,
     RetryPolicy,
@@ -302,6 +304,30 @@ async def test_a_write_that_an_unready_node_keeps_moves_with_the_other_calls(wor
     assert await granted(wait(client))
     await asyncio.wait_for(write, 60)
     assert far.node.statistics().requests == 2
+
+
+async def test_a_write_stays_with_a_ready_node_that_has_refused_another_call(world):
+    near, far = await world.node(), await world.node()
+    balancer = await balancer_of(world, near, far)
+    client = client_of(world, balancer, timeout=300, retry=RetryPolicy(attempt_s_max=300))
+    arrived, proceeds, close_branches = asyncio.Event(), asyncio.Event(), near.node.close_branches
+
+    async def close_slowly(*arguments, **options):
+        arrived.set()
+        await proceeds.wait()
+        return await close_branches(*arguments, **options)
+
+    near.node.close_branches = close_slowly
+    far.node.close_branches = Mock(wraps=far.node.close_branches)
+    near.node.register_request = Mock(side_effect=NoLeader("elected a moment later"))
+    write = asyncio.create_task(client.close_branches([CloseSpec("b", "eu")]))
+    await arrived.wait()
+    for request_id in ("refused", "later"):
+        await client.register_request(request_id)
+    assert far.node.statistics().requests == 2, "the client has changed its connection"
+    proceeds.set()
+    await write
+    far.node.close_branches.assert_not_called()
 
 
 @pytest.mark.parametrize("way", ["stream", "one gateway"])
