@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 
 import pytest
 
+from chaos.benches.virtual_time import in_virtual_time
 from rendezvous_raft.context import RendezvousContext, current_session
 from rendezvous_raft.errors import InvalidArgument, NoLeader
 from rendezvous_raft.lab.channels import Channel, QueueChannel
@@ -224,6 +225,7 @@ class RepeatingChannel(QueueChannel):
             await super().publish(message)
 
 
+@in_virtual_time
 async def test_repeated_notifications_are_read_once_and_lost_ones_are_errors() -> None:
     channel = RepeatingChannel(0)
     raw = await run(SlowStore(), NoCoordination(), channel=channel, posts=3, arrival_timeout_s=1)

@@ -30,6 +30,7 @@ def node() -> ScriptedNode:
 async def front(node: ScriptedNode) -> AsyncIterator[FrontEnd]:
     server = await scripted_server(node)
     await server.start()
+    server.health_timer.check()  # Otherwise its first tick logs `node_ready` within the test.
     async with grpc.aio.insecure_channel(server.grpc_address) as channel:
         yield FrontEnd(
             node=node,

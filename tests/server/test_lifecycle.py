@@ -107,6 +107,7 @@ async def test_a_leader_that_cannot_hand_over_drains_all_the_same(node: Scripted
     node.answers["transfer_leadership"] = errors.Unavailable("nobody is caught up")
     server = await scripted_server(node)
     await server.start()
+    server.health_timer.check()  # Otherwise its first tick logs `node_ready` within the test.
     with capture_logs() as logs:
         await server.close(drain_timeout_s=5)
     assert node.steps[-2:] == ["begin_drain", "close"]

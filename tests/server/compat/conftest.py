@@ -15,7 +15,13 @@ from rendezvous_raft.settings.node import NodeConfig
 
 
 @pytest.fixture
-async def server() -> AsyncIterator[Server]:
+def patience_ms() -> int:
+    """How long the node waits for a registration. A test that sends one late needs more."""
+    return 500
+
+
+@pytest.fixture
+async def server(patience_ms: int) -> AsyncIterator[Server]:
     config = NodeConfig(
         name="n1",
         region="eu",
@@ -25,7 +31,7 @@ async def server() -> AsyncIterator[Server]:
         compat_words23_address="127.0.0.1:0",
         limits={
             "wait_timeout_ms_max": 20_000,
-            "compat_patience_ms": 500,
+            "compat_patience_ms": patience_ms,
             # Only the calls of a test change the revision.
             "pulse_interval_ms": 60_000,
             "lease_ttl_ms": 120_000,

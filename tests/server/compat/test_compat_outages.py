@@ -10,6 +10,7 @@ from typing import Any
 
 import grpc.aio
 import pytest
+from support.waiting import until
 from wire_tables import MESSAGES, OriginalClient, classes_of
 
 from rendezvous_raft import errors
@@ -19,6 +20,7 @@ from rendezvous_raft.server.process.lifecycle import Server
 OUTAGE_S = float(os.environ.get("COMPAT_OUTAGE_S", "5"))
 """How long the cluster has no majority."""
 BRANCH = {"service": "post", "regions": ["eu"], "monitor": True}
+PATIENT = pytest.mark.parametrize("patience_ms", [20_000])
 
 
 async def parked(server: Server, call: Any) -> asyncio.Task[Any]:
@@ -30,6 +32,7 @@ async def parked(server: Server, call: Any) -> asyncio.Task[Any]:
     return task
 
 
+@PATIENT
 async def test_a_wait_may_come_before_the_registration(
     main: OriginalClient, server: Server
 ) -> None:
@@ -43,16 +46,20 @@ async def test_a_wait_may_come_before_the_registration(
     assert (await waiting).prevented_inconsistency
 
 
+@PATIENT
 async def test_a_request_without_a_branch_has_not_begun(
     main: OriginalClient, server: Server
 ) -> None:
     # semantics: 4.5
     await main.call("RegisterRequest", rid="r")
-    waiting = await parked(server, main.call("Wait", rid="r", acsl="reader", timeout=1))
-    await main.call("RegisterBranch", rid="r", **BRANCH)
-    assert (await waiting).timed_out
+    waiting = await parked(server, main.call("Wait", rid="r", acsl="reader"))
+    branch = await main.call("RegisterBranch", rid="r", **BRANCH)
+    await until(lambda: server.node.statistics().waits_in_progress or waiting.done())
+    await main.call("CloseBranch", bid=branch.bid, region="eu")
+    assert (await waiting).prevented_inconsistency
 
 
+@PATIENT
 async def test_a_child_may_come_before_its_parent(main: OriginalClient, server: Server) -> None:
     # semantics: 4.5
     child = main.call("RegisterBranch", rid="r", bid="c", current_service_bid="p:r", **BRANCH)
