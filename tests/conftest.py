@@ -44,6 +44,7 @@ pytest_plugins = [
     "support.quick_limit",
     "support.released",
     "support.shared_compilation",
+    "support.stalls",
     "support.system_authorities",
 ]
 
@@ -173,6 +174,8 @@ def rendezvous_server(request: pytest.FixtureRequest):
     """Replaces the fixture of the kit, so that our tests take the paths that users run."""
     from rendezvous_raft.testing import TestServer
 
+    if not request.node.get_closest_marker("slow"):
+        request.getfixturevalue("patient_attempts")  # The test moves the node's clock, not gRPC's.
     with TestServer(as_in_production="registers_in_threads" not in request.fixturenames) as server:
         yield server
 

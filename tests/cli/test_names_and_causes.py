@@ -37,6 +37,7 @@ def test_services_are_listed_and_forgotten(server):
     assert "No service is announced" in run(server, "service list").stderr
 
 
+@pytest.mark.usefixtures("patient_attempts")
 def test_a_mistyped_name_is_explained(server, caplog):
     server.client().register_branch("shop", regions=["us"], request_id="r")
     explained = run(server, "request wait r --service shops --explain --timeout 100ms").stderr

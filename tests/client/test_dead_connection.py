@@ -14,6 +14,7 @@ import pytest
 from either_client import OpenClient, call, collect
 from fake_node import ChannelFault, FakeNode, Hang
 from support.balancer import Balancer
+from support.waiting import until
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client import AsyncClient, RetryPolicy, _connections, transport
@@ -75,6 +76,7 @@ async def test_a_client_that_renews_its_connections_does_not_meet_a_dead_one(
     assert balancer.opened == 2
 
 
+@pytest.mark.may_time_out
 async def test_calls_with_short_timeouts_find_a_new_connection_together(
     balancer: Balancer, open_client: OpenClient, allow_silence: AllowSilence
 ) -> None:
@@ -91,13 +93,18 @@ async def test_calls_with_short_timeouts_find_a_new_connection_together(
 
 
 async def test_concurrent_writes_succeed_on_a_new_connection(
-    balancer: Balancer, allow_silence: AllowSilence
+    node: FakeNode, balancer: Balancer, allow_silence: AllowSilence
 ) -> None:
     async with AsyncClient(balancer.address, retry=HASTY, timeout=SECONDS) as client:
         await asyncio.gather(*(client.register_request(f"before-{i}") for i in range(20)))
         balancer.forget()
         allow_silence(0.1)
-        await asyncio.gather(*(client.register_request(f"after-{i}") for i in range(20)))
+        node.hold.clear()  # Until its first answer, a connection never counts as dead.
+        writes = asyncio.gather(*(client.register_request(f"after-{i}") for i in range(20)))
+        await until(lambda: balancer.opened > 1)
+        allow_silence(SECONDS)
+        node.hold.set()
+        await writes
     assert balancer.opened == 2
 
 

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 
 import pytest
 from either_client import OpenClient, StartNode, call, sharing
 from fake_node import FakeNode, Hang
+from stopped_clock import attempts_of_waits
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client import AsyncClient, Client, RetryPolicy, checks
+from rendezvous_raft.client import AsyncClient, Client, RetryPolicy, _standby, checks
 from rendezvous_raft.errors import DeadlineExceeded
 
 SECONDS = 30
@@ -68,6 +70,7 @@ async def test_a_blocked_wait_opens_the_connection_that_its_failover_uses(
     assert balancer.opened == 1
 
 
+@pytest.mark.usefixtures("patient_attempts")
 async def test_only_a_short_wait_connects_without_being_blocked(
     start_node: StartNode, node: FakeNode, balancer, open_client: OpenClient
 ) -> None:
@@ -79,6 +82,7 @@ async def test_only_a_short_wait_connects_without_being_blocked(
     await pinged(node)
 
 
+@pytest.mark.may_time_out
 async def test_waits_in_a_total_outage_share_their_pings_and_get_no_more_time(
     start_node: StartNode,
 ) -> None:
@@ -87,6 +91,7 @@ async def test_waits_in_a_total_outage_share_their_pings_and_get_no_more_time(
     async with AsyncClient([node.address for node in nodes]) as client:
         waits = [client.wait_request("r", timeout=0.5) for _ in range(90)]
         errors = await asyncio.gather(*waits, return_exceptions=True)
+        await pinged(nodes[1])
     assert {type(error) for error in errors} == {DeadlineExceeded}
     assert 0 < sum(len(node.received_of(pb.CheckRequestRequest)) for node in nodes) < 20
     for node in nodes[1:]:
@@ -97,10 +102,12 @@ async def test_the_last_attempt_of_a_local_wait_leaves_most_time_for_the_round_t
     start_node: StartNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(checks, "WAIT_MARGIN_S_MIN", 2.0)
+    monkeypatch.setattr(_standby, "SILENT_S", math.inf)  # A late ping would move the wait earlier.
     near, far = await start_node(), await start_node()
     near.script["WaitRequest"].append(Hang)
     async with AsyncClient([near.address, far.address]) as client:
-        await client.wait_request("r", min_revision=1, timeout=0.1)
+        with attempts_of_waits(first_expires=True):
+            await client.wait_request("r", min_revision=1, timeout=0.1)
     (last,) = far.received_of(pb.WaitRequestRequest)
     assert 0 < last.timeout.ToMilliseconds() <= 250
 

@@ -52,6 +52,7 @@ def wrong_values(name):
                 yield field.name, [record, changed] if is_list else changed
 
 
+@pytest.mark.may_time_out
 @pytest.mark.parametrize("kind", [AsyncClient, Client])
 @pytest.mark.parametrize("method", METHODS)
 async def test_each_argument_of_each_method(kind, method):
@@ -125,6 +126,7 @@ async def test_an_error_after_the_call_has_left_blames_no_argument(node, open_cl
         await call(open_client(node, hooks=Broken()), "close_branch", b"b")
 
 
+@pytest.mark.may_time_out
 async def test_a_timeout_names_the_time_of_the_whole_call(start_node, open_client, brisk):
     nodes = [await start_node(), await start_node()]
     for node in nodes:

@@ -142,6 +142,7 @@ def test_an_unsigned_timeout_leaves_time_for_a_fresh_read(monkeypatch):
     assert [seconds_to_deadline(one.session) for one in calls] == [0.001, 1]
 
 
+@pytest.mark.usefixtures("patient_attempts")
 def test_a_wait_does_not_succeed_before_a_claimed_branch_is_registered(rendezvous_server):
     client = rendezvous_server.client("eu")
     with use_session(call({CONTEXT_HEADER: f"1;r=sent;q={MARKER}"}).session):

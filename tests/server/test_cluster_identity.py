@@ -93,6 +93,7 @@ async def test_another_cluster_refuses_the_reads_of_a_request(
     assert context.cluster_identity != other_identity
 
 
+@pytest.mark.usefixtures("patient_attempts")
 async def test_a_foreign_write_never_ends_a_wait_in_the_own_cluster(
     clients: tuple[AsyncClient, AsyncClient],
 ) -> None:

@@ -59,6 +59,7 @@ async def test_the_refusal_names_the_upgrade_step_and_changes_nothing(front):
     assert not front.node.calls
 
 
+@pytest.mark.usefixtures("patient_attempts")
 async def test_a_later_node_recognises_this_sdk(front, monkeypatch):
     monkeypatch.setattr(compatibility, "PREVIOUS_RELEASE", "99.0.0")
     async with AsyncClient(str(front.server.grpc_address)) as client:

@@ -48,6 +48,7 @@ async def test_a_service_continues_or_stops_as_it_chose(page: dict[str, Any]) ->
             assert await page["is_visible"](client) is False
 
 
+@pytest.mark.usefixtures("patient_attempts")
 async def test_a_reader_has_no_evidence_for_a_writer_that_failed_open(
     page: dict[str, Any], running: AsyncClient
 ) -> None:
@@ -57,6 +58,7 @@ async def test_a_reader_has_no_evidence_for_a_writer_that_failed_open(
             assert await page["is_visible"](running) is False
 
 
+@pytest.mark.usefixtures("patient_attempts")
 async def test_a_monitor_of_ones_own_releases_the_readers(
     page: dict[str, Any], running: AsyncClient
 ) -> None:

@@ -231,6 +231,7 @@ async def test_a_close_before_the_registration_releases_no_wait_in_another_shard
     assert not await is_open(client, context)
 
 
+@pytest.mark.usefixtures("patient_attempts")
 async def test_a_gateway_and_a_node_say_the_same_about_missing_shards(world):
     home, s2 = await world.shards("s2")
     lost, _ = await post(world.sdk(home), id_in("s2"))
@@ -321,6 +322,7 @@ async def test_a_subscription_is_never_synced_without_a_shard(world, monkeypatch
             await anext(events)
 
 
+@pytest.mark.usefixtures("patient_attempts")
 @pytest.mark.parametrize("through_gateway", [False, True])
 async def test_other_shards_continue_while_the_home_shard_is_down(world, through_gateway):
     home, *_ = await world.shards("s2", "s3")

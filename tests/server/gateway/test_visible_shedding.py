@@ -37,6 +37,7 @@ async def node(world):
     return node
 
 
+@pytest.mark.usefixtures("patient_attempts")
 async def test_a_shed_call_leaves_no_frames_of_the_sdk_to_the_garbage_collector(world, node):
     with pytest.raises(Overloaded) as refused:
         await world.sdk(node).register_branch("batch", request_id="r", regions=["eu"], timeout=1.9)
