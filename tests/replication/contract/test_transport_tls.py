@@ -434,9 +434,10 @@ async def test_a_connection_that_hangs_is_replaced(keyring: Keyring, ports: dict
 @pytest.mark.parametrize("tls", [True, False])
 @on_both_loops
 async def test_silent_callers_take_few_descriptors_and_keep_no_member_out(
-    keyring: Keyring, ports: dict[str, int], tls: bool
+    keyring: Keyring, ports: dict[str, int], monkeypatch: pytest.MonkeyPatch, tls: bool
 ) -> None:
     """The oldest make room, also in the middle of a handshake."""
+    monkeypatch.setattr(connections, "HANDSHAKE_TIMEOUT_S", 600)  # A timeout is a refusal too.
     a, b = (Member(name, ports, tls=keyring.link_tls(name) if tls else None) for name in "ab")
     silent = []
     async with opened(a):
