@@ -415,7 +415,6 @@ async def raft_frames(client: HostileClient) -> None:
                 "founding": False,
                 "answering": False,
                 "commands": COMMAND_VERSION,
-                "size_version": 2,
                 "state_bytes_max": NUMBER_MAX,
                 **place,
             }

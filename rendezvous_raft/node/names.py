@@ -13,15 +13,7 @@ from itertools import chain, islice
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import queries
-from rendezvous_raft.core.commands import (
-    BACKLOGS_VERSION,
-    COVERAGE_VERSION,
-    AnnounceNames,
-    Command,
-    CoverRegions,
-    NewBranch,
-    Scope,
-)
+from rendezvous_raft.core.commands import AnnounceNames, Command, CoverRegions, NewBranch, Scope
 from rendezvous_raft.core.model import Branch, Request, State
 from rendezvous_raft.node.calls import UnannouncedName
 from rendezvous_raft.node.ports import Clock, IdSource, Replicator
@@ -83,18 +75,13 @@ class Names:
     def _lacking(self) -> tuple[tuple[Service, Region], ...]:
         machine = self._replicator.machine
         state = machine.state
-        # A new cluster activates its version in a moment. A name that it listed before that would
-        # look protected although no coverage could begin.
-        is_new = state.version < BACKLOGS_VERSION and any(self._covered())
-        if is_new or state.announced_count >= machine.limits.announced_max:
+        if state.announced_count >= machine.limits.announced_max:
             return ()
         lacking = (name for name in self._watched() if not state.is_announced(*name))
         return tuple(islice(lacking, NAMES_PER_COMMAND))
 
     def _to_cover(self) -> tuple[tuple[Service, Region, Tag], ...]:
         state, limits = self._replicator.machine.state, self._replicator.machine.limits
-        if state.version < COVERAGE_VERSION:  # Upgrade from 0.10.0: a member lacks the command.
-            return ()
         due_ms = state.time_ms - limits.coverage_ttl_ms // RENEWALS_PER_TTL
 
         def is_due(service: Service, region: Region, tag: Tag) -> bool:
@@ -149,9 +136,7 @@ class Names:
 
     def _knows_all_monitors(self) -> bool:
         is_announcing = self._announcing is not None and not self._announcing.done()
-        is_announcing = is_announcing and bool(self._lacking())  # it may only renew
-        # Upgrade from 0.10.0: its members announce no monitors while the state has no past.
-        return self._replicator.machine.state.past is not None and not is_announcing
+        return not (is_announcing and self._lacking())  # it may only renew
 
 
 def _of_branches(state: State, branches: Iterable[NewBranch | Branch]) -> Iterator[UnannouncedName]:

@@ -49,8 +49,13 @@ VALID: dict[str, dict[str, Any]] = {
     "not_member": {"known": 0},
     "presence": {"epoch": 1, "raft_address": "d:1", "grpc_address": "", "http_address": ""},
 }
-OPTIONAL = {"append": ("match", "match_term"), "join": ("address",)}
-"""Fields that versions before the cluster identity do not send."""
+OPTIONAL = {
+    "append": ("match", "match_term"),
+    "join": ("address",),
+    "pre_vote": ("incarnation",),
+    "vote": ("incarnation",),
+}
+"""Fields that a message may lack."""
 OTHER_VALUES: list[Any] = [None, -1, True, 1.0, 1, "x", b"x", [], {}, [1], [[b"x"]], [["x", 1]]]
 
 
@@ -87,6 +92,13 @@ def test_a_field_that_is_missing_or_of_another_type_is_refused(kind: str) -> Non
                     check_message(message(kind, **{name: value}))
                 refused += 1
     assert refused >= 10
+
+
+@pytest.mark.parametrize("kind", ["pre_vote", "vote"])
+def test_a_vote_can_be_requested_without_incarnation(kind: str) -> None:
+    request = message(kind)
+    del request["incarnation"]
+    assert check_message(request) == request
 
 
 @pytest.mark.parametrize("entries", [[1], [[b"x"]], [["x", 1]], [[b"x", 1, 2]], [[b"x", True]]])

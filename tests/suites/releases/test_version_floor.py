@@ -19,17 +19,19 @@ from rendezvous_raft.errors import RequestExpired
 from rendezvous_raft.protocol.compatibility import PREVIOUS_RELEASE, RELEASE
 from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.replication.store import STORE
+from scripts.checks.check_releases import PREVIOUS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-PREVIOUS, TOO_OLD = "9b472c35", "d8b66183"
+TOO_OLD = "9b472c35"
+"""The release before the previous one."""
 STEP = f"Upgrade every member to {PREVIOUS_RELEASE} first, or stop all members"
 # No SDK that names its release is too old yet, so today's SDK names an older one.
 APPLICATION = """
 import sys, redis
 from rendezvous_raft import RendezvousContext, use_context
 from rendezvous_raft.client import transport
-transport.CHANNEL_OPTIONS = (("grpc.primary_user_agent", "rendezvous-raft/0.9.0"),)
+transport.CHANNEL_OPTIONS = (("grpc.primary_user_agent", "rendezvous-raft/0.10.0"),)
 primary, replica = map(redis.from_url, sys.argv[1:])
 with use_context(RendezvousContext.decode("1;r=from-a-caller;v=5")):
     primary.set("of-an-old-sdk", "written")
@@ -95,10 +97,10 @@ def test_a_new_cluster_without_one_member_runs_by_the_newest_rules(stack, nodes)
     wait_for_version(nodes, COMMAND_VERSION)
 
 
-def test_an_upgrade_ends_the_first_rules_although_a_member_has_never_joined(stack, nodes, released):
+def test_an_upgrade_ends_although_a_member_has_never_joined(stack, nodes, released):
     start_without_third(stack, nodes, released(PREVIOUS))
     with Client([node.grpc for node in nodes[:2]], timeout=PATIENCE_S) as client:
-        wait_for_version(nodes[:2], 1)
+        wait_for_version(nodes[:2], STORE.command_version_min)
         for node in nodes[:2]:
             node.stop()
             stack.enter_context(node.run(CURRENT))
