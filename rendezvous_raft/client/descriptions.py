@@ -181,7 +181,7 @@ class RequestPage:
     revision: int
     cluster_identity: str = ""
     understood_fields: tuple[str, ...] = ()
-    """The arguments that the node has applied. The client has checked them."""
+    """Deprecated: the arguments that were set. Every node applies all of them."""
     is_service_unknown: bool = False
     """Whether no request uses the service, and no monitor has announced it. It may be mistyped."""
     nearest_service: str = ""

@@ -301,7 +301,7 @@ class InProcessNode:
             del batch.items[:]
             batch.items.extend(passed)
             output = metadata_service.DESCRIPTOR.methods_by_name["Execute"].output_type
-            fields: dict[str, Any] = {"results": failed, "takes_series": True}
+            fields: dict[str, Any] = {"results": failed}
             await call.write(GetMessageClass(output)(**fields))
         return batch
 

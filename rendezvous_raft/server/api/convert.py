@@ -456,11 +456,6 @@ def list_query(request: pb.ListRequestsRequest) -> ListQuery:
     return ListQuery(wanted, request.page_size or PAGE_SIZE_DEFAULT, position, freshness(request))
 
 
-def understood_fields(request: pb.ListRequestsRequest) -> list[str]:
-    """Returns the names of the fields that are set. Fields of later versions have no name here."""
-    return [field.name for field, _ in request.ListFields()]
-
-
 def page_position(token: str) -> int:
     """Returns the position at which a page begins. An empty token means the first page."""
     if token and not (token.isascii() and token.isdecimal() and len(token) <= 18):

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2
-from rendezvous_raft.core.commands import BACKLOGS_VERSION
 from rendezvous_raft.core.shards import Sharding
 from rendezvous_raft.errors import InvalidArgument, Unavailable
 from rendezvous_raft.protocol.limits import (
@@ -93,9 +92,6 @@ class ShardService:
             branches_open=state.branches_open,
             state_bytes=self._node.replicator.state_bytes,
             state_bytes_max=self._node.replicator.state_bytes_max,
-            # Upgrade from 0.10.0: its `shard remove` reads these two fields.
-            has_backlogs=bool(state.past and state.past.backlogs),
-            adopts_backlogs=state.version >= BACKLOGS_VERSION,
         )
 
     async def count_branch_uses(

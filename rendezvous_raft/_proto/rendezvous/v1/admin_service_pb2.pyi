@@ -1176,8 +1176,6 @@ class DescribeShardResponse(_message.Message):
     BRANCHES_OPEN_FIELD_NUMBER: _builtins.int
     STATE_BYTES_FIELD_NUMBER: _builtins.int
     STATE_BYTES_MAX_FIELD_NUMBER: _builtins.int
-    HAS_BACKLOGS_FIELD_NUMBER: _builtins.int
-    ADOPTS_BACKLOGS_FIELD_NUMBER: _builtins.int
     shard: _builtins.str
     """Name of the shard; `home` for a cluster that has not joined another."""
     cluster_identity: _builtins.int
@@ -1196,10 +1194,6 @@ class DescribeShardResponse(_message.Message):
     """Estimated memory of the state."""
     state_bytes_max: _builtins.int
     """Memory of the state from which the answering node refuses registrations."""
-    has_backlogs: _builtins.bool
-    """Whether the cluster remembers where evicted requests were still open."""
-    adopts_backlogs: _builtins.bool
-    """Whether the cluster can adopt that memory."""
     @_builtins.property
     def shard_map(self) -> _types_pb2.ShardMap:
         """The map, or the shard's copy of it."""
@@ -1227,12 +1221,10 @@ class DescribeShardResponse(_message.Message):
         branches_open: _builtins.int = ...,
         state_bytes: _builtins.int = ...,
         state_bytes_max: _builtins.int = ...,
-        has_backlogs: _builtins.bool = ...,
-        adopts_backlogs: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["shard_map", b"shard_map"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopts_backlogs", b"adopts_backlogs", "branches_open", b"branches_open", "cluster_identity", b"cluster_identity", "has_backlogs", b"has_backlogs", "note", b"note", "parts_adopted", b"parts_adopted", "requests", b"requests", "retired", b"retired", "sealed", b"sealed", "shard", b"shard", "shard_map", b"shard_map", "state_bytes", b"state_bytes", "state_bytes_max", b"state_bytes_max", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches_open", b"branches_open", "cluster_identity", b"cluster_identity", "note", b"note", "parts_adopted", b"parts_adopted", "requests", b"requests", "retired", b"retired", "sealed", b"sealed", "shard", b"shard", "shard_map", b"shard_map", "state_bytes", b"state_bytes", "state_bytes_max", b"state_bytes_max", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
