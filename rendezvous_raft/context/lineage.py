@@ -132,7 +132,7 @@ class Lineage:
                 _parse_markers(fields["e"]) if "e" in fields else (),
                 _parse_ids(fields["x"]) if "x" in fields else (),
                 _parse_ids(fields["o"]) if "o" in fields else None,
-                # Beside claims, `CUT_OFF` is only for readers that do not know them. See `_text`.
+                # A stored context of 0.11.0 always has `CUT_OFF` beside claims, with no meaning.
                 tuple(one for one in requests if one != CUT_OFF) if claims else requests,
                 claims=claims,
                 needs_checkpoint="k" in fields,
@@ -177,11 +177,8 @@ def _text(lineage: Lineage) -> str:
         text += f";e={_format_markers(lineage.earlier)}"
     requests, claims = lineage.earlier_requests, lineage.claims
     if claims:
-        # `CUT_OFF` gives a fresh read to a reader that does not know claims. Other readers ignore
-        # it, so the claims must say if the earlier requests really lack writes.
-        if CUT_OFF not in requests:
-            requests = (*requests, CUT_OFF)
-        elif ANY_SERVICE not in claims:
+        # Readers ignore `CUT_OFF` beside claims, so the claims must say that writes are missing.
+        if CUT_OFF in requests and ANY_SERVICE not in claims:
             claims = (*claims, ANY_SERVICE)
         text += ";d=" + ",".join(claims)
     if requests:

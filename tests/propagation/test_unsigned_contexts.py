@@ -132,7 +132,7 @@ def test_an_invented_shard_causes_no_failed_call_to_the_cluster(rendezvous_serve
 def test_claims_without_room_still_cause_a_fresh_read():
     many = tuple(IdFactory().branch_id("shop") for _ in range(100))
     text = RendezvousContext("r", lineage=Lineage(((MARKER, ""),), claims=many)).encode()
-    assert text == f"1;r=r;m=!{MARKER};d=*;b=+"
+    assert text == f"1;r=r;m=!{MARKER};d=*"
 
 
 def test_an_unsigned_timeout_leaves_time_for_a_fresh_read(monkeypatch):

@@ -76,7 +76,7 @@ def test_a_response_is_merged(vector):
 def test_an_unverified_context_is_passed_on_as_claims(vector):
     passed_on = unverified_session(RendezvousContext.decode(vector["text"]), "r1").context.encode()
     assert described(received(passed_on)) == vector["context"]
-    assert (";b=+" in passed_on) == ("d" in vector["context"])
+    assert ";b=" not in passed_on
 
 
 @each("signatures")

@@ -54,7 +54,7 @@ each("responses", ({ text, response, context }) => {
 each("unverified", ({ text, context }) => {
   const passedOn = Context.parse(text).unverified().toString();
   assert.deepEqual(described(Context.parse(passedOn)), context);
-  assert.equal(passedOn.includes(";b=+"), "d" in context);
+  assert.ok(!passedOn.includes(";b="));
 });
 
 each("signatures", ({ secret, text, value }) => {

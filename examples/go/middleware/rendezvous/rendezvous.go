@@ -761,9 +761,6 @@ func (c state) unverified() state {
 			kept.others = append(kept.others, field)
 		}
 	}
-	if len(claims) > 0 {
-		kept.others = append(kept.others, "b=+") // for readers that do not know d
-	}
 	return kept
 }
 

@@ -91,7 +91,7 @@ func check(t *testing.T, kind string, v vector) {
 	case "unverified":
 		passedOn := c.unverified().encode()
 		equal(describe(parse(passedOn)), v.Context)
-		equal(strings.Contains(passedOn, ";b=+"), len(v.Context.D) > 0)
+		equal(strings.Contains(passedOn, ";b="), false)
 	case "signatures":
 		equal(signContext(v.Secret, v.Text), v.Value)
 		equal(isSigned(v.Secret, v.Value), true)
