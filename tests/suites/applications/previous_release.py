@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import pytest
 from crowds import Crowd
@@ -88,13 +88,6 @@ async def test_nothing_is_worse(application, postgres, released, tmp_path):
     table = "".join(f"{', '.join(phase)}: {old[phase]} -> {new[phase]}\n" for phase in new)
     print(table)  # noqa: T201 - `pytest -rP` shows it
     assert all(one.on_primary for one in (*old.values(), *new.values())), "nothing was counted"
-    # Upgrade from 0.10.0: its default rules let a POST miss the writes of other users, and a page
-    # those of a task. These edits show neither, but a checkpoint costs two statements at most.
-    for phase, one in old.items():
-        count = application.checkpoints_per_edit * (phase[0] == "default")
-        old[phase] = replace(
-            one, on_primary=one.on_primary + 2 * count, on_both=one.on_both + 2 * count
-        )
     assert not worse_phases(old, new), table
 
 

@@ -37,8 +37,6 @@ class Application:
     """Patterns for the times and random values in its pages."""
     checkpoints = 0
     """How many of its processes take checkpoints, for which each connects to the primary."""
-    checkpoints_per_edit = 0
-    """How many requests of an edit take a checkpoint with the generated rules."""
     headers = SCRIPT_HEADERS
     """What the user's browser sends with each request. Empty: the user is an API client, which
     keeps no cookies."""
@@ -82,7 +80,6 @@ class Application:
 class Pretix(Application):
     name = "pretix"
     checkpoints = 2  # A form reads the replica, and so does the task that it sends.
-    checkpoints_per_edit = 1  # An edit sends a task, whose writes the next page may need.
     headers = PAGE_HEADERS
     set_up = ("python -m pretix_event",)
     commands = (
@@ -283,7 +280,7 @@ class IHateMoneyApi(IHateMoney):
 
 class Prefect(Application):
     name = "prefect"
-    checkpoints = checkpoints_per_edit = 1  # Its searches are POST requests.
+    checkpoints = 1  # Its searches are POST requests.
     set_up = ("prefect server database upgrade --yes",)
     # The lifespan starts services that open connections at times of their own.
     commands = (f"{UVICORN} --lifespan off --factory replica_routing:prefect",)

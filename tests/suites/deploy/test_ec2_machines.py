@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import timedelta
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +36,7 @@ from rendezvous_raft.errors import PermissionDenied
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.tls.identity import ClientRole
+from scripts.checks.check_releases import PREVIOUS
 
 pytestmark = [
     pytest.mark.slow,
@@ -244,18 +246,19 @@ def build_release(commit: str, folder: Path) -> tuple[Path, str]:
 def test_a_released_cluster_grows_changes_its_type_and_shrinks_under_load(
     aws: SimulatedAws, config: Path, released: Any
 ) -> None:
-    """0.7.0 creates the cluster. Today's scripts bring it to 0.10.0, and then to today's wheel."""
+    """0.7.0 creates the cluster. Today's scripts bring it through each required release."""
     regions = (*REGIONS, "sa-east-1")
     before = resources(boto3.Session(), regions)
     tree, oldest = build_release(released("6c9b43bc").name, config.parent)
-    _, previous = build_release(released("9b472c35").name, config.parent)
+    steps = [build_release(released(one).name, config.parent)[1] for one in ("9b472c35", PREVIOUS)]
     edit(config, 'watches = "watches.toml"', "")
     edit(config, current := read_cluster(config).wheel.name, oldest)
     old_up = [sys.executable, "-m", "deploy.aws", "up", "--yes", "--config", config]
     subprocess.run(old_up, cwd=tree, check=True)
-    edit(config, oldest, previous)
-    succeed(config, "update", "--yes")
-    edit(config, previous, current)
+    for older, newer in pairwise([oldest, *steps]):
+        edit(config, older, newer)
+        succeed(config, "update", "--yes")
+    edit(config, steps[-1], current)
 
     network = str(read_cluster(config).regions[0].network).replace(".1.0/", ".4.0/")
     fourth = f'[[regions]]\nname = "sa"\naws_region = "{regions[3]}"\nnetwork = "{network}"\n'

@@ -9,13 +9,11 @@ import pytest
 import yaml
 from pod_release import (
     CHART,
-    GUIDE,
     IMAGE,
     KUBERNETES,
     WATCH,
     Load,
     await_pods,
-    block,
     follow,
     inside,
 )
@@ -156,24 +154,11 @@ def test_a_release_of_the_previous_chart_upgrades_with_its_values_and_rolls_back
     upgrade()
     release.settle()
     load.check("upgrade from the previous release")
-    older = release.upgrade(f"--set=image.tag={PREVIOUS_RELEASE}", check=False)
-    assert "docs/upgrading.md" in refusal(older)
 
-    # Upgrade from 0.10.0: its chart has no check, so Helm goes back although the data is newer.
-    before = release.ready()
+    # The previous release knows all commands of this one, so the way back stays open.
     release.helm("rollback", "rendezvous", "1")
-    await_pods(
-        lambda: "is not supported" in release.kubectl("logs", "rendezvous-2", check=False).stdout,
-        "the old version halts",
-    )
-    load.check("roll back too far")
-    del before["rendezvous-2"]
-    assert release.ready() == before
-    release.helm("rollback", "rendezvous", "4")
     release.settle()
-    load.check("return to the new version")
-    follow(release, block(GUIDE, "Revisions of a chart without the check"))
-    assert "no 1 version" in refusal(release.helm("rollback", "rendezvous", "1", check=False))
+    load.check("roll back a finished upgrade")
     assert not load.lost()
 
 

@@ -141,13 +141,11 @@ annotations: {{- toYaml . | nindent 2 }}
 
 {{- /* What all pods have in common. */}}
 {{- define "rendezvous.podSpec" -}}
-{{- /* Upgrade from 0.10.0: `--reuse-values` keeps the old defaults, which lack this value. */}}
-{{- $users := .Values.podSecurityContext | default (dict "runAsUser" 10001 "runAsGroup" 10001 "fsGroup" 10001) }}
 {{- $fixed := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") -}}
 # The variables of a Service would look like settings: RENDEZVOUS_PORT.
 enableServiceLinks: false
 automountServiceAccountToken: false
-securityContext: {{- mergeOverwrite $fixed $users | toYaml | nindent 2 }}
+securityContext: {{- mergeOverwrite $fixed .Values.podSecurityContext | toYaml | nindent 2 }}
 {{- range $key, $value := dict "imagePullSecrets" .Values.image.pullSecrets "nodeSelector" .Values.nodeSelector "tolerations" .Values.tolerations }}
 {{- if $value }}
 {{ $key }}: {{- toYaml $value | nindent 2 }}

@@ -1,4 +1,4 @@
-{{- $backups := .Values.backups | default dict }}
+{{- $backups := .Values.backups }}
 # An idle pod with the operator's certificate and the backups, for `kubectl exec`.
 apiVersion: apps/v1
 kind: Deployment

@@ -1,5 +1,4 @@
-{{- /* Upgrade from 0.10.0: `--reuse-values` keeps the old defaults, which lack these values. */}}
-{{- $backups := merge (deepCopy (.Values.backups | default dict)) (dict "keep" 24 "size" "10Gi" "alertAfterHours" 25) }}
+{{- $backups := .Values.backups }}
 {{- if and $backups.schedule (not .Values.shardOf) }}
 {{- $name := printf "%s-backups" .Release.Name }}
 apiVersion: v1

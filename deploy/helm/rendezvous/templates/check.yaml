@@ -33,12 +33,6 @@ spec:
               echo "next: name another revision; to list them, run: helm history {{ .Release.Name }}"
               exit 1
               {{- end }}
-              {{- /* Upgrade from 0.10.0: its image lacks the module. */}}
-              if ! python -c 'import rendezvous_raft.admin.rollout' 2>/dev/null; then
-                echo "error: the image is older than this chart, and may be unable to read the data."
-                echo "next: use the image {{ .Chart.AppVersion }}, or see docs/upgrading.md#going-back"
-                exit 1
-              fi
               rendezvous server run --show-config >/dev/null
               # No node runs in maintenance, or when Argo CD runs this Job before its first sync.
               [ -n "$RUNNING_SETTINGS" ] && [ "$IN_MAINTENANCE" != true ] || exit 0

@@ -51,9 +51,9 @@ data:
   endpoints: {{ include "rendezvous.endpoints" . | quote }}
   storageSize: {{ quote .Values.storage.size }}
   maintenance: {{ quote .Values.maintenance }}
-  {{- /* Upgrade from 0.10.0: its pods mount this file. Only `authorization` is needed afterwards. */}}
+  # Upgrades and shards keep this `authorization`. The check skips a release without this key.
   rendezvous.toml: |
-    {{- toToml $settings | nindent 4 }}
+    {{- pick $settings "cluster_id" "authorization" | toToml | nindent 4 }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
