@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Mapping
-from typing import Any, TextIO
+from typing import Any, BinaryIO
 
 import click
 
@@ -23,6 +23,7 @@ from rendezvous_raft.client.results import (
 )
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX
+from rendezvous_raft.settings.inputs import decode_text
 
 
 @click.group()
@@ -78,7 +79,7 @@ REGISTER_EPILOG = examples(
 @click.option(
     "--file",
     "source",
-    type=click.File("r", encoding="utf-8-sig"),
+    type=click.File("rb"),
     help="Register the branches in this file instead, all or none; - is standard input. The file"
     " has one JSON object per line, or a JSON list of them. Fields: service, regions or global,"
     " branch_id, tag, zone, parent_branch_id, locator, monitored.",
@@ -95,7 +96,7 @@ def register(
     ctx: click.Context,
     /,
     *,
-    source: TextIO | None,
+    source: BinaryIO | None,
     request_id: str | None,
     await_registration: float | None,
     timeout: float,
@@ -192,20 +193,24 @@ class _InvalidFile(ValueError):
     """The text of `--file` is invalid. The message names the place and what is expected."""
 
 
-def _branches_of(source: TextIO) -> list[BranchSpec]:
+def _branches_of(source: BinaryIO) -> list[BranchSpec]:
     """Reads the branches of `--file`.
 
     Raises:
         click.UsageError: The text is invalid. The message names the place and what is expected.
     """
     try:
-        entries = _entries(source.read())
+        text = decode_text(source.read())
+    except ValueError as error:
+        raise click.UsageError(f"--file: {getattr(source, 'name', '-')}: {error}") from None
+    try:
+        entries = _entries(text)
         if not 1 <= len(entries) <= BRANCHES_PER_CALL_MAX:
             raise _InvalidFile(
                 f"expected 1 to {BRANCHES_PER_CALL_MAX} branches, found {len(entries)}"
             )
         return [_spec(entry, f"branches[{index}]") for index, entry in enumerate(entries)]
-    except (_InvalidFile, UnicodeDecodeError) as error:
+    except _InvalidFile as error:
         raise click.UsageError(f"--file: {error}") from None
 
 

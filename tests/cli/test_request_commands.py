@@ -169,6 +169,19 @@ def test_a_file_that_holds_no_branches_is_refused_by_place(
     assert cluster.calls == []
 
 
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "latin-1"])
+def test_a_file_in_another_encoding_is_refused_by_name(
+    invoke: Invoke, cluster: FakeCluster, tmp_path: Path, encoding: str
+) -> None:
+    line = batch("", tmp_path)
+    (tmp_path / "branches").write_text('{"service": "a", "tag": "größe"}', encoding)
+    outcome = invoke(line)
+    assert outcome.exit_code == ExitCode.USAGE
+    assert f"{tmp_path / 'branches'}: " in outcome.stderr
+    assert "save the file as UTF-8" in outcome.stderr
+    assert cluster.calls == []
+
+
 @pytest.mark.parametrize("more", ["--service a", "--region eu", "--global", "--unmonitored"])
 def test_a_file_says_all_of_its_branches(invoke: Invoke, tmp_path: Path, more: str) -> None:
     outcome = invoke(f"{batch(LINES, tmp_path)} {more}")

@@ -35,7 +35,7 @@ def file(tmp_path, monkeypatch):
     return tmp_path / "settings.toml"
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_the_file_of_a_node(file, encoding):
     text = """Region = "Zürich"
 log-level = "WARN"
@@ -61,7 +61,11 @@ limits = { settled_ttl_ms = "1.1h", lease_ttl_ms = "5000" }
         (b'drain_timeout_s = "1,5"', "a duration such as"),
         (b"drain_timeout_s = 5s\n", "needs quotes"),
         ("name = “n”".encode(), "typographic quotes"),
-        (b'\nregion = "Z\xfcrich"', "line 2 is not UTF-8"),
+        (b'\nregion = "Z\xfcrich"', "settings.toml: line 2 is not UTF-8"),
+        (b"\xef\xbb\xbf\n\xfc", "line 2 is not UTF-8"),
+        ('name = "n"'.encode("utf-16"), "settings.toml: line 1 is not UTF-8; save the file as"),
+        ('name = "n"'.encode("utf-16-le"), "settings.toml: is not text in UTF-8"),
+        ('name = "n"\n\ufeffregion = "eu"'.encode(), "remove the invisible byte order mark"),
         (b'name = "a"\nNAME = "b"', "twice"),
         (b'[members]\nname = "a"', "written as [[members]]"),
         (b'[timers]\nlog_level = "info"', "timers.log_level: must stand before the first table"),
