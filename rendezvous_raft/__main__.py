@@ -68,10 +68,13 @@ def main() -> None:
     try:
         if command in WITHOUT_CLICK:
             sys.exit(_execute(command, arguments))
-        if not command and {"-h", "--help", "--version"} & {*arguments} and not _has_click():
-            from rendezvous_raft.cli.parser import describe  # noqa: PLC0415
+        if not _has_click():
+            if not command and {"-h", "--help", "--version"} & {*arguments}:
+                from rendezvous_raft.cli.parser import describe  # noqa: PLC0415
 
-            sys.exit(describe(WITHOUT_CLICK, arguments))
+                sys.exit(describe(WITHOUT_CLICK, arguments))
+            package = "click {}.{} or newer".format(*CLICK_MIN)
+            sys.exit(_advice(package, command, _extras("click", command, arguments)))
         from rendezvous_raft.cli import app  # noqa: PLC0415 - needs an extra
 
         app.main()
@@ -80,11 +83,6 @@ def main() -> None:
         if module in {"", "rendezvous_raft"} or module in sys.stdlib_module_names:
             raise
         sys.exit(_advice(module, command, _extras(module, command, arguments)))
-    except (ImportError, AttributeError, TypeError):
-        if _has_click():
-            raise
-        package = "click {}.{} or newer".format(*CLICK_MIN)
-        sys.exit(_advice(package, command, _extras("click", command, arguments)))
 
 
 def _execute(command: str, arguments: list[str]) -> int:
@@ -112,11 +110,13 @@ def _split(words: list[str]) -> tuple[str, list[str]]:
 
 def _has_click() -> bool:
     """Returns whether click is usable."""
-    from importlib.metadata import version  # noqa: PLC0415 - loads slowly
+    from importlib.metadata import PackageNotFoundError, version  # noqa: PLC0415 - loads slowly
 
     try:
         import_module("click.core")  # another module may have the name `click`
         return tuple(map(int, re.findall(r"\d+", version("click")))) >= CLICK_MIN
+    except PackageNotFoundError:  # a bundled copy, whose version nobody can tell
+        return True
     except Exception:  # noqa: BLE001 - a damaged installation counts as none
         return False
 
