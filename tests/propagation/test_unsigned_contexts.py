@@ -142,8 +142,10 @@ def test_an_unsigned_timeout_leaves_time_for_a_fresh_read(monkeypatch):
     assert [seconds_to_deadline(one.session) for one in calls] == [0.001, 1]
 
 
-@pytest.mark.usefixtures("patient_attempts")
-def test_a_wait_does_not_succeed_before_a_claimed_branch_is_registered(rendezvous_server):
+def test_a_wait_does_not_succeed_before_a_claimed_branch_is_registered(
+    rendezvous_server, monkeypatch
+):
+    monkeypatch.setattr(claims, "PATIENCE_S", 600)
     client = rendezvous_server.client("eu")
     with use_session(call({CONTEXT_HEADER: f"1;r=sent;q={MARKER}"}).session):
         client.register_branch("other", regions=["eu"])

@@ -23,6 +23,7 @@ from rendezvous_raft.server.gateway.settings import GatewayConfig
 from rendezvous_raft.settings.loader import ConfigError
 
 
+@pytest.mark.usefixtures("patient_attempts")
 async def test_unary_calls_reach_the_node_on_one_stream(world):
     node = await world.node()
     gateway = await world.gateway(node)

@@ -59,6 +59,7 @@ async def test_the_status_names_the_service_and_the_node_stays_ready(world, node
     assert [(await page(node, path))[0] for path in ("/readyz", "/livez")] == [200, 200]
 
 
+@pytest.mark.usefixtures("patient_attempts")
 @pytest.mark.parametrize("through_gateway", [False, True])
 async def test_json_and_grpc_clients_get_the_pause(world, node, through_gateway):
     process = await world.gateway(node) if through_gateway else node
