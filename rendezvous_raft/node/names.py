@@ -13,7 +13,15 @@ from itertools import chain, islice
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import queries
-from rendezvous_raft.core.commands import AnnounceNames, Command, CoverRegions, NewBranch, Scope
+from rendezvous_raft.core.commands import (
+    BACKLOGS_VERSION,
+    COVERAGE_VERSION,
+    AnnounceNames,
+    Command,
+    CoverRegions,
+    NewBranch,
+    Scope,
+)
 from rendezvous_raft.core.model import Branch, Request, State
 from rendezvous_raft.node.calls import UnannouncedName
 from rendezvous_raft.node.ports import Clock, IdSource, Replicator
@@ -75,13 +83,19 @@ class Names:
     def _lacking(self) -> tuple[tuple[Service, Region], ...]:
         machine = self._replicator.machine
         state = machine.state
-        if state.announced_count >= machine.limits.announced_max:
+        # A new cluster activates its version in a moment. A name that it listed before that would
+        # look protected although no coverage could begin.
+        is_new = state.version < BACKLOGS_VERSION and any(self._covered())
+        if is_new or state.announced_count >= machine.limits.announced_max:
             return ()
         lacking = (name for name in self._watched() if not state.is_announced(*name))
         return tuple(islice(lacking, NAMES_PER_COMMAND))
 
     def _to_cover(self) -> tuple[tuple[Service, Region, Tag], ...]:
         state, limits = self._replicator.machine.state, self._replicator.machine.limits
+        # A stored state keeps its older rules until the leader activates the newest version.
+        if state.version < COVERAGE_VERSION:
+            return ()
         due_ms = state.time_ms - limits.coverage_ttl_ms // RENEWALS_PER_TTL
 
         def is_due(service: Service, region: Region, tag: Tag) -> bool:
@@ -136,7 +150,9 @@ class Names:
 
     def _knows_all_monitors(self) -> bool:
         is_announcing = self._announcing is not None and not self._announcing.done()
-        return not (is_announcing and self._lacking())  # it may only renew
+        is_announcing = is_announcing and bool(self._lacking())  # it may only renew
+        # A new cluster has no past yet, and `_lacking` holds its monitors' names back.
+        return self._replicator.machine.state.past is not None and not is_announcing
 
 
 def _of_branches(state: State, branches: Iterable[NewBranch | Branch]) -> Iterator[UnannouncedName]:

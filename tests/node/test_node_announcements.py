@@ -9,6 +9,8 @@ from node_bench import LOCAL, R1, Reader, branch, key, scope, timed
 
 from chaos.benches.virtual_time import advance, settle
 from rendezvous_raft.core.commands import (
+    COVERAGE_VERSION,
+    ActivateVersion,
     AnnounceNames,
     CoverRegions,
     Pulse,
@@ -111,6 +113,8 @@ async def test_a_new_cluster_lists_a_monitor_only_together_with_its_coverage(ben
     state = bench.engine.machine.state
     state.version = 1
     await subscribe(bench, key(covers=True))
+    assert await announced(bench) == []
+    bench.elsewhere(ActivateVersion(bench.ids.command_id(), COVERAGE_VERSION))
     assert await announced(bench) == [("post", "eu")]
     assert [*state.coverages["post"]] == [("eu", ANY_TAG)]
 
@@ -127,6 +131,7 @@ async def test_a_node_that_drains_announces_nothing_more(bench):
 async def test_no_name_is_reported_while_an_announcement_is_on_its_way(bench):
     # semantics: N3
     reported = bench.node.names.of_branches
+    assert reported(MISTYPED) == (), "before the upgrade"
     bench.remembering()
     bench.engine.holding = True
     await subscribe(bench, key())

@@ -311,8 +311,9 @@ async def test_a_wait_for_a_service_that_the_request_did_not_write_is_immediate(
 
 @pytest.mark.parametrize("world", [{"version": BACKLOGS_VERSION}], indirect=True)
 async def test_the_upgrade_protects_the_writes_from_before_it(world):
-    message = await world.post()
     await world.watch("ap")
+    message = await world.post()
+    assert not world.state.coverages
     world.engine.machine.apply(ActivateVersion(b"upgrade", COVERAGE_VERSION))
     await advance(2)
     assert await holds_until_the_data_is_there(world, message)
