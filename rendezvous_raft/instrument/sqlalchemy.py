@@ -23,6 +23,7 @@ from sqlalchemy.util import await_only
 
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.instrument.patching.patcher import Always, Hook
+from rendezvous_raft.instrument.sql.adapters import sqlalchemy_fallback
 from rendezvous_raft.instrument.sql.adapters.mysql import MysqlLink
 from rendezvous_raft.instrument.sql.adapters.sqlalchemy_engines import run_sync
 from rendezvous_raft.instrument.sql.adapters.sqlalchemy_private_names import optional, require
@@ -37,7 +38,6 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import (
     as_rows,
 )
 from rendezvous_raft.instrument.sql.connection.login_factories import DRIVERS
-from rendezvous_raft.instrument.sql.fallback.cursor import FallbackCursor
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
@@ -80,11 +80,14 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
     def _execute(
         self, original: Hook, connection: Connection, dialect: Any, context: Any, *more: Any
     ) -> Any:
-        """Runs a statement within a `Call`. A `FallbackCursor` arranges its own wait."""
-        if not _is_supported(connection) or isinstance(context.cursor, FallbackCursor):
+        """Runs a statement within a `Call`, or gives it a cursor that does so and can fall back."""
+        if not _is_supported(connection):
             return original(connection, dialect, context, *more)
         link, is_lazy = _SqlAlchemyLink(connection), bool(context._is_server_side)
-        text = context.statement
+        text, is_single = context.statement, not (is_lazy or context.executemany)
+        if is_single and sqlalchemy_fallback.may_fall_back(self, link, text):
+            context.cursor = sqlalchemy_fallback.cursor_with_fallback(self, link, context.cursor)
+            return original(connection, dialect, context, *more)
         with self._call(link, text, is_many=context.executemany, is_lazy=is_lazy):
             # Rendezvous's statements overwrite MySQL's warnings and row counts. A statement that
             # asks for those values is rewritten to return the saved ones.
@@ -140,7 +143,7 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
         self, link: _SqlAlchemyLink, statement: Statement | str | None, **details: bool
     ) -> Generator[None]:
         """Runs a `Call` from SQLAlchemy's synchronous code, and lets SQLAlchemy wrap its errors."""
-        call = Call(self, link, statement, **details)
+        call = Call(self, link, statement, None, **details)
         run: Hook = await_only if link.is_async else run_now
         try:
             run(call.__aenter__())

@@ -7,10 +7,6 @@ Most reads need no span, and that is known only afterwards. So a `Delay` collect
 its block, and creates the span at the end, with the block's start time. Blocks within that block
 make no span, so a read that asks a node three times still has only one.
 
-One read may wait several times: to choose its server, on the primary, and on its replica again if
-the fallback fails. Each wait but the last calls `postpone`, and the next wait continues the same
-`Delay`. The span lasts as long as all of them together, and has the outcome of the whole read.
-
 If the application has imported `prometheus_client`, the same blocks feed `read_metrics.py`.
 """
 
@@ -59,10 +55,6 @@ class Cause(StrEnum):
     UNKNOWN_WRITES = "unknown_writes"
 
 
-class Interruption(Exception):
-    """Ends a wait that has met lag, and postpones its span. It is no error."""
-
-
 class Delay:
     """A block that may delay the application. This base class makes no span."""
 
@@ -80,7 +72,7 @@ class Delay:
         """Says what the block waits for. An empty region stands for all regions."""
 
     def name_server(self, system: str, server: str) -> None:
-        """Names the read's server, from `host:port/database` or a path. The first one stays."""
+        """Names the read's server, from `host:port/database` or a path."""
 
     def note(self, outcome: Outcome, reason: str = "") -> None:
         """Gives the block a span. Of several outcomes, the one that is later in `Outcome` stays."""
@@ -97,23 +89,22 @@ class Delay:
     def note_lag(self, seconds: float) -> None:
         """Says how long the read's server has at least lacked a write."""
 
-    def postpone(self) -> None:
-        """Leaves the span to the next wait of the same read."""
+    def leave_out(self, seconds: float) -> None:
+        """Ends the span earlier by the time that the block has spent on the application's query."""
 
 
 class _TracedDelay(Delay):
     is_traced = True
 
     def __init__(self, name: str) -> None:
-        self._name, self._began_ns, self._ended_ns = name, 0, 0
+        self._name, self._began_ns, self._ended_ns, self._left_out_ns = name, 0, 0, 0
         self._attributes: dict[str, str | int | bool] = {}
         self._outcome: Outcome | None = None
         self._server, self._lag_s, self._is_checked = ("", ""), 0.0, False
-        self.is_open = self.is_postponed = self.is_kept = False
+        self.is_open = False
 
     def __enter__(self) -> Self:
-        self._began_ns += clock.time_ns() - self._ended_ns  # This keeps the earlier waits' time.
-        self.is_open, self.is_postponed = True, False
+        self._began_ns, self.is_open = clock.time_ns(), True
         self._token = _current.set(self)
         return self
 
@@ -123,13 +114,8 @@ class _TracedDelay(Delay):
             _current.reset(self._token)
         except ValueError:  # tidy: allow swallowing: the garbage collector ends an abandoned task
             pass
-        self._ended_ns = clock.time_ns()
-        if isinstance(error, Interruption):
-            self.note(Outcome.VISIBLE)
-            self.note_cause(Cause.LAG, is_guess=True)
-            self.postpone()
-        else:
-            self.end(error)
+        self._ended_ns = clock.time_ns() - self._left_out_ns
+        self._end(error)
 
     def describe(self, services: Iterable[str], region: str, request_id: str) -> None:
         self._attributes["rendezvous.service"] = ",".join(services)
@@ -137,8 +123,7 @@ class _TracedDelay(Delay):
         self._attributes["rendezvous.request_id"] = request_id
 
     def name_server(self, system: str, server: str) -> None:
-        if not self._server[1]:
-            self._server = system, server
+        self._server = system, server
 
     def _describe_server(self, system: str, server: str) -> None:
         # An application's own `Source` may name its server by a URL with a password.
@@ -156,21 +141,12 @@ class _TracedDelay(Delay):
             self._outcome = outcome
             if reason:
                 self._attributes["rendezvous.reason"] = reason
-        if outcome is Outcome.FALLBACK:
-            self._attributes.pop(_FALLBACK_FAILED, None)
 
     def note_cause(self, cause: Cause, *, is_guess: bool = False) -> None:
         if not (is_guess and "rendezvous.cause" in self._attributes):
             self._attributes["rendezvous.cause"] = cause.value
 
     def note_failed_fallback(self) -> None:
-        if self.is_kept and not self.is_open:  # What the primary has said no longer counts.
-            self._outcome, self._ended_ns = Outcome.VISIBLE, clock.time_ns()
-            for name in ("error.type", "rendezvous.reason"):
-                self._attributes.pop(name, None)
-            self.postpone()
-        elif self.is_kept or self._outcome is Outcome.FALLBACK:  # This wait is on the primary.
-            return
         self._attributes[_FALLBACK_FAILED] = True
 
     def note_checked(self) -> None:
@@ -179,22 +155,14 @@ class _TracedDelay(Delay):
     def note_lag(self, seconds: float) -> None:
         self._lag_s = max(self._lag_s, seconds)
 
-    def postpone(self) -> None:
-        self.is_postponed = True
-        _postponed.set(self)
+    def leave_out(self, seconds: float) -> None:
+        self._left_out_ns += round(seconds * 1e9)
 
-    def continues(self, request_id: str) -> bool:
-        """Returns whether a new wait of a request belongs to this delay's read."""
-        is_unfinished = (self.is_postponed or self.is_kept) and not self.is_open
-        return is_unfinished and self._attributes.get("rendezvous.request_id") == request_id
-
-    def end(self, error: BaseException | None) -> None:
-        """Creates the span, unless the read goes on or needs none."""
+    def _end(self, error: BaseException | None) -> None:
+        """Creates the span, unless the block needs none."""
         if error is not None:
-            self._outcome, self.is_postponed = Outcome.ERROR, False
+            self._outcome = Outcome.ERROR
             self._attributes["error.type"] = type(error).__qualname__
-        if self.is_postponed or self.is_kept:
-            return
         if self._outcome is None:
             if self._is_checked:
                 count_fresh_read(str(self._attributes["rendezvous.service"]))
@@ -238,22 +206,13 @@ _METRICS = "prometheus_client"
 _FALLBACK_FAILED = "rendezvous.fallback_failed"
 _UNTRACED = Delay()
 _current: ContextVar[_TracedDelay | None] = ContextVar("rendezvous_delay", default=None)
-_postponed: ContextVar[_TracedDelay | None] = ContextVar("rendezvous_postponed", default=None)
 
 
-def delay(name: str, request_id: str | None = None) -> Delay:
-    """Returns the context manager for a block that may get a span of this name.
-
-    With a `request_id`, the block continues the postponed delay of that request, if there is one.
-    """
+def delay(name: str) -> Delay:
+    """Returns the context manager for a block that may get a span of this name."""
     # The nodes count the SDK's waits, which are too frequent to count twice.
     is_wanted = _API in sys.modules or (name != WAIT and _METRICS in sys.modules)
-    if not is_wanted or current().is_traced:
-        return _UNTRACED
-    earlier = _postponed.get()
-    return (
-        earlier if request_id and earlier and earlier.continues(request_id) else _TracedDelay(name)
-    )
+    return _TracedDelay(name) if is_wanted and not current().is_traced else _UNTRACED
 
 
 def has_spans() -> bool:
@@ -266,26 +225,6 @@ def current() -> Delay:
     # A task that was started within a block keeps its variables after the block has ended.
     block = _current.get()
     return block if block is not None and block.is_open else _UNTRACED
-
-
-@contextmanager
-def rest_of_read() -> Generator[Delay]:
-    """Keeps a postponed span back until the end of this block, which may still change its outcome.
-
-    The block adds only the time of its waits to the span, and not that of the application's query.
-    """
-    if (kept := _postponed.get()) is None or not kept.is_postponed:
-        yield _UNTRACED
-        return
-    kept.is_kept, kept.is_postponed, failure = True, False, None
-    try:
-        yield kept
-    except BaseException as error:
-        failure = error
-        raise
-    finally:
-        kept.is_kept = False
-        kept.end(failure)
 
 
 @contextmanager

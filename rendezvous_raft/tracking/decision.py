@@ -21,6 +21,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from rendezvous_raft.tracking.gaps import EvidenceGap, Trait
+
 RECENT_S = 60.0
 """A read that prefers the primary does not wait for a write in the user's cookie once the write is
 this old. Otherwise a stuck replica would stall the user's pages until the cookie expires. It is
@@ -35,50 +37,6 @@ class Action(Enum):
     PROCEED = auto()
     """The read may return stale data, and increments `rendezvous_reads_without_evidence_total`."""
     FAIL = auto()
-
-
-class EvidenceGap(Enum):
-    """Why a read has no evidence for the writes of one request.
-
-    A *checkpoint* is a marker without data on the primary. A replica that shows a checkpoint has
-    all earlier commits.
-    """
-
-    LAGGING = auto()
-    """The server lacks a marker."""
-    LOST = auto()
-    """The server will probably never get a committed marker, as after a restore or an eviction."""
-    DETACHED = auto()
-    """The server is a copy of the writer's database, and does not seem to replicate it."""
-    OVERDUE = auto()
-    """The server is so far behind that this read should not wait. See `stuck_replicas.py`."""
-    UNCOMMITTED = auto()
-    """The marker's transaction is open, and its owner waits for this read."""
-    UNCONFIRMED = auto()
-    """The monitors or another marker check have yet to confirm a write."""
-    CHECK_FAILED = auto()
-    """A marker check has failed, and the next one probably will."""
-    NO_TABLE = auto()
-    """The server has no marker table."""
-    CANNOT_CHECK = auto()
-    """No marker check on this connection can succeed."""
-    OVERFLOW = auto()
-    """The context was full, and lacks the ids of some writes."""
-    NO_CHECKPOINT = auto()
-    """The read needs a checkpoint, and no primary has accepted one."""
-    UNKNOWN = auto()
-    """Neither the context nor a node says what was written."""
-    OLD_SNAPSHOT = auto()
-    """The transaction of the read is older than a write."""
-    REFUSED = auto()
-    """A node has refused the question, for example for an unknown service."""
-    NO_NODE = auto()
-    """The server has all that the context names, and no node says whether there is more."""
-    UNWATCHED = auto()
-    """The server lacks a write that the monitors have found, and may hold other data."""
-    NAMELESS = auto()
-    """The server lacks a write and seems to hold other data. That is not certain, because the name
-    of its primary, or of the writer's server, is not known."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,57 +84,37 @@ class Timing:
     """Whether this read has waited at all."""
 
 
-_MISSING = {
-    EvidenceGap.LAGGING,
-    EvidenceGap.LOST,
-    EvidenceGap.DETACHED,
-    EvidenceGap.OVERDUE,
-    EvidenceGap.UNCOMMITTED,
-    EvidenceGap.NO_CHECKPOINT,
-}
-"""The gaps for which a read falls back after `primary_after`, even if it could keep waiting."""
-_HARMLESS = {EvidenceGap.NO_NODE, EvidenceGap.UNWATCHED, EvidenceGap.NAMELESS}
-"""The gaps that cause no error. `read_wait.py` offers no fallback for them either."""
-_FINAL = _HARMLESS | {
-    EvidenceGap.UNKNOWN,
-    EvidenceGap.OLD_SNAPSHOT,
-    EvidenceGap.REFUSED,
-    EvidenceGap.NO_CHECKPOINT,
-}
-"""The gaps that no wait can close."""
-
-
 def decide(evidence: Evidence, policy: Policy, timing: Timing) -> Action:
     """Returns a read's next step. If a fallback fails, ask again without `can_fall_back`."""
     if _is_worth_waiting(evidence, policy, timing):
         action = Action.WAIT
     else:
-        action = Action.PROCEED if _is_accepted(evidence, policy) else Action.FAIL
+        action = Action.PROCEED if is_accepted(evidence, policy) else Action.FAIL
     if not (evidence.can_fall_back and policy.prefers_primary):
         return action
     has_waited_enough = action is not Action.WAIT or timing.waited_s >= policy.primary_after_s
-    is_due = evidence.gap in _MISSING and has_waited_enough
+    is_due = Trait.MISSING in evidence.gap.traits and has_waited_enough
     # The primary is better than a read that may be stale, but a transaction cannot change servers.
     is_last_resort = action is Action.PROCEED and evidence.gap is not EvidenceGap.OLD_SNAPSHOT
     return Action.FALL_BACK if is_due or is_last_resort else action
 
 
-def _is_accepted(evidence: Evidence, policy: Policy) -> bool:
+def is_accepted(evidence: Evidence, policy: Policy) -> bool:
     """Returns whether the read may go ahead with its gap."""
-    if evidence.is_cookie or policy.request_proceeds or evidence.gap in _HARMLESS:
+    if evidence.is_cookie or policy.request_proceeds or Trait.HARMLESS in evidence.gap.traits:
         return True
     return policy.never_fails if evidence.gap is EvidenceGap.REFUSED else policy.rule_proceeds
 
 
 def _is_worth_waiting(evidence: Evidence, policy: Policy, timing: Timing) -> bool:
     needs_monitors = evidence.gap in {EvidenceGap.CANNOT_CHECK, EvidenceGap.OVERFLOW}
-    if evidence.gap in _FINAL or (needs_monitors and not evidence.has_monitors):
+    if Trait.FINAL in evidence.gap.traits or (needs_monitors and not evidence.has_monitors):
         return False
     if evidence.has_monitors and not timing.has_paused:
         return True  # The monitors get one chance, however little time is left.
     if timing.left_s <= 0:
         return False
-    return not (_is_accepted(evidence, policy) and _is_futile(evidence, policy, timing))
+    return not (is_accepted(evidence, policy) and _is_futile(evidence, policy, timing))
 
 
 def _is_futile(evidence: Evidence, policy: Policy, timing: Timing) -> bool:

@@ -14,7 +14,7 @@ from rendezvous_raft.context.claims import claimed_markers
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.system.callers import place_in_application
-from rendezvous_raft.tracking import missing_evidence, observations
+from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.observations import Finding
 from rendezvous_raft.tracking.read_source import AbsenceReason, RuleSettings, Source
@@ -52,7 +52,7 @@ async def observe(
 
 
 async def _check_markers(session: Session, rule: RuleSettings, source: Source) -> None:
-    requests, answers = requests_of(session), session.reads.node_answers
+    requests, answers = requests_of(session), read_state_of(session).node_answers
     # Collect the markers that the read needs for all its requests, and check for them once.
     all_required = [RequiredWrites(one, rule, None, answers) for one in requests]
     wanted = {k: v for one in all_required for k, v in one.wanted(in_snapshot=False).items()}
@@ -65,7 +65,7 @@ async def _check_markers(session: Session, rule: RuleSettings, source: Source) -
     if lagging := [one for one in absent if absent[one] in may_lag]:
         cause, finding = f"{source.server} lacks the write {lagging[0]}", Finding.STALE
     elif await checks.misses_own_transaction():
-        cause, finding = missing_evidence.OWN_TRANSACTION, Finding.STALE
+        cause, finding = unprotected.UNCOMMITTED, Finding.STALE
     elif absent or uncertainty:
         error = uncertainty or f"{source.server} cannot show the write {next(iter(absent))}"
         cause, finding = str(error).removeprefix("nothing was read: "), Finding.UNKNOWN

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import Enum, IntEnum, auto
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session
@@ -30,34 +30,34 @@ from rendezvous_raft.tracking.read_source import RuleSettings
 class CheckpointCause(IntEnum):
     """Why a read needs writes that no context names. The strictest cause comes first."""
 
-    FRESH = auto()
+    reason: Reason | None
+    """Set if no read ever fails for this checkpoint. It is the label of a read that lacks it."""
+    is_doubt: bool
+    """Whether the cause does not prove that a write is missing. `fresh = false` opts out."""
+
+    FRESH = None, False
     """A fresh request or block has begun."""
-    CONTEXT = auto()
+    CONTEXT = None, False
     """A full or unreadable context has arrived."""
-    CLAIM = auto()
+    CLAIM = None, False
     """An unverified caller has named a write (`context/claims.py`)."""
-    COOKIE = auto()
+    COOKIE = Reason.COOKIE, False
     """The user's cookie is known to lack writes."""
-    NO_CONTEXT = auto()
+    NO_CONTEXT = Reason.NO_CONTEXT, True
     """Nothing says that the context is complete (`ReadNeeds.since_s`)."""
-    NO_NODE = auto()
+    NO_NODE = Reason.UNAVAILABLE, True
     """No node has said whether a parallel service has written."""
-    NO_REQUEST = auto()
+    NO_REQUEST = Reason.NO_REQUEST, True
     """A server reads outside of a request, after its end, or in a stream (`unbound_reads.py`)."""
-    STARTUP = auto()
+    STARTUP = Reason.NO_REQUEST, False
     """A script or a starting server reads. Its checkpoints have a budget, and no fallback."""
 
-
-REASONS = {
-    CheckpointCause.COOKIE: Reason.COOKIE,
-    CheckpointCause.NO_CONTEXT: Reason.NO_CONTEXT,
-    CheckpointCause.NO_NODE: Reason.UNAVAILABLE,
-    CheckpointCause.NO_REQUEST: Reason.NO_REQUEST,
-    CheckpointCause.STARTUP: Reason.NO_REQUEST,
-}
-"""The causes for which no read ever fails, each with the label under which such a read counts."""
-DOUBTS = CheckpointCause.NO_CONTEXT, CheckpointCause.NO_NODE, CheckpointCause.NO_REQUEST
-"""The causes that do not prove that a write is missing. `fresh = false` opts out of these."""
+    def __new__(cls, reason: Reason | None, is_doubt: bool) -> Self:  # noqa: FBT001 - a row
+        """Numbers the causes in their order."""
+        cause = int.__new__(cls, number := len(cls.__members__) + 1)
+        cause._value_ = number  # tidy: allow private-names: `enum` documents it
+        cause.reason, cause.is_doubt = reason, is_doubt
+        return cause
 
 
 class RequiredCheckpoint(NamedTuple):
@@ -121,7 +121,7 @@ def required_checkpoint(
     strictest = wanted[0]
     if len(wanted) > 1:
         strictest = RequiredCheckpoint(min(wanted).cause, max(one.since_s for one in wanted))
-    return None if rule.fresh is False and strictest.cause in DOUBTS else strictest
+    return None if rule.fresh is False and strictest.cause.is_doubt else strictest
 
 
 def stand_ins(

@@ -17,8 +17,6 @@ wait only briefly, and stay on their replica: a nightly report must not end up o
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextvars import ContextVar
-from typing import NamedTuple
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
@@ -33,13 +31,6 @@ from rendezvous_raft.tracking.server_memory import ServerMemory
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.wait_budget import read_state_of
 
-SAME_READ_S = 1.0
-"""How long the second wait of a read may reuse the checkpoint of its first wait.
-
-With Django and SQLAlchemy, a read waits once to choose its server, and again when its query is
-sent. If the query is never sent, the next read looks like that second wait.
-"""
-
 _BUSY = (
     "code outside of any request has used up its budget of checkpoints for %s, so its reads may be"
     " stale. Check the replica's lag, or put each job or report into a `fresh()` block; see"
@@ -47,17 +38,6 @@ _BUSY = (
 )
 
 _log = Logger(__name__)
-
-
-class _FirstWait(NamedTuple):
-    """What a read's first wait leaves for its second wait. See `SAME_READ_S`."""
-
-    server: str
-    began_s: float
-    reusable_until_s: float
-
-
-_first_wait: ContextVar[_FirstWait | None] = ContextVar("rendezvous_start", default=None)
 
 
 class ReadStart:
@@ -68,35 +48,39 @@ class ReadStart:
     """Only a script and a starting server have one."""
     refusal: Reason | None = None
     """Why the read gets no checkpoint although it needs one, as a label for the metric."""
-    _since_s: float | None = None
-    is_counted = False
-    """Whether the wait has failed, and the caller has counted the read."""
+    _is_needed = False
+    """Whether the read has asked for a checkpoint after its own start."""
+    _ended_s: float | None = None
 
     def __init__(self, session: Session, source: Source | None, memory: ServerMemory) -> None:
-        self._session, self._source, self._began_s = session, source, clock.monotonic()
+        self._session, self._source, self.began_s = session, source, clock.monotonic()
         self._server, self._memory = source.server if source else "", memory
 
-    async def examine(self, rules: Sequence[RuleSettings]) -> bool:
-        """Returns whether the read needs a separate checkpoint. Call it before the wait."""
+    @property
+    def needs_checkpoint(self) -> bool:
+        """Whether `examine` has found that no earlier read's evidence holds for this one."""
+        return self._cause is not None and self._source is not None
+
+    async def examine(self, rules: Sequence[RuleSettings]) -> None:
+        """Finds out whether the read needs a separate checkpoint. Call it before the wait."""
         session, source, quiet_s = self._session, self._source, self._session.handling.quiet_s
         if quiet_s is None or session.fresh_block is not None or not rules:
-            return False
+            return
         if source is None:
             self._cause = None if quiet_s else CheckpointCause.NO_REQUEST
-            return False
+            return
         # A transaction that already has its snapshot could never see a new checkpoint.
         snapshot = source.snapshot
         is_too_late = snapshot is not None and snapshot.is_taken
         if snapshot and (snapshot.is_current or (is_too_late and not session.is_lasting)):
-            return False
+            return
         if quiet_s:
-            if self._began_s >= session.handling.active_s + quiet_s:
+            if self.began_s >= session.handling.active_s + quiet_s:
                 session.needs.note_unknown_writes(are_own=False)
         elif isinstance(session, ScriptSession) and session.is_starting:
             self._budget = budget = self._memory.budget_of(source)
             if await resolved(source.is_replica()):
-                refusal = None if self._first_wait_s() else budget.refusal(self._began_s)
-                self.refusal = Reason.NO_REQUEST if is_too_late else refusal
+                self.refusal = Reason.NO_REQUEST if is_too_late else budget.refusal(self.began_s)
                 self._cause = None if self.refusal else CheckpointCause.STARTUP
         elif any(one.fresh is not False for one in rules) and await resolved(
             source.may_lag(rules[0])
@@ -104,13 +88,11 @@ class ReadStart:
             is_known = is_too_late and await resolved(source.is_replica())
             self.refusal = Reason.NO_REQUEST if is_known else None
             self._cause = None if is_too_late else CheckpointCause.NO_REQUEST
-        return self._cause is not None
 
     def moment_s(self) -> float:
-        """Returns when the read began. For its second wait, that is the start of its first one."""
-        if self._since_s is None:
-            self._since_s = self._first_wait_s() or self._began_s
-        return self._since_s
+        """Returns when the read began, for a checkpoint that has to follow that moment."""
+        self._is_needed = True
+        return self.began_s
 
     def required(self, rule: RuleSettings) -> list[RequiredCheckpoint]:
         """Returns the checkpoint that the read needs because of its start, if any."""
@@ -120,40 +102,35 @@ class ReadStart:
             found.append(RequiredCheckpoint(CheckpointCause.FRESH, self._session.handling.began_s))
         return found
 
-    def end(self, rules: Sequence[RuleSettings], *, is_final: bool, has_fallen_back: bool) -> None:
-        """Charges a script's budget, and counts its read if that goes ahead without a checkpoint.
+    def note_end(self, ended_s: float) -> None:
+        """Notes when the wait has ended, for a read whose query has run since."""
+        self._ended_s = ended_s
 
-        `is_final` is False if this wait has only prepared the read, so that another wait follows.
-        """
-        session, source, began_s = self._session, self._source, self._began_s
-        if source is None or (self._since_s is None and session.handling.quiet_s is None):
+    def end(self) -> None:
+        """Charges a script's budget for the wait."""
+        session, began_s = self._session, self.began_s
+        if self._source is None or not (self._is_needed or session.handling.quiet_s is not None):
             return
         now_s = session.handling.active_s = clock.monotonic()
-        if self._since_s == began_s:  # A second wait is not charged again.
-            _first_wait.set(_FirstWait(source.server, began_s, now_s + SAME_READ_S))
-            if self._budget:
-                latest = list(read_state_of(session).checkpoints.values())
-                failed = any(one.failure and one.ended_s >= began_s for one in latest)
-                self._budget.charge(began_s, now_s, is_script=session.is_script, has_failed=failed)
-        if self._since_s is not None and (is_final or has_fallen_back):
-            _first_wait.set(None)
-        if is_final and not (has_fallen_back or self.is_counted):
-            if self.refusal:
-                self._count(self.refusal, rules[0].service)
-            elif self._cause and source.snapshot:
-                source.snapshot.is_current = True
+        if self._budget and self._is_needed:
+            latest = list(read_state_of(session).checkpoints.values())
+            failed = any(one.failure and one.ended_s >= began_s for one in latest)
+            ended_s = self._ended_s or now_s
+            self._budget.charge(began_s, ended_s, is_script=session.is_script, has_failed=failed)
 
-    def _first_wait_s(self) -> float | None:
-        server, began_s, until_s = _first_wait.get() or ("", None, 0.0)
-        return began_s if server == self._server and self._began_s < until_s else None
+    def note_evidence(self) -> None:
+        """Notes that the read has its checkpoint, which also covers the rest of its snapshot."""
+        if self._cause and self._source and self._source.snapshot:
+            self._source.snapshot.is_current = True
 
-    def _count(self, reason: Reason, service: str) -> None:
-        """Counts a read without a checkpoint. All cases do so, but each logs differently."""
+    def count_refusal(self, service: str) -> None:
+        """Counts a read that has got no checkpoint. Each `refusal` logs differently."""
+        reason = self.refusal or Reason.NO_REQUEST
         session, server, budget = self._session, self._server, self._budget
         if budget and budget.has_failed:  # That checkpoint has logged the cause.
             evidence.count(Reason.NO_REQUEST)
         elif (
-            budget and not session.is_script and self._began_s < session.handling.began_s + PERIOD_S
+            budget and not session.is_script and self.began_s < session.handling.began_s + PERIOD_S
         ):
             # A healthy server must start without a warning, however much it reads. That includes
             # a migration on Galera, whose reads follow a write and so may have an old snapshot.

@@ -48,7 +48,7 @@ from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.system import EventCounts, clock, once, tracing
 from rendezvous_raft.tracking.blocks import is_confirming, suppress
-from rendezvous_raft.tracking.decision import EvidenceGap
+from rendezvous_raft.tracking.gaps import EvidenceGap
 from rendezvous_raft.tracking.marker_retries import retries
 from rendezvous_raft.tracking.read_source import (
     MARKERS_PER_CHECK_MAX,

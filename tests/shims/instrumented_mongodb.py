@@ -429,6 +429,23 @@ class InstrumentationContract:
         assert moved_reads()["posts"] == before + 1
 
     @in_thread
+    def test_a_read_that_fails_on_the_primary_runs_on_its_secondary(self, servers, members):
+        rule = replace(POSTS, when_late="primary", on_timeout="proceed")
+        both = type(members.clients[0])(servers.uri("eu"), readPreference="secondary")
+        patches = MongoDbInstrumentor([rule], standalone=True).instrument()
+        inverse = {"$expr": {"$divide": [1, "$_id"]}}
+        try:
+            with members.paused(), use_session(new_request()):
+                members.run(both.blog.inverses.insert_one({"_id": 0}))
+                assert members.run(both.blog.inverses.find_one(inverse)) is None
+                assert members.run(both.blog.inverses.count_documents(inverse)) == 0
+                assert members.run(both.blog.inverses.find_one(0))
+        finally:
+            patches.uninstrument()
+            members.run(both.blog.inverses.drop())
+            members.run(both.close())
+
+    @in_thread
     def test_only_a_prepared_database_is_protected_under_another_name(self, servers, members):
         rule = replace(POSTS, when_late="primary", patterns=["*"], servers=["*/development"])
         both = type(members.clients[0])(servers.uri("eu"), readPreference="secondary")

@@ -10,7 +10,8 @@ from itertools import product
 
 import pytest
 
-from rendezvous_raft.tracking.decision import Action, Evidence, EvidenceGap, Policy, Timing, decide
+from rendezvous_raft.tracking.decision import Action, Evidence, Policy, Timing, decide
+from rendezvous_raft.tracking.gaps import EvidenceGap
 
 POLICIES = (
     Policy(),
@@ -67,6 +68,7 @@ NO_CHECKPOINT -                  early | fail    proceed fail      proceed   pro
 NO_CHECKPOINT fall_back          early | fail    proceed fall_back fall_back fall_back fall_back
 UNKNOWN       fall_back          early | fail    proceed fail      fall_back fall_back fall_back
 OLD_SNAPSHOT  fall_back          early | fail    proceed fail      proceed   proceed   proceed
+OWN_LOCKS     -                  early | fail    proceed fail      proceed   proceed   proceed
 REFUSED       -                  early | fail    fail    fail      proceed   proceed   proceed
 NO_NODE       -                  early | proceed proceed proceed   proceed   proceed   proceed
 UNWATCHED     -                  early | proceed proceed proceed   proceed   proceed   proceed

@@ -64,7 +64,7 @@ def test_an_observer_checks_once_and_never_waits(
     server, sent, caplog, make, lag_s, errors, findings, cause
 ):
     server.errors, session = list(errors), make(server.write(lag_s))
-    assert server.read(session, decides=False) == server.read(session) == ("read", 0)
+    assert server.read(session) == ("read", 0)
     assert [key[0] for key in sent().elements()] == findings
     assert [cause in one for one in caplog.messages] == [True] * bool(cause)
 

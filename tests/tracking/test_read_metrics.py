@@ -14,7 +14,7 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from support.process_state import forget
 from tracking_bench import FALLBACK, LENIENT, STRICT, answering, begin_write, request
 
-from rendezvous_raft.context import Session, use_session
+from rendezvous_raft.context import Session
 from rendezvous_raft.system import read_metrics, tracing
 
 
@@ -44,14 +44,10 @@ def counted(monkeypatch):
         (STRICT, inf, "shop error lag", 1),
     ],
 )
-@pytest.mark.parametrize("is_prepared", [False, True])
 @pytest.mark.parametrize("trusts", [False, True])
-def test_a_read_counts_once(server, counted, rule, lag_s, labels, delay_s, is_prepared, trusts):
-    server.seen.is_pooled = not trusts  # Behind a pooler, each wait checks again.
-    session = request(server.write(lag_s))
-    if is_prepared:
-        server.read(session, rule, decides=False)
-    server.read(session, rule)
+def test_a_read_counts_once(server, counted, rule, lag_s, labels, delay_s, trusts):
+    server.seen.is_pooled = not trusts
+    server.read(request(server.write(lag_s)), rule)
     assert counted("reads_total") == {labels: 1}
     assert counted("delay_seconds_sum") == ({"shop read": delay_s} if delay_s else {})
 
@@ -65,8 +61,7 @@ def test_fallbacks_show_when_lag_becomes_a_stuck_replica(server, counted):
     for _ in range(4):
         session = request(server.write(inf))
         assert server.read(session, FALLBACK, fall_back=answering(True))[0] == "fallback"
-        with use_session(session), tracing.rest_of_read():
-            server.world.sleep(1.1)
+        server.world.sleep(1.1)
     assert counted("reads_total") == {"shop fallback lag": 2, "shop fallback stuck_replica": 2}
     assert counted("stuck_replica_lag_seconds_sum") == {"shop db:2": 2.2 + 3.3}
 

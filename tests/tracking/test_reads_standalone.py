@@ -27,11 +27,11 @@ from tracking_bench import (
     sync_and_async,
 )
 
-from rendezvous_raft.context import LOST, UNCONFIRMED, Session, use_session
+from rendezvous_raft.context import LOST, UNCONFIRMED, Session
 from rendezvous_raft.protocol.markers import MARKER_TTL_S_MIN
-from rendezvous_raft.tracking import missing_evidence, reads
+from rendezvous_raft.tracking import reads
 from rendezvous_raft.tracking.blocks import is_suppressed
-from rendezvous_raft.tracking.decision import EvidenceGap
+from rendezvous_raft.tracking.gaps import EvidenceGap
 from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.read_source import (
     MARKERS_PER_CHECK_MAX,
@@ -56,7 +56,6 @@ MAIL = replace(STRICT, service="mail")
         (STRICT, 0.5, {"fall_back": YES}, ("read", 0.5)),
         (STRICT, inf, {}, TOO_LATE),
         (LENIENT, inf, {}, ("timeout", 1)),
-        (STRICT, inf, {"decides": False}, ("read", 1)),
         (FALLBACK, 0, {"fall_back": YES}, AT_ONCE),
         (FALLBACK, 0.5, {"fall_back": YES}, ("fallback", 0)),
         (FALLBACK, 0.5, {"fall_back": NO}, ("read", 0.5)),
@@ -104,7 +103,6 @@ def test_the_server_explains_a_missing_marker(server, absence, first, is_found, 
 def test_one_doubtful_marker_does_not_hide_the_explanation_of_the_next(server):
     absent = {new_id(): AbsenceReason.PROBABLY_FOREIGN, new_id(): AbsenceReason.DELETED}
     session, explain = request(*absent), answering(absent)
-    assert server.read(session, explain=explain, decides=False) == AT_ONCE
     assert server.read(session, explain=explain) == ("cannot_know", 0)
 
 
@@ -138,7 +136,7 @@ def test_a_check_fails(server, caplog, rule, errors, outcome, warnings):
 def test_a_persistent_cause_is_logged_once_and_an_error_names_its_remedy(server, caplog):
     server.errors, remedy = (
         [MissingTable("no table")] * 1000,
-        missing_evidence.REMEDIES[EvidenceGap.NO_TABLE],
+        EvidenceGap.NO_TABLE.remedy,
     )
     for rule in (LENIENT, LENIENT, STRICT):
         server.read(request(marker := new_id()), rule)
@@ -172,12 +170,62 @@ def test_ordinary_lag_brings_no_request_closer_to_an_error(server, rule, lag_s, 
     assert server.read(session, rule)[1] == left_s
 
 
-def test_the_time_of_a_silent_primary_counts_for_both_budgets(server, world):
-    for session, left_s in (request(new_id()), 0.7), (page_after(new_id()), 0.2):
-        world.sleep(0.3)
-        with use_session(session):
-            server.reader.charge(world.now_s - 0.3)
-        assert server.read(session)[1] == left_s
+@pytest.mark.parametrize(("make", "left_s"), [(request, 0.7), (page_after, 0.2)])
+def test_the_time_of_a_failed_query_on_the_primary_counts_for_the_request(server, make, left_s):
+    session, failing = make(server.write(0.1)), server.primary(query_s=0.3, succeeds=False)
+    assert server.read(session, FALLBACK, fall_back=failing) == ("read", 0.3)
+    (session if make is request else session.needs.earlier.sessions[0]).learn(context(new_id()))
+    assert server.read(session, LENIENT, seen_markers=SeenMarkers())[1] == left_s
+
+
+def test_the_time_of_an_answered_query_on_the_primary_is_no_wait(server):
+    session = request(server.write(inf))
+    assert server.read(session, FALLBACK, fall_back=server.primary(query_s=5)) == ("fallback", 5)
+    assert server.read(session, LENIENT) == ("timeout", 1)
+
+
+@pytest.mark.parametrize(("succeeds", "outcome"), [(True, "fallback timeout"), (False, "read")])
+def test_only_the_server_that_answers_can_make_a_read_count(server, succeeds, outcome):
+    marker = server.write(0.5)
+    server.on_primary.clear()  # as after a failover
+    primary = server.primary(succeeds=succeeds)
+    assert server.read(request(marker), FALLBACK, fall_back=primary)[0] == outcome
+
+
+def test_a_read_that_takes_a_snapshot_falls_back_only_in_place_of_a_stale_read(server):
+    session, snapshot = request(server.write(inf)), Snapshot()
+    result = server.read(session, FALLBACK, snapshot=snapshot, fall_back=server.primary())
+    assert (result, snapshot.is_taken) == (("fallback", 1), False)
+
+
+def test_a_read_is_counted_once_for_all_its_rules(server):
+    session = request(new_id(), new_id(service="mail"))
+    assert server.read(session, [LENIENT, replace(LENIENT, service="mail")]) == ("timeout", 1)
+
+
+def test_a_read_whose_wait_has_lost_the_connection_is_not_counted(server, world):
+    server.errors = [lost := OSError()]
+    with pytest.raises(OSError, check=lambda error: error is lost):
+        server.read(request(new_id()), LENIENT, loss=lambda: lost)
+    assert not world.counted
+
+
+@pytest.mark.parametrize(
+    ("lag_s", "is_fresh", "rule", "outcome"),
+    [
+        (0, False, STRICT, "read"),
+        (0.1, False, LENIENT, "own_transaction"),
+        (0.1, False, STRICT, "VisibilityUnknown"),
+        (0, True, LENIENT, "own_transaction"),
+    ],
+)
+def test_a_read_waits_for_nothing_that_may_follow_a_lock_of_its_caller(
+    server, lag_s, is_fresh, rule, outcome
+):
+    session = request(server.write(lag_s))
+    session = session.fresh_from_now() if is_fresh else session
+    assert server.read(session, rule, follows_locks=True) == (outcome, 0)
+    assert (len(server.checks), server.checkpoints) == (1, [])
 
 
 def test_the_waits_of_a_request_add_up_before_it_falls_back(server):
@@ -185,7 +233,7 @@ def test_the_waits_of_a_request_add_up_before_it_falls_back(server):
     server.read(session := request(server.write(0.2)), rule)
     session.learn(context(new_id()))
     assert server.read(session, rule, fall_back=answering(True, calls)) == ("fallback", 0.1)
-    assert calls == [(rule, pytest.approx(0.7, abs=0.01))]
+    assert [one[:2] for one in calls] == [(rule, pytest.approx(0.7, abs=0.01))]
 
 
 def test_a_request_that_has_fallen_back_leaves_its_replica_alone_for_a_moment(server, world):
@@ -300,7 +348,6 @@ def test_a_read_after_a_write_of_this_process(server, end, identity, is_direct, 
     [
         (0, {}, "own_transaction"),
         (0, {"is_replica": bool}, "read"),
-        (0, {"decides": False}, "read"),
         (0, {"origin": lambda: "cluster/other"}, "read"),
         (inf, {}, "timeout"),
         (inf, {"fall_back": YES}, "fallback own_transaction"),
@@ -314,13 +361,10 @@ def test_each_read_beside_the_own_transaction_is_counted_once(server, lag_s, sou
 
 def test_a_transaction_waits_before_its_snapshot_and_fails_after_it(server, world):
     session, snapshot = request(marker := server.write(0.2)), Snapshot()
-    assert server.read(session, FALLBACK, snapshot=snapshot, fall_back=YES, decides=False) == (
-        "read",
-        0.2,
-    )
-    assert not snapshot.is_taken
-    assert server.read(session, snapshot=snapshot) == AT_ONCE
+    assert server.read(session, FALLBACK, snapshot=snapshot, fall_back=YES) == ("read", 0.2)
+    assert snapshot.is_taken
     taken_s = world.now_s
+    assert server.read(session, snapshot=snapshot) == AT_ONCE
     session.learn(context(later := server.write(0.2)))
     assert server.read(session) == ("read", 0.2)
     server.arrivals_s.clear()

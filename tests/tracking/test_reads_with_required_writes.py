@@ -33,9 +33,9 @@ from rendezvous_raft import errors
 from rendezvous_raft.context import LOST, UNCONFIRMED, Session
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
-from rendezvous_raft.tracking import backoff, cluster_outages, missing_evidence
+from rendezvous_raft.tracking import backoff, cluster_outages, missing_writes
 from rendezvous_raft.tracking.close_waits import CloseWaiter
-from rendezvous_raft.tracking.decision import EvidenceGap
+from rendezvous_raft.tracking.gaps import EvidenceGap
 from rendezvous_raft.tracking.read_source import MissingTable, SeenMarkers, Snapshot
 from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.types import Status
@@ -74,7 +74,7 @@ def test_a_node_names_the_write_of_another_service(
     node.add(new_id(service="mail"))
     node.add(server.write(lag_s), closes_in_s, locator=locator)
     assert server.read(session := request(**UNNAMED)) == outcome
-    assert (missing_evidence.UNWATCHED in str(server.error)) == (
+    assert (missing_writes.UNWATCHED in str(server.error)) == (
         outcome == TOO_LATE and not closes_in_s
     )
     assert server.read(session) == (("DeadlineExceeded", 0) if outcome == TOO_LATE else AT_ONCE)
@@ -482,7 +482,7 @@ def test_the_monitors_get_one_chance_for_writes_that_a_context_had_no_space_for(
 ):
     node.add(server.write(), locator=MARKED)
     assert server.read(request(**UNNAMED, unacknowledged=(UNCONFIRMED,)), rule) == outcome
-    remedy = missing_evidence.REMEDIES[EvidenceGap.OVERFLOW]
+    remedy = EvidenceGap.OVERFLOW.remedy
     assert remedy in (caplog.text or server.error.__notes__)
 
 
@@ -502,14 +502,13 @@ def test_a_read_that_can_neither_check_nor_ask_blames_the_node(server, node, cap
 def test_a_lost_write_is_not_blamed_on_the_endpoints_of_the_monitors(server, node, caplog):
     marker = node.add(new_id(5), 0, locator=MARKED)
     assert server.read(request(marker), FALLBACK, has_lost=answering(True)) == ("timeout", 0)
-    assert missing_evidence.UNWATCHED not in caplog.text
+    assert missing_writes.UNWATCHED not in caplog.text
 
 
-def test_choosing_an_unwatched_server_leaves_the_count_to_the_read(server, node, caplog):
+def test_only_the_first_read_of_an_unwatched_server_is_counted(server, node, caplog):
     first, _ = (node.add(new_id(), 0, locator=ELSEWHERE) for _ in "12")
     session = request(**UNNAMED)
-    outcomes = [server.read(session, decides=decides)[0] for decides in (False, True, True)]
-    assert outcomes == ["read", "unwatched_server", "read"]
+    assert [server.read(session)[0] for _ in "12"] == ["unwatched_server", "read"]
     assert f"db:2 lacks the write {first}." in caplog.text
 
 

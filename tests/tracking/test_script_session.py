@@ -233,32 +233,19 @@ def test_a_command_takes_a_checkpoint_only_for_a_replica(
     assert len(server.checkpoints) == checkpoints
 
 
-@pytest.mark.parametrize(
-    ("decides", "pause_s", "checkpoints"), [(False, 0.9, 1), (False, 1.1, 2), (True, 0, 2)]
-)
-def test_the_two_waits_of_one_read_share_a_checkpoint(server, world, decides, pause_s, checkpoints):
+def test_each_read_takes_one_checkpoint_even_if_it_waits_on_two_connections(server, world):
     async def is_primary(_):
         world.sleep(0.001)
         return False
 
-    server.is_primary = is_primary
-    server.read(session := starting(), decides=decides)
-    world.sleep(pause_s)
-    server.read(session)
-    assert len(server.checkpoints) == checkpoints
-
-
-def test_waits_that_never_end_a_read_do_not_keep_one_checkpoint_alive(server, world):
-    async def is_primary(_):
-        world.sleep(0.001)
-        return False
+    async def second_connection(wait_on):
+        await wait_on(server.source(seen_markers=SeenMarkers()))
+        world.sleep(2)
 
     session, server.is_primary = starting(), is_primary
     for _ in range(3):
-        server.read(session, decides=False)
-        world.sleep(0.6)
-    server.read(session)
-    assert len(server.checkpoints) == 2
+        assert server.read(session, second_connection=second_connection)[0] == "read"
+    assert len(server.checkpoints) == 3
 
 
 @pytest.mark.parametrize(("lag_s", "outcome"), [(0.02, "read"), (0.03, "timeout")])

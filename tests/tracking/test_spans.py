@@ -147,12 +147,22 @@ def test_a_slow_checkpoint_gets_a_span(server, world, page):
 
 
 @pytest.mark.parametrize(("lag_s", "expected"), [(0.3, "visible"), (inf, "unproven cookie")])
-def test_a_read_that_first_chooses_its_server_gets_one_span(server, page, lag_s, expected):
-    session = page_after(server.write(lag_s))
-    for decides in (False, True):
-        server.read(session, FALLBACK, decides=decides)
+def test_a_read_that_fails_on_the_primary_gets_one_span(server, page, lag_s, expected):
+    attempts = [server.primary(query_s=0.1, succeeds=False)]
+
+    async def fall_back(*arguments):
+        return bool(attempts) and await attempts.pop()(*arguments)
+
+    server.read(page_after(server.write(lag_s)), FALLBACK, fall_back=fall_back)
     assert summary(page) == [f"rendezvous.read {expected}"]
     assert seconds(page.spans()[0]) == min(lag_s, 0.5)
+    assert page.take("rendezvous.fallback_failed")[0][1] is True
+
+
+def test_the_span_of_a_fallback_ends_before_its_query(server, page):
+    rule = replace(FALLBACK, primary_after=0.3)
+    server.read(request(server.write(inf)), rule, fall_back=server.primary(query_s=5))
+    assert (summary(page), seconds(page.spans()[0])) == (["rendezvous.read fallback"], 0.3)
 
 
 def test_a_read_that_is_only_counted_gets_a_span(page):

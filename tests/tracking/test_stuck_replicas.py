@@ -170,7 +170,7 @@ def test_without_the_primary_a_users_pages_stall_only_once_for_one_write(server)
 
 
 def test_a_primary_that_has_not_answered_a_fallback_gets_no_question(server, world):
-    async def fall_back(_rule, left_s):
+    async def fall_back(_rule, left_s, _wait_on):
         world.sleep(max(left_s, 0))
         return False
 

@@ -20,7 +20,6 @@ from werkzeug.serving import make_server
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.instrument import suppress
-from rendezvous_raft.instrument.sql.fallback.driver_calls import already_tried
 
 CALL_TIMEOUT_S = 60.0
 PARENT_POLL_S = 0.5
@@ -64,8 +63,8 @@ def create_app(primary_url: str, replica_url: str, queries: int) -> Flask:
             with suppress():
                 ((behind_s,),) = connection.execute(_AGE_OF_LAST_COMMIT).fetchall()
                 connection.rollback()
-            with already_tried():  # a stand-in for a read that cannot fall back
-                found = connection.execute("SELECT id FROM posts WHERE id = %s", [key]).fetchall()
+            query = "SELECT id FROM posts WHERE id = %s"
+            found = list(connection.cursor().stream(query, [key]))  # A stream cannot fall back.
             behind_s += time.monotonic() - began_s
         return {"copies": len(found), "behind_s": behind_s, "is_counted": "is_counted" in g}
 

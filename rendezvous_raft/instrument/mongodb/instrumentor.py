@@ -12,6 +12,7 @@ the marker also has the data. For example, a request calls `insert_one` and then
 2. After the insert, `_mark` puts the marker into the database's collection `rendezvous_branches`.
 3. For `find_one`, pymongo selects a secondary, and `_select` checks for the marker there. If the
    secondary lags, the read waits, or falls back: `_select` then returns the primary instead.
+4. If the primary answers with an error, `_read` repeats the read without a fallback.
 
 The marker of a transaction follows the commit, because a refused marker within the transaction
 would abort it.
@@ -69,12 +70,12 @@ from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.proofs.names import Namer
 from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
 from rendezvous_raft.protocol.shard_map import with_hint
-from rendezvous_raft.system import clock, tracing
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
 from rendezvous_raft.tracking.primary_liveness import run_until
-from rendezvous_raft.tracking.read_source import SeenMarkers, Snapshot, Source
+from rendezvous_raft.tracking.read_source import SeenMarkers, Snapshot, Source, WaitOn
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
 from rendezvous_raft.tracking.writes import State, Write, find_earlier_markers
@@ -127,6 +128,9 @@ class _Call:
     inherit the context variable, and must not act for the call."""
     session: Any = None
     """The `ClientSession` in whose transaction the call runs."""
+    has_fallen_back: bool = False
+    stays: bool = False
+    """Whether the read has failed on the primary, and must run on the member that pymongo chose."""
 
 
 class MongoDbInstrumentor(OrderedInstrumentor):
@@ -183,6 +187,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             ("mongo_client.{}MongoClient", "__init__", Always(self._create_client)),
             ("cursor.{}Cursor", "_refresh", partial(_run_hook, self._fetch)),
             ("mongo_client.{}MongoClient", "_select_server", partial(_run_hook, self._select)),
+            ("mongo_client.{}MongoClient", "_retryable_read", partial(_run_hook, self._read)),
             ("change_stream.{}ChangeStream", "try_next", Always(_run_hook, _next_change)),
             ("pool.Pool", "checkin", partial(_run_hook, self._check_in)),  # codespell:ignore
             (session, "commit_transaction", Always(_run_hook, self._commit)),
@@ -255,6 +260,20 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             call.runner = call.session = None
             self._call.reset(token)
 
+    async def _read(self, original: Hook, /, *arguments: Any, **options: Any) -> Any:
+        """Runs a read. If that fails on the primary, the secondary may still be able to answer.
+
+        The secondary may have an index that the primary lacks, or be quick enough for `maxTimeMS`.
+        """
+        try:
+            return await resolved(original(*arguments, **options))
+        except OperationFailure:
+            call = self._call.get()
+            if call is None or call.runner != _runner() or call.stays or not call.has_fallen_back:
+                raise
+            call.stays = True
+        return await resolved(original(*arguments, **options))
+
     async def _select(
         self, original: Hook, client: Any, selector: Any, session: Any, *rest: Any, **options: Any
     ) -> Any:
@@ -284,12 +303,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             return member
         if session is not None and session.in_transaction:
             call.session = session
-        falls_back = await self._wait(call, client, member, session, selector)
-        if falls_back:
-            # The primary needs a check too, because a failover may have lost a write.
-            with tracing.rest_of_read():
-                member = await primary_of(client)
-                await self._wait(call, client, member, session, selector)
+        member = await self._wait(call, client, member, session, selector)
         # A secondary refuses a write, unless it forwards the write to the primary, as for `$out`.
         if call.effects.written and (member.description.is_writable or call.effects.is_forwarded):
             await self._before_write(call, client, member, session)
@@ -315,8 +329,8 @@ class MongoDbInstrumentor(OrderedInstrumentor):
 
     async def _wait(
         self, call: _Call, client: Any, member: Any, session: Any, selector: Any
-    ) -> bool:
-        """Waits until a member has the writes. Returns True if the read falls back instead."""
+    ) -> Any:
+        """Waits until a member has the writes. Returns it, or the primary after a fallback."""
         place, snapshot = call.effects.read, None
         if session is not None and (session.in_transaction or session.options.snapshot):
             snapshot = self._snapshot(session)
@@ -328,7 +342,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
                 # the writes to every collection.
                 place = place[0], None
         if place is None:
-            return False
+            return member
         level = "local" if call.owner.read_concern.level in (None, "local") else "majority"
         markers = MarkerCollection(client, member, place[0], "majority" if snapshot else level)
         # Only a check within the application's session shows what its snapshot contains.
@@ -339,26 +353,32 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         if member.description.server_type in _ROUTERS and getattr(selector, "mode", None):
             rules = [_distrusting(rule) for rule in rules]
         is_majority = session.options.snapshot if snapshot else level == "majority"
+        chosen = member
 
-        async def fall_back(rule: Rule, left_s: float) -> bool:
+        def source_of(markers: MarkerCollection, **more: Any) -> Source:
+            is_replica = partial(_is_replica, markers.member, selector)
+            more |= {"is_replica": is_replica, "may_lag": lambda _: is_replica()}
+            return self._source(markers, is_majority=is_majority, snapshot=snapshot, **more)
+
+        async def fall_back(rule: Rule, left_s: float, wait_on: WaitOn) -> bool:
             # A fallback needs no further proof: the replica set names its own primary, and the
             # client logs in to every member as the same user.
+            nonlocal chosen
             topology = client._topology.description  # noqa: SLF001 - the public one opens it
             has_primary = topology.topology_type == TOPOLOGY_TYPE.ReplicaSetWithPrimary
             if member.description.is_writable or call.effects.written or not has_primary:
                 return False
             with asking_primary(proceeds=fails_open(rule)) as end_s:
-                return await self._has_live_primary(client, member, left_s, end_s)
+                if not await self._has_live_primary(client, member, left_s, end_s):
+                    return False
+            chosen = await primary_of(client)
+            await wait_on(source_of(MarkerCollection(client, chosen, markers.database, level)))
+            return True
 
-        source = self._source(
-            markers,
-            is_majority=is_majority,
-            snapshot=snapshot,
-            fall_back=fall_back,
-            is_replica=partial(_is_replica, member, selector),
-            may_lag=lambda _: _is_replica(member, selector),
-        )
-        return await self.reader.wait(rules, source, is_async=isinstance(client, AsyncMongoClient))
+        source = source_of(markers, fall_back=None if snapshot or call.stays else fall_back)
+        is_async = isinstance(client, AsyncMongoClient)
+        call.has_fallen_back = await self.reader.wait(rules, source, is_async=is_async)
+        return chosen
 
     async def _has_live_primary(
         self, client: Any, reader: Any, left_s: float, end_s: float

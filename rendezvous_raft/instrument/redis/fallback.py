@@ -3,7 +3,7 @@
 The invariant is that a fallback read differs from the replica's read only in its server. For
 example, a request runs `GET post:1` on a replica that lacks the request's marker:
 
-1. `tracking/reads.py` calls `_choose`, which first sends the read to the replica and discards the
+1. `tracking/read.py` calls `_fall_back`, which first sends the read to the replica and discards the
    answer. Redis does not replicate its users, so only the replica can say whether it would allow
    the read.
 2. `primary_pool.py` provides a connection with the reader's own login and options.
@@ -11,15 +11,14 @@ example, a request runs `GET post:1` on a replica that lacks the request's marke
 4. `_read` checks for the request's markers there. redis-py's own code then sends the read on that
    connection, and parses the answer.
 
-If a step fails, the read returns to its replica, and waits there. The application sees an error of
-the primary only if the data has caused it, as with WRONGTYPE.
+If a step fails, the read keeps waiting for its replica, and then runs there. That includes a read
+that fails on the primary, unless only a key's value can have caused the error, as with WRONGTYPE.
 
 The *reader* is the application's connection to the replica.
 """
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
@@ -29,6 +28,7 @@ from typing import Any
 import redis
 
 from rendezvous_raft.context import Session
+from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.instrument.ordered import QUEUE_PAUSE_S
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.redis.commands import Command
@@ -42,11 +42,11 @@ from rendezvous_raft.instrument.redis.primary_pool import (
 )
 from rendezvous_raft.instrument.redis.server_role import Role
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.system import Logger, clock, tracing
+from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
 from rendezvous_raft.tracking.primary_liveness import run_until
-from rendezvous_raft.tracking.read_source import Source
+from rendezvous_raft.tracking.read_source import Source, WaitOn
 from rendezvous_raft.tracking.reads import Reader
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
@@ -56,8 +56,6 @@ STAYS = object()
 ROUTES_MAX = 1_000
 """The routes that a process remembers. This bounds the memory."""
 
-_is_of_server = re.compile(r"\b(BUSY|CLUSTERDOWN|MASTERDOWN|MISCONF|MOVED|NOPERM|OOM)\b").search
-"""Matches the errors that the state of a server causes, and not the data."""
 _log = Logger(__name__)
 
 
@@ -113,61 +111,60 @@ class FallbackRead:
     _role: Role | None = None
     _obstacle: str | None = None
     """Why this read cannot fall back to any server. An empty text needs no warning."""
-    _chosen: tuple[PrimaryConnection, _Route] | None = None
+    _attempts: int = 0
+    _result: Any = STAYS
+    _error: Exception | None = None
 
     async def run(self, rules: Sequence[Rule], source: Source) -> Any:
-        """Waits as the rules say. Returns the primary's result, or `STAYS` after the last wait.
+        """Waits as the rules say. Returns the primary's result, or else `STAYS`.
 
         Raises:
             RendezvousError: The rule fails closed, and the caller must not run the read.
             Exception: The error of the read.
         """
-        # The second try is for a connection that has ended during the first.
-        for choose in self._choose, self._choose, None:
-            try:
-                waiting = replace(source, fall_back=choose)
-                if not await self.waits.wait(rules, waiting, is_async=self.is_async):
-                    break
-                with tracing.rest_of_read() as delay:
-                    result, error = await self._read(rules)
-                    if result is STAYS:
-                        delay.note_failed_fallback()
-            finally:
-                if self._chosen is not None:
-                    self._pool.give_back(self._chosen[0])
-                    self._chosen = None
-            if error is not None:
-                raise error
-            if result is not STAYS:
-                return result
-        return STAYS
+        source = replace(source, fall_back=self._fall_back)
+        await self.waits.wait(rules, source, is_async=self.is_async)
+        if self._error is not None:
+            raise self._error
+        return self._result
 
     @property
     def _pool(self) -> PrimaryPool:
         return self.shared.pools.current(is_async=self.is_async)
 
-    async def _choose(self, rule: Rule, left_s: float) -> bool:
-        """Tries to find the primary, and returns whether it has."""
+    async def _fall_back(self, rule: Rule, left_s: float, wait_on: WaitOn) -> bool:
+        """Runs the read on the primary if possible. See `Source.fall_back`."""
+        # The second attempt is for a connection that has ended during the first.
+        while self._attempts < 2 and (chosen := await self._choose(rule, left_s)):
+            self._attempts += 1
+            try:
+                if await self._read(*chosen, wait_on):
+                    return True
+            finally:
+                self._pool.give_back(chosen[0])
+        return False
+
+    async def _choose(self, rule: Rule, left_s: float) -> tuple[PrimaryConnection, _Route] | None:
+        """Returns a connection to the primary, if it can find one."""
         # A replica that has just broken the connection would only delay the read again.
         if self._role is None and self.reader.is_connected:
             self._role = await self.ask_role()
             self._obstacle = await self._examine_replica(self._role)
         if self._role is None or self._obstacle is not None:
             self._warn(self._obstacle)
-            return False
+            return None
         routes = self._routes(rule, self._role)
         deadline_s = clock.monotonic() + max(left_s, ATTEMPT_S_MIN)
         with asking_primary(proceeds=fails_open(rule)) as end_s:
             for address, route in routes.items():
                 if not route.backoff.is_active and clock.monotonic() < min(deadline_s, end_s):
                     if primary := await self._connect(rule, address, route, end_s):
-                        self._chosen = primary, route
-                        return True
+                        return primary, route
                     if route.is_proven:  # This is the primary, and its connections are only busy.
                         break
         causes = "; ".join(one.cause for one in routes.values() if one.cause)
         self._warn(causes if routes else "the rule's `servers` list no other server that it knows")
-        return False
+        return None
 
     async def _examine_replica(self, role: Role) -> str | None:
         """Returns what keeps the read on the reader's server, or None if nothing does."""
@@ -274,36 +271,36 @@ class FallbackRead:
                 raise NoFallback("nothing shows that the replica follows it")
         primary.follower = own
 
-    async def _read(self, rules: Sequence[Rule]) -> tuple[Any, Exception | None]:
-        """Returns the primary's result or `STAYS`, and any error that the application must get."""
-        assert self._chosen and self._role  # noqa: S101, PT018 - `_choose` has succeeded
-        (primary, route), began_s = self._chosen, clock.monotonic()
+    async def _read(self, primary: PrimaryConnection, route: _Route, wait_on: WaitOn) -> bool:
+        """Returns whether the primary has given a result, or an error for the application."""
+        assert self._role  # noqa: S101 - `_choose` has succeeded
         # Any other address may be that of a proxy, which can send reads to a replica.
         source = self.source_on(primary, is_on_primary=primary.address == self._role.primary)
-        # A lost connection must neither fail nor count the read, so the first wait does not decide.
-        for decides in False, True:
-            if primary.is_connected:
-                await self.waits.wait(rules, source, is_async=self.is_async, decides=decides)
+        try:
+            await wait_on(source)
+        except RendezvousError:
+            if primary.is_connected:  # A lost connection must not fail the read.
+                raise
         try:
             result = await primary.in_time(partial(self.send, primary.connection))
         except (redis.ResponseError, ValueError) as error:  # A `ValueError` comes from decoding.
             result, answers = None, [error]
             if not _differs(error):
-                return None, error
+                self._error = error
         except Exception as error:  # noqa: BLE001 - the replica decides what the application gets
-            self.waits.charge(began_s)
             if isinstance(primary.loss, redis.TimeoutError):
                 route.note_failure(primary.address, primary.loss)
             elif not isinstance(primary.loss or error, redis.ConnectionError):
                 self._obstacle = f"{primary.address}: the read has failed there"
-            return STAYS, None
+            return False
         else:
             answers = result if isinstance(result, list) else []
         if refusal := next(filter(_differs, answers), None):
             # The text of an error can quote the application's keys.
             self._obstacle = f"{primary.address}: it refuses the read ({type(refusal).__name__})"
-            return STAYS, None
-        return result, None
+            return False
+        self._result = result
+        return True
 
     def _warn(self, cause: str | None) -> None:
         if cause:
@@ -322,8 +319,4 @@ def _is_denial(answer: object) -> bool:
 
 def _differs(answer: object) -> bool:
     """Returns whether an answer of the primary is an error that the replica might not give."""
-    if not isinstance(answer, redis.ResponseError):
-        return False
-    # redis-py has subclasses only for errors that concern the server or the user.
-    is_plain = type(answer) is redis.ResponseError
-    return not is_plain or _is_denial(answer) or bool(_is_of_server(str(answer)))
+    return isinstance(answer, redis.ResponseError) and "WRONGTYPE" not in str(answer)

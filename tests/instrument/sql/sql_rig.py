@@ -38,8 +38,8 @@ from support.waiting import until_sync
 from rendezvous_raft import DeadlineExceeded
 from rendezvous_raft.instrument import suppress
 from rendezvous_raft.instrument.sql import MysqlInstrumentor, PostgresInstrumentor, SqlRule
+from rendezvous_raft.instrument.sql import call as sql_call
 from rendezvous_raft.instrument.sql.adapters import sqlalchemy_engines
-from rendezvous_raft.instrument.sql.fallback import driver_calls
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sqlalchemy import SqlAlchemyInstrumentor
 from rendezvous_raft.lab.stores.geo import GeoStoreError
@@ -523,8 +523,12 @@ class Connection:
 
 
 def keep_on_replica(monkeypatch):
-    """Makes the reads of bare drivers stand in for those that cannot fall back, such as a CALL."""
-    monkeypatch.setattr(driver_calls, "may_fall_back", lambda *_: False)
+    """Makes all reads stand in for those that cannot fall back, such as a CALL."""
+
+    async def no_fallback(*_, **__):
+        return None
+
+    monkeypatch.setattr(sql_call, "fallback_for", no_fallback)
 
 
 def keep_idle_connections(monkeypatch):

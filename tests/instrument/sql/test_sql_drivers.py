@@ -45,7 +45,13 @@ from sql_rig import (
 from sqlalchemy.orm import Session
 from support.retained import assert_retries_keep_no_request
 
-from rendezvous_raft import DeadlineExceeded, bind_context, current_context, use_context
+from rendezvous_raft import (
+    DeadlineExceeded,
+    VisibilityUnknown,
+    bind_context,
+    current_context,
+    use_context,
+)
 from rendezvous_raft.instrument import checkpoint_async
 from rendezvous_raft.instrument.sql.instrumentors import link_to
 from rendezvous_raft.shims.sql import SqlShim
@@ -412,7 +418,8 @@ def test_a_marker_follows_locked_tables(rig, caplog):
     with rig.client.request():
         writer.execute("LOCK TABLES items WRITE")
         writer.execute(INSERT)
-        assert is_held(rig.connect("us"))
+        with pytest.raises(VisibilityUnknown, match="lacks the write"):
+            rig.connect("us").execute(READ)
         writer.execute("UNLOCK TABLES")
     assert_tracked(rig, 1)
     assert not caplog.text
@@ -607,7 +614,9 @@ def test_prepared_statements_copies_and_cursors_of_asyncpg(rig):
         await (await writer.prepare(INSERT, name="")).fetch()
         await writer.copy_records_to_table("items", records=[(2, 0)])
         with pytest.raises(DeadlineExceeded):  # its table may be new
-            await reader.prepare(READ)
+            await reader.prepare("SELECT id FROM newer")
+        with pytest.raises(DeadlineExceeded):
+            await (await reader.prepare(READ)).fetch()
         async with reader.transaction(isolation="repeatable_read"):
             with pytest.raises(DeadlineExceeded):
                 await reader.prepare(READ)

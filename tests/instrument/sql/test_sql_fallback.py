@@ -35,7 +35,6 @@ from support.spans import SERVER, traced
 from support.waiting import until_sync
 
 from rendezvous_raft.context import use_session
-from rendezvous_raft.instrument import suppress
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sql.adapters import django_fallback as django_adapter
 from rendezvous_raft.instrument.sql.connection import replication_proof
@@ -167,13 +166,33 @@ def test_a_fallback_read_equals_the_same_read_of_a_replica_that_has_caught_up(ri
             writer("COMMIT")
             del engines
         assert rig.sql("SELECT id FROM posts") == [("open",)], "the open transaction has survived"
-        assert counts["moved"] >= sum(" FROM " in text for text, _ in on_primary)
-        assert counts["guessed"] <= texts.count("SELECT enter('red')"), "only that call returns"
+        failed = sum(seen[0] == "error" for _, seen in on_primary)
+        assert counts["moved"] >= sum(" FROM " in text for text, _ in on_primary) - failed
+        assert counts["guessed"] <= texts.count("SELECT enter('red')") + failed, "only these return"
         rig.servers.replicate()
         with application() as app:
             assert on_primary == read(app)
 
     compare()
+
+
+@pytest.mark.parametrize("autocommit", [True, False])
+@using(ENGINES)
+def test_a_rule_for_sqlalchemy_falls_back_like_one_for_the_driver(rig, monkeypatch, autocommit):
+    rig.sql(ORIGIN, INSERT)
+    rig.servers.replicate()
+    monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 30.0)
+    rule = {"when_late": "primary", "timeout": 30, "pairs": rig.servers.needed_pairs}
+    rig.instrument(standalone=True, **rule)
+    with Application(rig, monkeypatch) as app, traced() as trace:
+        writes, reads = rig.servers.urls.values()
+        writer, reader = app.add(writes), app.add(reads, autocommit=autocommit)
+        with request() as counts:
+            writer(BUMP), trace.take()
+            lagging = [reader(READ) for _ in range(3)]
+            assert trace.take() == [("fallback",)] * 3
+        rig.servers.replicate()
+        assert (lagging[-1], counts) == (reader(READ), {"moved": 3})
 
 
 @using([DJANGO, *ENGINES])
@@ -185,10 +204,9 @@ def test_a_fallback_gets_one_span_whether_it_succeeds_or_fails(rig, application)
         writer(BUMP)
         trace.take()
         assert reader(READ)[0] == [(1, 1)]
-        assert reader("SELECT misspelt FROM items")[0] == "error"
-        assert (
-            trace.take(*SERVER, "rendezvous.fallback_failed") == [("fallback", *replica, None)] * 2
-        )
+        assert trace.take(*SERVER, "rendezvous.fallback_failed") == [("fallback", *replica, None)]
+        assert reader("SELECT (SELECT 1 FROM items UNION SELECT 2) FROM items")[0] == "error"
+        assert trace.take(*SERVER, "rendezvous.fallback_failed") == [("unproven", *replica, True)]
         if not rig.servers.is_mysql:  # This query changes a setting, and must run on the replica.
             reader("SELECT enter('red') FROM items")
             assert trace.take(*SERVER, "rendezvous.fallback_failed") == [
@@ -479,7 +497,7 @@ def test_what_a_query_sets_indirectly_holds_as_on_the_replica(
                 entered = reader(TENANTS)[0]
                 reader("SET app.tenant = 'blue'")
                 seen[text] = entered + reader(TENANTS)[0]
-            assert counts["moved"] == 3
+            assert counts == {"moved": 2, "guessed": 1}
     assert seen == {text: [("red",), ("blue",)] for text in texts}
 
 
@@ -573,8 +591,7 @@ def test_concurrent_reads_all_fall_back(rig, application, timeless, monkeypatch,
     with request() as counts, ThreadPoolExecutor(6) as pool:
         writer(BUMP), readers[0](READ)
         with psycopg.connect(writes) as holder:
-            with suppress():  # The request's own lock would cost it a checkpoint.
-                holder.execute("LOCK TABLE items")
+            Context().run(holder.execute, "LOCK TABLE items")  # It is not the request's own lock.
             results = [pool.submit(copy_context().run, one, READ) for one in readers]
             until_sync(lambda: len(rig.sql(waiting)) == (6 if share else 2))
         assert [one.result()[0] for one in results] == [[(1, 1)]] * 6
@@ -644,18 +661,20 @@ def test_a_stopped_primary_is_no_refused_login(rig, application, caplog, is_stop
 
 
 @using([DJANGO, "postgresql+asyncpg"])
-def test_a_lock_of_the_application_on_the_primary_is_no_deadlock(rig, application, monkeypatch):
+def test_a_lock_on_the_primary_is_no_deadlock(rig, application, monkeypatch):
     app = application()
     writer, reader = map(app.add, rig.servers.urls.values())
     monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 0.3)
     with request():
-        writer(BUMP), writer("BEGIN"), writer("LOCK TABLE items")
+        writer(BUMP)
+        rig.callback(rig.servers.unseen, "ROLLBACK")
+        rig.servers.unseen("BEGIN; LOCK TABLE items")
         assert reader(READ)[0] == ROWS
         until_sync(lambda: not rig.sql("SELECT 1 FROM pg_locks WHERE NOT granted"))
 
 
 @using([DJANGO, "postgresql+asyncpg", "mysql+pymysql"])
-def test_a_statement_timeout_that_only_the_primary_reaches_fails_no_read(rig, application):
+def test_a_statement_timeout_that_only_the_primary_reaches_fails_no_read(rig, application, caplog):
     writer, reader = map(application().add, rig.servers.urls.values())
     limit, lock = "statement_timeout = 2000", "LOCK TABLE items"
     if rig.servers.is_mysql:
@@ -665,10 +684,11 @@ def test_a_statement_timeout_that_only_the_primary_reaches_fails_no_read(rig, ap
     assert reader(f"SET {limit}")[0] != "error"
     with request() as counts:
         writer(BUMP)
-        with use_session(new_request()):
-            writer("BEGIN"), writer(lock)
+        rig.callback(rig.servers.unseen, "UNLOCK TABLES" if rig.servers.is_mysql else "ROLLBACK")
+        rig.servers.unseen("BEGIN"), rig.servers.unseen(lock)
         assert reader(READ)[0] == ROWS
-    assert counts == {"moved": 1, "guessed": 1}
+    assert counts == {"guessed": 1}
+    assert "the query has failed there" in caplog.text
 
 
 @using([DJANGO, "postgresql+psycopg2", "postgresql+psycopg_async", "mysql+pymysql"])
@@ -684,7 +704,7 @@ def test_bad_parameters_fail_without_a_wait_or_a_warning(rig, application, caplo
     with request() as counts:
         writer(BUMP)
         assert read() == plain
-    assert counts == {"moved": 2}
+    assert set(counts) == {"moved"}
     assert "cannot fall back" not in caplog.text
 
 
@@ -693,8 +713,8 @@ def test_the_warning_about_a_failed_query_quotes_no_data(rig, application, caplo
     writer, reader = map(application().add, rig.servers.urls.values())
     with request():
         writer(BUMP)
-        assert reader("SELECT '54321-01-01'::date FROM items")[0] == "error"
-    assert "has failed there with DataError" in caplog.text
+        assert reader("SELECT ('54321-' || n)::int FROM items")[0] == "error"
+    assert "has failed there with InvalidTextRepresentation" in caplog.text
     assert "54321-" not in caplog.text
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from rendezvous_raft.instrument.sql.connection.driver_interface import Status
 from rendezvous_raft.instrument.sql.fallback.cursor import fetch
 
 
@@ -21,8 +20,6 @@ class ReadOnlyWrapper:
 
 
 def test_a_cursor_whose_options_cannot_be_set_falls_back():
-    primary = SimpleNamespace(status=lambda: Status.IDLE)
-
-    result = fetch(primary, ReadOnlyWrapper([(1,)]), ReadOnlyWrapper([]), lambda _cursor: None)
+    result = fetch(ReadOnlyWrapper([(1,)]), ReadOnlyWrapper([]), lambda _cursor: None)
 
     assert result.fetchall() == [(1,)]

@@ -13,11 +13,12 @@ import psycopg
 import psycopg2.extras
 import pytest
 from sql_applications import request
-from sql_rig import INSERT, MYSQL, POSTGRES, READ, ROWS, using
+from sql_rig import INSERT, MYSQL, POSTGRES, READ, ROWS, keep_idle_connections, using
 from support.generated_rules import generated
 
 from rendezvous_raft.context import Session, current_session, use_session
 from rendezvous_raft.instrument.sql.fallback import cursor as fallback_cursor
+from rendezvous_raft.system import clock
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
@@ -29,13 +30,16 @@ def start(rig, **changes):
     return rig.instrument(standalone=True, **rule)
 
 
-def compare(rig, observe):
-    """Returns what `observe()` sees while the replica lags. It must see the same afterwards."""
+def compare(rig, observe, *, on_replica=0):
+    """Returns what `observe()` sees while the replica lags. It must see the same afterwards.
+
+    `on_replica` is the number of its queries that fail on the primary, and so run on the replica.
+    """
     with request() as counts:
         rig.connect().execute(TWO)
         lagging = observe()
     assert counts["moved"]
-    assert not counts["guessed"]
+    assert counts["guessed"] == on_replica
     rig.servers.replicate()
     with request() as counts:
         assert observe() == lagging
@@ -120,7 +124,7 @@ def test_the_primary_shows_only_what_the_readers_role_and_settings_allow(rig):
             seen.append(outcome(rig, reader.execute, READ)[0])
         return seen
 
-    seen = compare(rig, observe)
+    seen = compare(rig, observe, on_replica=2)
     assert seen[::2] == [[("red", "staff")], [("blue", "staff")], [("blue", "app")]]
     assert seen[1].__name__.startswith("InsufficientPrivilege")
 
@@ -140,7 +144,7 @@ def test_psycopg_keeps_its_cursors_row_factories_and_loaders(rig):
         others = reader.cursor(binary=True), getattr(psycopg, f"{prefix}ClientCursor")(reader)
         return [walk(rig, one) for one in (tagged, *others)]
 
-    assert "{'id': ('loaded', b'1')" in compare(rig, observe)[0][3]
+    assert "{'id': ('loaded', b'1')" in compare(rig, observe, on_replica=3)[0][3]
 
 
 @using(["psycopg", "psycopg2"])
@@ -186,7 +190,7 @@ def test_psycopg2_keeps_its_cursors_and_typecasters(rig):
             seen.append(outcome(rig, cursor.fetchall))
         return seen
 
-    assert "[('<1>', '<0>'), ('<2>', '<0>')]" in compare(rig, observe)
+    assert "[('<1>', '<0>'), ('<2>', '<0>')]" in compare(rig, observe, on_replica=5)
 
 
 @using(["asyncpg"])
@@ -233,7 +237,7 @@ def test_mysql_keeps_its_cursors_and_warnings(rig, autocommit):
         reader.end("rollback")
         return seen
 
-    assert "Division by 0" in str(compare(rig, observe)[-1])
+    assert "Division by 0" in str(compare(rig, observe, on_replica=4)[-1])
 
 
 @using(MYSQL)
@@ -246,3 +250,98 @@ def test_a_long_stream_stays_on_its_replica(rig, monkeypatch):
         cursor.execute(READ)
         assert not cursor.fetchall()
     assert counts["guessed"] == 1
+
+
+@using(["psycopg", "psycopg2"])
+@pytest.mark.parametrize("autocommit", [True, False])
+def test_the_cursor_of_an_iterator_of_django_falls_back_and_no_other_named_one(rig, autocommit):
+    start(rig)
+    reader = rig.connect("us", autocommit=autocommit).raw
+
+    def observe():
+        with reader.cursor("_django_curs_1_sync_1", withhold=autocommit) as cursor:
+            cursor.execute("SELECT id, n FROM items WHERE n = %s ORDER BY id", (0,))
+            seen = cursor.fetchmany(1), list(cursor), cursor.description[0].name
+        reader.rollback()
+        return seen, cursor.closed
+
+    with request(), reader.cursor("own", withhold=autocommit) as cursor:
+        rig.connect().execute("DELETE FROM items")
+        cursor.execute(READ)
+        reader.cursor().execute("MOVE own")
+    assert compare(rig, observe) == (([(1, 0)], [(2, 0)], "id"), True)
+
+
+OPENERS = """
+CREATE FUNCTION open_items(result refcursor) RETURNS refcursor STABLE LANGUAGE plpgsql
+AS 'BEGIN OPEN result FOR SELECT 7; RETURN result; END';
+CREATE FUNCTION open_quietly() RETURNS text STABLE LANGUAGE sql
+AS $$SELECT open_items('result')::text$$;
+CREATE FUNCTION first_id() RETURNS int STABLE LANGUAGE plpgsql AS $$
+DECLARE own CURSOR FOR SELECT id FROM items; first int;
+BEGIN OPEN own; FETCH own INTO first; CLOSE own; RETURN first; END$$"""
+
+
+@using(POSTGRES)
+def test_a_function_that_leaves_a_cursor_open_runs_on_the_connection_that_fetches(rig):
+    rig.sql(OPENERS)
+    rig.callback(rig.sql, "DROP FUNCTION open_items, open_quietly, first_id")
+    rig.servers.replicate()
+    start(rig)
+    reader = rig.connect("us", autocommit=False)
+    with request():
+        rig.connect().execute(INSERT)
+        assert reader.execute("SELECT first_id()") == [(1,)], "this one closes its cursor"
+        for call in "open_items('result')", "open_quietly()":
+            reader.execute(f"SELECT {call}")
+            assert reader.execute("FETCH ALL IN result") in ([(7,)], "FETCH 1")
+            reader.end("rollback")
+
+
+@using([*MYSQL, "mysql+pymysql"])
+@pytest.mark.parametrize("autocommit", [True, False])
+def test_a_query_that_needs_an_index_of_the_replica_runs_there(rig, autocommit):
+    rig.sql("SET sql_log_bin = 0", "CREATE INDEX extra ON items (n)", region="us")
+    rig.callback(rig.sql, "DROP INDEX extra ON items", region="us")
+    start(rig)
+    reader = rig.connect("us", autocommit=autocommit)
+    with request() as counts:
+        rig.connect().execute(INSERT)
+        assert reader.execute("SELECT id FROM items FORCE INDEX (extra)") == []
+        reader.end("rollback")
+    assert counts == {"guessed": 1}
+
+
+@using(POSTGRES)
+def test_a_failed_query_costs_the_primary_no_further_login(rig, monkeypatch):
+    keep_idle_connections(monkeypatch)
+    start(rig)
+    reader, backend = rig.connect("us"), "SELECT pg_backend_pid() FROM items"
+    with request() as counts:
+        rig.connect().execute(INSERT)
+        before = reader.execute(backend)
+        assert reader.execute("SELECT 1 / n FROM items") == [], "the replica has no such row"
+        assert reader.execute(backend) == before
+    assert counts == {"moved": 2, "guessed": 1}
+
+
+@using(["asyncpg"])
+@pytest.mark.parametrize("begin", ["", "BEGIN"])
+def test_asyncpg_waits_to_prepare_only_if_the_replica_lacks_a_name(rig, monkeypatch, begin):
+    start(rig, timeout=60)
+    writer, reader, pauses = rig.connect(), rig.connect("us").raw, []
+
+    async def catch_up(_seconds):
+        pauses.append(rig.servers.replicate())
+
+    monkeypatch.setattr(clock, "sleep_async", catch_up)
+    rig.callback(rig.sql, "DROP TABLE IF EXISTS newer")
+    with request() as counts:
+        writer.execute("CREATE TABLE newer AS SELECT 7 AS n")
+        rig.done(reader.execute(begin or "SELECT 1"))
+        rig.done(reader.prepare(READ))
+        assert not pauses
+        assert rig.done(rig.done(reader.prepare("SELECT n FROM newer")).fetchval()) == 7
+        rig.done(reader.execute("COMMIT" if begin else "SELECT 1"))
+    assert pauses
+    assert not counts

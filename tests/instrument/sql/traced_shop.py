@@ -50,16 +50,17 @@ from django.core.wsgi import get_wsgi_application
 from django.db import connections
 from django.http import JsonResponse
 from django.urls import path
-from rendezvous_raft.instrument.sql.fallback import driver_calls
 
-driver_calls.may_fall_back = lambda *_: False  # `driver` stands in for a read that has to wait.
 driver = psycopg.connect(os.environ["REPLICA"], autocommit=True)
 
 def order(request, n):
     if request.method == "POST":
         connections["default"].cursor().execute("INSERT INTO items VALUES (%s, 0)", [n])
-    cursor = (driver if "driver" in request.GET else connections["replica"]).cursor()
-    cursor.execute("SELECT 1 FROM items WHERE id = %s", [n])
+    query = "SELECT 1 FROM items WHERE id = %s", [n]
+    if "driver" in request.GET:  # A stream cannot fall back, and has to wait.
+        return JsonResponse({"found": bool(list(driver.cursor().stream(*query)))})
+    cursor = connections["replica"].cursor()
+    cursor.execute(*query)
     return JsonResponse({"found": bool(cursor.fetchall())})
 
 urlpatterns = [path("orders/<int:n>", order)]

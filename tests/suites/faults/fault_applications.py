@@ -18,7 +18,6 @@ from fault_proxy import name_of_bson, name_of_text
 from rendezvous_raft.instrument.mongodb import MongoDbInstrumentor
 from rendezvous_raft.instrument.redis import RedisInstrumentor
 from rendezvous_raft.instrument.sql import MysqlInstrumentor, PostgresInstrumentor
-from rendezvous_raft.instrument.sql.fallback.driver_calls import already_tried
 
 
 class _Sql(ExitStack):
@@ -46,8 +45,8 @@ class _Sql(ExitStack):
 
     def read(self, key):
         with self._replica.connect() as connection, connection.connection.cursor() as cursor:
-            with already_tried():  # a stand-in for a read that cannot fall back
-                cursor.execute("SELECT body FROM posts WHERE id = %s", (key,))
+            # A query that seems to inspect its own server cannot fall back.
+            cursor.execute("SELECT body AS pg_locks FROM posts WHERE id = %s", (key,))
             return [body for (body,) in cursor.fetchall()]
 
     def read_or_fall_back(self, key):

@@ -7,6 +7,10 @@ asyncpg's transaction blocks send BEGIN and COMMIT through `execute`, so they ne
 A `Link` gives all drivers one interface. Rendezvous uses it to send its own *internal statements*,
 such as the INSERT of a marker, and to open *primary connections*, on which reads run while their
 replica lags.
+
+Preparing a query reads no rows, so only its execution is a read. There are two exceptions. The
+first statement of a transaction at REPEATABLE READ takes the snapshot, even if it only prepares.
+And a query may name a table or a column that has yet to reach its replica.
 """
 # ruff: noqa: SLF001 - the library has no public way to do this
 
@@ -27,6 +31,7 @@ from asyncpg import connect_utils
 from asyncpg.cursor import Cursor, CursorIterator
 from asyncpg.prepared_stmt import PreparedStatement
 
+from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.encryption import Encryption
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters import asyncpg_codecs
@@ -41,20 +46,24 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import (
     as_rows,
     as_text,
 )
-from rendezvous_raft.instrument.sql.fallback import driver_calls
 from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
-from rendezvous_raft.instrument.sql.language.dialects import POSTGRES
+from rendezvous_raft.instrument.sql.language.dialects import POSTGRES, SAVEPOINT
 from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
+from rendezvous_raft.instrument.sql.marker_check import SqlMarkerCheck
 from rendezvous_raft.instrument.sql.pool.refused_logins import log_in, named_in
 from rendezvous_raft.shims.sql_drivers import unwrapped
+from rendezvous_raft.tracking.blocks import is_suppressed
 
 _SINGLE = ("execute", "fetch", "fetchrow", "fetchval")
 _BULK = ("_executemany", "_copy_in", "_copy_out")
 """The methods of a connection whose first argument is the text of a statement. Only the `_SINGLE`
 ones can fall back to the primary."""
+_UNKNOWN_NAMES = asyncpg.SyntaxOrAccessError, asyncpg.InvalidSchemaNameError, asyncpg.DataError
+"""The errors of a query that may come from an outdated schema, such as a missing label of an enum.
+"""
 
 
 class AsyncpgLink(Link):
@@ -204,46 +213,23 @@ async def _execute_single(
     def send(used: Any = connection) -> Any:
         return original(used, *arguments, **options)
 
-    if driver_calls.may_fall_back(owner, connection, text) and (
-        result := await _fall_back(owner, connection, text, send)
-    ):
-        return result.returned
-    return await _call(owner, connection, text, send)
+    return await _call(owner, connection, text, send, on_primary=send)
 
 
 async def _fetch_prepared(
     owner: SqlInstrumentor, original: Hook, prepared: Any, /, *arguments: Any
 ) -> Any:
     """Hooks the step that a prepared statement's `fetch`, `fetchrow` and `fetchval` share."""
-    connection, text, state = prepared._connection, prepared._query, prepared._state
+    text, state = prepared._query, prepared._state
 
-    def send(other: Any) -> Any:
+    async def on_primary(other: Any) -> Any:
         form = {name: getattr(state, name) for name in ("record_class", "ignore_custom_codec")}
-        return other._execute(text, *arguments, return_status=True, **form)
-
-    if driver_calls.may_fall_back(owner, connection, text) and (
-        result := await _fall_back(owner, connection, text, send)
-    ):
-        records, prepared._last_status, _ = result.returned
+        result = await other._execute(text, *arguments, return_status=True, **form)
+        records, prepared._last_status, _ = result
         return records
-    return await original(prepared, *arguments)
 
-
-async def _fall_back(
-    owner: SqlInstrumentor, connection: Any, text: object, call: Hook
-) -> QueryResult | None:
-    """Returns what `call` has returned for a primary connection, if the query falls back."""
-
-    async def send(primary: Link) -> QueryResult:
-        return QueryResult(returned=await call(primary.connection))
-
-    if not isinstance(text, str) or connection.is_closed():
-        return None
-    link = AsyncpgLink(connection)
-    if (lock := owner.tracked(link).lock).locked():  # `_call` refuses a second task.
-        return None
-    async with lock:
-        return await driver_calls.run(owner, link, text, send)
+    send = partial(original, prepared, *arguments)
+    return await _call(owner, prepared._connection, text, send, on_primary=on_primary)
 
 
 async def _execute(
@@ -265,32 +251,41 @@ async def _copy_records(
 async def _prepare(
     owner: SqlInstrumentor, original: Hook, connection: Any, /, query: Any, **options: Any
 ) -> Any:
-    """Waits before preparing a query, because that reads the schema and takes the snapshot."""
+    """Prepares a statement. It waits only in the two cases that the module's docstring names."""
     send = partial(original, connection, query, **options)
     if not isinstance(query, str) or connection.is_closed():
         return await send()
-    statement = statements.describe(query, is_mysql=False)
-    if statement.only_kind is not Kind.QUERY:
-        if statement.only_kind is Kind.CHANGE and connection.is_in_transaction():
-            # Preparing a change takes the transaction's snapshot too. `tracked` returns
-            # Rendezvous's record of the connection, which keeps the time of that snapshot.
-            owner.tracked(AsyncpgLink(connection)).state.note_snapshot()
+    link, statement = AsyncpgLink(connection), statements.describe(query, is_mysql=False)
+    tracked, session = owner.tracked(link), None if is_suppressed() else current_session()
+    in_transaction = connection.is_in_transaction()
+    if statement.only_kind is not Kind.QUERY or session is None:
+        if in_transaction and statement.only_kind in {Kind.QUERY, Kind.CHANGE}:
+            tracked.state.note_snapshot()
         return await send()
-    link = AsyncpgLink(connection)
-    may_fall_back = driver_calls.may_fall_back(owner, connection, query)
-    if may_fall_back and not owner.tracked(link).lock.locked():
-        async with owner.tracked(link).lock:
-            is_due = await driver_calls.is_due(owner, link, query)
-        # The query will fall back, so only a table that the replica lacks is a reason to wait.
-        if is_due and connection.is_in_transaction():
-            return await send()  # An error aborts the transaction, so there is only one attempt.
-        if is_due:
-            with suppress(asyncpg.PostgresError):
-                return await send()
+    if not tracked.lock.locked():  # Otherwise `_call` refuses a second task.
+        async with tracked.lock:
+            internal = SqlMarkerCheck.on(owner, link).internal
+            is_first = in_transaction and not tracked.state.snapshot.is_taken
+            if not (is_first and await internal.is_fixed()):
+                if tracked.is_settled(owner, session):
+                    return await send()
+                with suppress(*_UNKNOWN_NAMES):
+                    return await (_in_savepoint(link, send) if in_transaction else send())
     # `calls` names the query's functions. If one of them may write, `Call` adds a marker. Preparing
     # runs no function, so the statement passes as one without any.
-    statement = replace(statement, calls=frozenset())
-    return await _call(owner, connection, statement, send, returns_rows=False)
+    return await _call(owner, connection, replace(statement, calls=frozenset()), send)
+
+
+async def _in_savepoint(link: Link, send: Hook) -> Any:
+    """Runs `send`, and keeps the transaction usable if the schema may be the cause of an error."""
+    await link.run(SAVEPOINT)
+    try:
+        result = await send()
+    except _UNKNOWN_NAMES:
+        await link.run(f"ROLLBACK TO {SAVEPOINT}; RELEASE {SAVEPOINT}")
+        raise
+    await link.run(f"RELEASE {SAVEPOINT}")
+    return result
 
 
 async def _execute_prepared(
@@ -312,13 +307,20 @@ def _iterate(owner: SqlInstrumentor, original: Hook, cursor: Any) -> Any:
 
 
 async def _call(
-    owner: SqlInstrumentor, connection: Any, query: Any, send: Hook, *, returns_rows: bool = True
+    owner: SqlInstrumentor,
+    connection: Any,
+    query: Any,
+    send: Hook,
+    *,
+    on_primary: Hook | None = None,
 ) -> Any:
-    """Runs `send` within a `Call`. Like the driver, it refuses a second task on the connection."""
+    """Runs `send` within a `Call`. Like the driver, it refuses a second task on the connection.
+
+    If the query falls back, `on_primary` takes the place of `send`, and gets the connection.
+    """
     if not isinstance(query, str | Statement) or connection.is_closed():
         return await send()
     link = AsyncpgLink(connection)
-    link.returns_rows = returns_rows
     tracked = owner.tracked(link)
     if tracked.lock.locked():
         # An earlier `_call` on this connection holds the lock, in this task or in another one.
@@ -329,12 +331,19 @@ async def _call(
         # The holder waits or sends internal statements, and this call is from a second task. The
         # driver may be idle and accept the call, so the hook raises the driver's error.
         raise asyncpg.InterfaceError("cannot perform operation: another operation is in progress")
-    async with tracked.lock, Call(owner, link, query):
+    repeat = on_primary and partial(_send_to_primary, on_primary)
+    async with tracked.lock, Call(owner, link, query, repeat) as result:
+        if result is not None:
+            return result.returned
         tracked.is_in_call = True
         try:
             return await send()
         finally:
             tracked.is_in_call = False
+
+
+async def _send_to_primary(on_primary: Hook, primary: Link) -> QueryResult:
+    return QueryResult(returned=await on_primary(primary.connection))
 
 
 async def _connect(owner: SqlInstrumentor, original: Hook, /, **options: Any) -> Any:

@@ -47,7 +47,6 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import (
     as_rows,
     as_text,
 )
-from rendezvous_raft.instrument.sql.fallback import driver_calls
 from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult, fetch_stream
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
@@ -217,15 +216,12 @@ def _execute(owner: SqlInstrumentor, original: Hook, cursor: Any, query: Any) ->
     """
     connection, is_lazy = cursor._get_db(), isinstance(cursor, CursorUseResultMixIn)
     text = as_text(query, connection.encoding)
-    link = MysqldbLink(connection)
-    call = outermost(owner, link, text, is_lazy=is_lazy)
-    if not call.check_routine() and driver_calls.may_fall_back(owner, connection, text):
-        send = partial(_execute_on_primary, cursor, query)
-        if fallback := run_now(driver_calls.run(owner, link, text, send)):
+    link, send = MysqldbLink(connection), partial(_execute_on_primary, cursor, query)
+    with outermost(owner, link, text, send, is_lazy=is_lazy) as fallback:
+        if fallback is not None:
             vars(cursor).update(fallback.attributes, connection=cursor.connection)
             _saved_results[connection] = fallback.returned
             return cursor.rowcount
-    with call:
         result = original(cursor, query)
         has_unread_rows = is_lazy and cursor.description
         if not (has_unread_rows or _has_more(connection, text)):

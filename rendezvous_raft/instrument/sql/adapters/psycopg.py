@@ -17,7 +17,6 @@ of a pipeline, and before the first one after each synchronization.
 
 from __future__ import annotations
 
-import copy
 from collections.abc import AsyncGenerator, Generator, Hashable, Iterable
 from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
@@ -26,11 +25,12 @@ from itertools import repeat
 from typing import Any
 
 import psycopg
-from psycopg import adapt, conninfo, errors, generators, pq, rows, sql
+from psycopg import conninfo, errors, generators, pq, sql
 
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.encryption import Encryption
 from rendezvous_raft.instrument.patching.patcher import Hook, takes_any_call
+from rendezvous_raft.instrument.sql.adapters import psycopg_results
 from rendezvous_raft.instrument.sql.adapters.libpq import LIBPQ_STATUS, LibpqLink
 from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.connection import tls_options
@@ -42,8 +42,8 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import (
     as_text,
     redirected,
 )
-from rendezvous_raft.instrument.sql.fallback import driver_calls
-from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult
+from rendezvous_raft.instrument.sql.fallback.cursor import may_fall_back_by_name
+from rendezvous_raft.instrument.sql.fallback.read import Send
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
@@ -214,17 +214,18 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
     yield psycopg, "connect", partial(_connect, psycopg.Connection)
     yield psycopg.Cursor, "execute", _execute
     yield psycopg.AsyncCursor, "execute", _execute_async
+    yield psycopg.ServerCursor, "execute", _execute_named
+    yield psycopg.AsyncServerCursor, "execute", partial(_call_async, partial(_query, is_lazy=True))
     # `a` is the letter that tells `__aenter__` from `__enter__`. It is empty without asyncio.
     for prefix, a, call, stream, copy_, close in (
         ("", "", _call, _stream, _copy, _close),
         ("Async", "a", _call_async, _stream_async, _copy_async, _close_async),
     ):
-        connection, cursor, named, block, pipeline = (
+        connection, cursor, block, pipeline = (
             getattr(psycopg, prefix + name)
-            for name in ("Connection", "Cursor", "ServerCursor", "Transaction", "Pipeline")
+            for name in ("Connection", "Cursor", "Transaction", "Pipeline")
         )
         yield cursor, "executemany", partial(call, partial(_query, is_many=True))
-        yield named, "execute", partial(call, partial(_query, is_lazy=True))
         yield cursor, "stream", stream
         yield cursor, "copy", copy_
         for name in _ENDS:
@@ -252,6 +253,8 @@ class _Plan:
 
     connection: Any
     statement: Statement | str | None
+    send: Send | None = None
+    """Runs the method on a primary connection, if its query can fall back."""
     is_many: bool = False
     """Whether the method repeats the statement, as `executemany` does."""
     is_lazy: bool = False
@@ -270,7 +273,15 @@ def _query(cursor: Any, arguments: Any, options: Any, **details: bool) -> _Plan 
         text = query if isinstance(query, str) else _text_of(query, cursor)
     except Exception:  # noqa: BLE001 - the driver reports it
         return _Plan(connection, statements.UNKNOWN)
-    return None if cursor.closed or query is None else _Plan(connection, text, **details)
+    return None if cursor.closed or query is None else _Plan(connection, text, None, **details)
+
+
+def _execution(original: Hook, cursor: Any, arguments: Any, options: Any) -> _Plan | None:
+    """Plans a cursor's `execute`, which is the only method that can fall back."""
+    if plan := _query(cursor, arguments, options):
+        plan.send = partial(psycopg_results.send, cursor, original, arguments, options)
+        plan.is_lazy = isinstance(cursor, psycopg.ServerCursor)
+    return plan
 
 
 def _text_of(query: Any, cursor: Any) -> str:
@@ -327,7 +338,7 @@ def _begin(owner: SqlInstrumentor, plan: _Plan | None) -> tuple[Call, PsycopgLin
     if plan is None or plan.connection.closed:
         return None
     link = PsycopgLink(plan.connection)
-    call = Call(owner, link, plan.statement, is_many=plan.is_many, is_lazy=plan.is_lazy)
+    call = Call(owner, link, plan.statement, plan.send, is_many=plan.is_many, is_lazy=plan.is_lazy)
     # executemany() synchronizes its own pipeline, while its `Call` already holds the lock.
     if plan.statement is None and call.tracked.lock.locked():
         return None
@@ -344,13 +355,17 @@ def _execute(
         return _call(_query, owner, original, cursor, *arguments, **options)
     if _needs_no_call(owner, connection, text):
         return original(cursor, *arguments, **options)
-    if driver_calls.may_fall_back(owner, connection, text) and not connection.closed:
-        with owner.tracked(PsycopgLink(connection)).lock:
-            if run_now(_fall_back(owner, original, cursor, arguments, options)):
-                return cursor
-        if _needs_no_call(owner, connection, text):  # The wait has found the request's writes.
-            return original(cursor, *arguments, **options)
-    return _call(_query, owner, original, cursor, *arguments, **options)
+    return _call(partial(_execution, original), owner, original, cursor, *arguments, **options)
+
+
+def _execute_named(
+    owner: SqlInstrumentor, original: Hook, cursor: Any, /, *arguments: Any, **options: Any
+) -> Any:
+    """Hooks the `execute` of a server-side cursor. Only its first query can fall back."""
+    psycopg_results.restore(cursor)
+    can_fall_back = may_fall_back_by_name(cursor.name) and cursor.pgresult is None
+    plan_of = partial(_execution, original) if can_fall_back else partial(_query, is_lazy=True)
+    return _call(plan_of, owner, original, cursor, *arguments, **options)
 
 
 def _needs_no_call(owner: SqlInstrumentor, connection: Any, text: object) -> object:
@@ -369,38 +384,8 @@ def _needs_no_call(owner: SqlInstrumentor, connection: Any, text: object) -> obj
 async def _execute_async(
     owner: SqlInstrumentor, original: Hook, cursor: Any, /, *arguments: Any, **options: Any
 ) -> Any:
-    connection, text = cursor.connection, arguments[0] if arguments else None
-    if driver_calls.may_fall_back(owner, connection, text) and not connection.closed:
-        async with owner.tracked(PsycopgLink(connection)).lock:
-            if await _fall_back(owner, original, cursor, arguments, options):
-                return cursor
-    return await _call_async(_query, owner, original, cursor, *arguments, **options)
-
-
-async def _fall_back(
-    owner: SqlInstrumentor, original: Hook, cursor: Any, arguments: Any, options: Any
-) -> bool:
-    """Returns whether the query has run on the primary. The cursor then has the result.
-
-    A copy of the cursor sends the query, and so adapts the parameters in the same way. The cursor
-    itself makes the rows from libpq's result, with its own loaders and row factory.
-    """
-
-    async def send(primary: Link) -> QueryResult:
-        other = copy.copy(cursor)
-        other._conn, other._pgconn = primary.connection, primary.connection.pgconn
-        other._last_query, other._row_factory = None, rows.tuple_row
-        return QueryResult(returned=await resolved(original(other, *arguments, **options)))
-
-    plan = _query(cursor, arguments, options)
-    if plan is None or not isinstance(text := plan.statement, str):
-        return False
-    if result := await driver_calls.run(owner, PsycopgLink(cursor.connection), text, send):
-        cursor._reset()
-        cursor._last_query, cursor._tx = None, adapt.Transformer(cursor)
-        cursor._query, cursor._results = result.returned._query, result.returned._results
-        cursor._select_current_result(0)
-    return result is not None
+    plan_of = partial(_execution, original)
+    return await _call_async(plan_of, owner, original, cursor, *arguments, **options)
 
 
 def _call(
@@ -417,8 +402,10 @@ def _call(
     call, link, plan = begun
     must_exit = plan.is_exit
     try:
-        with call.tracked.lock, call:
+        with call.tracked.lock, call as result:
             link.is_synchronized, must_exit = plan.synchronizes, False
+            if result is not None:
+                return psycopg_results.adopt(target, result)
             return original(target, *arguments, **options)
     except BaseException as error:
         if must_exit:  # The `Call` has failed before the block's own exit could run.
@@ -440,8 +427,10 @@ async def _call_async(
     call, link, plan = begun
     must_exit = plan.is_exit
     try:
-        async with call.tracked.lock, call:
+        async with call.tracked.lock, call as result:
             link.is_synchronized, must_exit = plan.synchronizes, False
+            if result is not None:
+                return psycopg_results.adopt(target, result)
             return await original(target, *arguments, **options)
     except BaseException as error:
         if must_exit:  # The `Call` has failed before the block's own exit could run.

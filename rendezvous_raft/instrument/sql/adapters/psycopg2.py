@@ -46,7 +46,7 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import (
     as_text,
     redirected,
 )
-from rendezvous_raft.instrument.sql.fallback import driver_calls
+from rendezvous_raft.instrument.sql.fallback.cursor import may_fall_back_by_name
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
@@ -343,21 +343,14 @@ def _execute(
         return original(cursor, *arguments, **options)
     details = {"is_many": name == "executemany", "is_lazy": cursor.name is not None}
     link, execute = Psycopg2Link(connection), partial(original, cursor, *arguments, **options)
+    can_fall_back = name == "execute" and may_fall_back_by_name(cursor.name)
+    send = partial(psycopg2_results.send, cursor, execute) if can_fall_back else None
     with _lock(connection):
         psycopg2_results.restore(cursor)
-        call = outermost(owner, link, statement, **details)
-        may_wait = name == "execute" and cursor.name is None and not call.check_routine()
-        if may_wait and driver_calls.may_fall_back(owner, connection, statement):
-            send, result = partial(psycopg2_results.send, cursor, execute), None
-            try:
-                if isinstance(statement, str):
-                    result = run_now(driver_calls.run(owner, link, statement, send))
-            finally:
-                if result is None:
-                    psycopg2_results.restore(cursor)
+        with outermost(owner, link, statement, send, **details) as result:
             if result is not None:
                 return result.returned
-        with call:
+            psycopg2_results.restore(cursor)  # The query may have run on the primary in vain.
             return execute()
 
 

@@ -9,13 +9,14 @@ driver to execute or to fetch, they reach `_OnPrimary`.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from psycopg2 import extensions, sql
 
 from rendezvous_raft.instrument.sql.connection.driver_interface import Link, as_text
-from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult
+from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult, converted, fetch_stream
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.statements import Kind
 from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer
@@ -44,6 +45,9 @@ def send(cursor: Any, execute: Callable[[], Any], primary: Link) -> QueryResult:
     cursor.__class__, _primaries[cursor] = subclass, primary
     try:
         returned = execute()
+    except BaseException:
+        restore(cursor)
+        raise
     finally:
         _primaries.pop(cursor, None)
     if cursor not in _results:
@@ -68,12 +72,16 @@ class _OnPrimary(extensions.cursor):  # type: ignore[misc]
         text = query.as_string(self) if isinstance(query, sql.Composable) else as_text(query)
         if primary is None or statements.skim(text, is_mysql=False).only_kind is not Kind.QUERY:
             raise ResultMayDiffer(_OWN_STATEMENTS)
-        with extensions.cursor(primary.connection) as other:
+        with extensions.cursor(primary.connection, self.name) as other:
+            if self.name:  # The driver knows nothing of the primary connection's transaction.
+                other.withhold = True
             for name in _OPTIONS:
                 setattr(other, name, getattr(self, name))
             other.execute(query, vars)
-            attributes = {name: getattr(other, name) for name in _RESULTS}
-            _results[self] = QueryResult(other.fetchall(), attributes)
+            rows = converted(
+                partial(fetch_stream, other.fetchmany) if self.name else other.fetchall
+            )
+            _results[self] = QueryResult(rows, {name: getattr(other, name) for name in _RESULTS})
 
     def __getattribute__(self, name: str) -> Any:
         if (name in _RESULTS or name == "rownumber") and (result := _results.get(self)):

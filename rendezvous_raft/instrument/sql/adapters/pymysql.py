@@ -45,7 +45,6 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import (
     as_rows,
     as_text,
 )
-from rendezvous_raft.instrument.sql.fallback import driver_calls
 from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult, fetch_stream
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.language.catalog import Rows
@@ -174,19 +173,17 @@ def _query(
     link, text = PymysqlLink(connection), as_text(sql, connection.encoding)
     # The only further argument is `unbuffered`, with which the rows are fetched later.
     is_lazy = any((*more, *options.values()))
-    call = outermost(owner, link, text, is_lazy=is_lazy)
-    if not call.check_routine() and driver_calls.may_fall_back(owner, connection, text):
-        send = partial(_query_primary, sql, is_lazy=is_lazy)
-        if result := run_now(driver_calls.run(owner, link, text, send)):
-            # Every class of cursor takes its rows from the connection's last result.
-            connection._result = result.returned
-            connection._affected_rows = result.returned.affected_rows
-            return connection._affected_rows
-    with call:
-        return original(connection, link.with_diagnostics(sql, text), *more, **options)
+    send = partial(_query_primary, sql, is_lazy)
+    with outermost(owner, link, text, send, is_lazy=is_lazy) as result:
+        if result is None:
+            return original(connection, link.with_diagnostics(sql, text), *more, **options)
+        # Every class of cursor takes its rows from the connection's last result.
+        connection._result = result.returned
+        connection._affected_rows = result.returned.affected_rows
+        return connection._affected_rows
 
 
-def _query_primary(sql: Any, primary: Link, *, is_lazy: bool) -> QueryResult:
+def _query_primary(sql: Any, is_lazy: bool, primary: Link) -> QueryResult:  # noqa: FBT001 - faster
     """Returns the driver's result object, with all rows, so that it needs no connection."""
     count = primary.connection.query(sql, unbuffered=is_lazy)
     result = primary.connection._result

@@ -100,7 +100,7 @@ class _EngineFactory(MapperFactory):
     def __init__(self, engine: Any) -> None:
         dialect, creator, url = engine.dialect, engine.pool._creator, engine.url
         super().__init__(is_mysql=dialect.name != "postgresql", is_async=dialect.is_async)
-        self._driver, self.takes_encryption = dialect.driver, True
+        self._driver = dialect.driver
         self._engine_pool = ref(engine.pool)
         driver_call = _call_of_default_creator(creator)
         self.is_opaque = driver_call is None

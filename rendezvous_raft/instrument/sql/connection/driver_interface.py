@@ -169,8 +169,6 @@ class Link(ABC):
     is_async = False
     is_preparing = False
     """Whether the application's statement is about to follow the internal statements."""
-    returns_rows = True
-    """False if the call only prepares a query, and so is not reported as an unprotected read."""
     has_own_errors = True
     """Whether `run` raises errors of the classes that the application expects."""
     runs_prepared = False

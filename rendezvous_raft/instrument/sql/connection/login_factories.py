@@ -181,8 +181,6 @@ class MapperFactory(Factory):
         """The address of the last connection. The application's code may override the options."""
         self.encryption: Encryption | None = None
         """The TLS options of the last connection, or else the configured ones once known."""
-        self.takes_encryption = not is_mysql
-        """Whether `connect` follows the TLS options of a `Destination`."""
         self._calls = process.per_process(list[None])
         """One entry for each unfinished call. Threads can append and pop without a lock."""
 
@@ -218,7 +216,7 @@ class MapperFactory(Factory):
             self.encryption = tls_options.of_configuration(
                 self.driver, self.options(), is_mysql=self.is_mysql
             )
-        if self.encryption and (self.is_opaque or not self.takes_encryption):
+        if self.encryption and self.is_opaque:
             return replace(self.encryption, is_fixed=True)
         return self.encryption
 

@@ -1,11 +1,10 @@
-"""The cursor that Django and SQLAlchemy get for a read that has fallen back to the primary.
+"""The result of a read that has fallen back to the primary, and a DB-API cursor that serves it.
 
 A fallback read fetches its whole result at once. So the primary connection is free again when the
 call returns, and a primary that fails cannot leave the application with half of the rows.
 
-The adapters for both libraries call `fetch` to run the query on the primary. They then wrap the
-application's cursor in a `FallbackCursor`, which returns the fetched rows. The adapters for drivers
-use only `QueryResult` and `fetch_stream`.
+The adapters for drivers put a `QueryResult` into the application's own cursor. A `[[sqlalchemy]]`
+rule has no hook in the driver. It uses `fetch`, and gives SQLAlchemy a `FallbackCursor`.
 """
 
 from __future__ import annotations
@@ -15,7 +14,6 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from rendezvous_raft.instrument.sql.connection.driver_interface import Link, Status
 from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer
 from rendezvous_raft.shims.sql_drivers import error_code, unwrapped
 
@@ -29,7 +27,7 @@ _OPTIONS = (
 """What the application or its library may have set on a cursor."""
 _RESULTS = (
     *("description", "rowcount", "lastrowid", "statusmessage", "pgresult", "warning_count"),
-    *("query", "_query", "_executed"),  # the statement, for the log of Django
+    *("query", "_query", "_executed"),  # the statement, for logs
 )
 """The attributes that describe a result, which `fetch` copies from the primary's cursor."""
 _STATEMENTS = ("executemany", "callproc", "copy", "stream")
@@ -52,7 +50,7 @@ class QueryResult:
     rownumber: int = 0
     arraysize: int = 1
     error: Exception | None = None
-    """An error that the application gets, because the replica would raise it too."""
+    """The error that has taken the place of the rows."""
     is_closed: bool = False
 
     def fetchone(self) -> Any:
@@ -81,7 +79,7 @@ class QueryResult:
         """Returns None, because only single statements fall back."""
 
 
-def fetch(primary: Link, cursor: Any, like: Any, execute: Callable[[Any], Any]) -> QueryResult:
+def fetch(cursor: Any, like: Any, execute: Callable[[Any], Any]) -> QueryResult:
     """Runs a query with a new cursor of the primary, and returns the whole result.
 
     The cursor first gets the options of the application's cursor, `like`. `ResultMayDiffer` tells
@@ -98,19 +96,32 @@ def fetch(primary: Link, cursor: Any, like: Any, execute: Callable[[Any], Any]) 
             with suppress(AttributeError):
                 setattr(cursor, name, value)
     with closing(cursor):
-        try:
-            returned = execute(cursor)
-        except Exception as error:
-            if is_about_parameters(error):
-                return QueryResult(error=error)
-            raise
-        # The result is streamed: PostgreSQL's cursor has a name, or rows are still outstanding.
-        if getattr(cursor, "name", None) or primary.status() is Status.BUSY:
-            rows = fetch_stream(cursor.fetchmany)
-        else:
-            rows = cursor.fetchall()
+        returned, rows = execute(cursor), converted(cursor.fetchall)
         attributes = {name: getattr(cursor, name) for name in _RESULTS if hasattr(cursor, name)}
     return QueryResult(rows, attributes, ... if returned is cursor else returned)
+
+
+def converted(fetch_rows: Callable[[], Any]) -> Any:
+    """Fetches rows that the application would only fetch after its call.
+
+    A value that the driver cannot convert must not make that call fail. So the query then runs on
+    the replica, and the application gets the error when it fetches the row.
+    """
+    try:
+        return fetch_rows()
+    except Exception as error:
+        if is_about_parameters(error):
+            raise ResultMayDiffer(f"a row has failed there with {type(error).__name__}") from None
+        raise
+
+
+def may_fall_back_by_name(name: str | None) -> bool:
+    """Returns whether a cursor of PostgreSQL with this name may have its rows from the primary.
+
+    An application may use the name of a server-side cursor in FETCH or MOVE, on its own connection.
+    Only Django's `iterator()` is known not to.
+    """
+    return name is None or name.startswith("_django_curs_")
 
 
 def fetch_stream(fetch_many: Callable[[int], Any]) -> Any:
@@ -132,16 +143,14 @@ class FallbackCursor:
 
     Args:
         own: The application's cursor.
-        result: The primary's result. None: `own` has the result.
         execute: Runs a statement in place of `own.execute`, and may return a `QueryResult`.
     """
 
     __slots__ = ("__weakref__", "_execute", "_result", "own")
 
-    def __init__(
-        self, own: Any, result: QueryResult | None = None, execute: Callable[..., Any] | None = None
-    ) -> None:
-        self.own, self._result, self._execute = own, result, execute or own.execute
+    def __init__(self, own: Any, execute: Callable[..., Any]) -> None:
+        self.own, self._execute = own, execute
+        self._result: QueryResult | None = None
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith(_STATEMENTS):

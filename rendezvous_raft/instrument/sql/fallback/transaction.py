@@ -18,6 +18,7 @@ like any read, and is counted if it lacks evidence.
 |---|---|---|
 | takes locks, calls a stored function, or is a write that the replica refuses | replica | primary |
 | may have written on the replica | replica | replica, which has the write |
+| fails on the primary | replica | primary |
 | follows a change of a setting | replica | replica, while the setting differs |
 | finds the snapshot gone | is a first query again | the server of that query |
 
@@ -27,17 +28,17 @@ transaction falls back only where it would otherwise read stale data.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable
 from contextlib import suppress as ignore
 from dataclasses import dataclass, replace
 
 from rendezvous_raft.context import current_session
+from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql.connection import database_aliases
 from rendezvous_raft.instrument.sql.connection.driver_interface import Status
 from rendezvous_raft.instrument.sql.fallback import read
-from rendezvous_raft.instrument.sql.fallback.attempt import Attempt, Limits, warn_of_wait
-from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult
+from rendezvous_raft.instrument.sql.fallback.attempt import Attempt, Limits
+from rendezvous_raft.instrument.sql.fallback.cursor import QueryResult, is_about_parameters
 from rendezvous_raft.instrument.sql.fallback.primary_search import is_bound
 from rendezvous_raft.instrument.sql.language.dialects import SAVEPOINT
 from rendezvous_raft.instrument.sql.marker_check import SqlMarkerCheck
@@ -49,7 +50,7 @@ from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
-from rendezvous_raft.tracking.read_source import SeenMarkers, Snapshot
+from rendezvous_raft.tracking.read_source import SeenMarkers, Snapshot, Source, WaitOn
 
 _BEGIN = (
     "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ",
@@ -62,7 +63,6 @@ block a migration on the primary, and all writers that queue behind that migrati
 LOCKED_S = 5.0
 """How long a snapshot lasts between two queries in MariaDB, where `_UNLOCK` frees no lock."""
 
-_NO_SUCH_TABLE = 1146
 _NEWER_TABLE = 1412
 """The error for a table that a migration has rebuilt since the snapshot."""
 
@@ -92,9 +92,26 @@ class _SnapshotLost(ResultMayDiffer):
     """The snapshot is gone, but the primary can probably provide another one."""
 
 
-class TransactionRead(read.FallbackRead):
-    """One query of a MySQL transaction at REPEATABLE READ."""
+async def can_take_snapshot(reader: SqlMarkerCheck) -> bool:
+    """Returns whether the reader's transaction can still take its snapshot on the primary."""
+    link, state, request = reader.link, reader.tracked.state, current_session()
+    # Only the end of its request limits the time for which a transaction burdens the primary.
+    if request is None or request.is_lasting or request.handling.has_ended:
+        return False
+    if not (link.dialect.is_mysql and link.shows_all_calls()) or state.snapshot.is_taken:
+        return False
+    is_first = state.is_pristine if state.is_open else not link.has_autocommit()
+    return is_first and await reader.internal.is_repeatable_read()
 
+
+class TransactionRead(read.FallbackRead):
+    """One query of a MySQL transaction at REPEATABLE READ.
+
+    The first query uses `fall_back`, and the later ones `run_in_snapshot`.
+    """
+
+    has_lost_snapshot = False
+    """Whether the query is a first query again, after `run_in_snapshot` has returned None."""
     _snapshot: Snapshot
     """The snapshot that a first query takes on the primary. `_await_writes` sets it."""
 
@@ -103,36 +120,14 @@ class TransactionRead(read.FallbackRead):
         fallback = self._reader.tracked.state.fallback
         return fallback if isinstance(fallback, _PrimarySnapshot) else None
 
-    async def applies(self) -> bool:
-        """Returns whether the transaction has its snapshot on the primary, or can take it there."""
-        if self._taken is not None:
-            return True
-        tracked, internal, request = self._reader.tracked, self._reader.internal, current_session()
-        state = tracked.state
-        # Only the end of its request limits the time for which a transaction burdens the primary.
-        if request is None or request.is_lasting or request.handling.has_ended:
-            return False
-        if tracked.may_be_alias:
-            await database_aliases.resolve(self._owner, tracked, internal, self._statement)
-        is_first = state.is_pristine if state.is_open else not self._link.has_autocommit()
-        return bool(
-            is_first
-            and not (state.snapshot.is_taken or is_suppressed())
-            and self._statement.reads
-            and self._owner.select(tracked.address.server)
-            and internal.is_free()
-            and await internal.is_repeatable_read()
-        )
-
-    async def run(self, send: read.Send, *, streams: bool = False) -> QueryResult | None:
-        """See `FallbackRead.run`."""
-        if (taken := self._taken) is None:
-            return await super().run(send, streams=streams)
-        if not (self._statement.reads and self._reader.internal.is_free()):
+    async def run_in_snapshot(self) -> QueryResult | None:
+        """Runs a later query on the primary. After None, it has to run outside of the snapshot."""
+        taken = self._taken
+        if not (taken and self._statement.reads and self._reader.internal.is_free()):
             return None
         try:
             await self._check_query(taken)
-            result = await self._continue(taken, send)
+            return await self._continue(taken)
         except ResultMayDiffer as error:
             _log.warn_once(
                 "%s lags, so a transaction has its snapshot on the primary. A later query reads"
@@ -141,55 +136,39 @@ class TransactionRead(read.FallbackRead):
                 self._reader.tracked.address.server,
                 str(error),
             )
-            self._report_loss()
             # The primary's data is nearer to a lost snapshot than that of the replica.
-            may_begin = isinstance(error, _SnapshotLost)
-            return await super().run(send) if may_begin and await self.applies() else None
-        if result.error is not None:
-            raise result.error
-        return result
+            self.has_lost_snapshot = isinstance(error, _SnapshotLost)
+            return None
 
     # The first query
 
-    async def _wait(self, fall_back: read.Choose) -> Sequence[Rule]:
-        """Waits for all rules, because later queries share the snapshot. Returns these rules."""
-        rules = self._owner.select(self._reader.tracked.address.server)
-        if not await self._may_write(rules):
-            await self._wait_for_replica(rules, None)
-            # If the replica still lacks the writes, this wait has no time left, and falls back.
-            await self._wait_for_replica(rules, fall_back)
-        if self._search.chosen is not None and self._search.chosen[2].is_pooled:
-            attempt, _, primary = self._search.chosen
-            self._search.chosen = None
-            await attempt.release(primary, rolls_back=True)
-            warn_of_wait(self._reader, "a proxy may not keep the snapshot. Use READ COMMITTED")
-        self._report_loss()
-        return rules
+    async def _run_on_primary(
+        self, primary: PrimaryConnection, wait_on: WaitOn
+    ) -> QueryResult | None:
+        if not primary.is_pooled:
+            return await super()._run_on_primary(primary, wait_on)
+        assert self._search.chosen is not None  # noqa: S101 - `fall_back` has checked it
+        attempt, route, _ = self._search.chosen
+        await attempt.release(primary, rolls_back=True)
+        route.cause = "a proxy may not keep the snapshot. Use READ COMMITTED"
+        return None
 
-    async def _may_write(self, rules: Sequence[Rule]) -> bool:
-        internal = self._reader.internal
-        return bool(
-            (await internal.catalog.access_of(self._statement, rules, internal.ask)).written
-        )
-
-    async def _await_writes(self, marker_check: SqlMarkerCheck, rules: Sequence[Rule]) -> None:
+    async def _await_writes(self, marker_check: SqlMarkerCheck, wait_on: WaitOn) -> None:
         if (taken := self._taken) is None:
             self._snapshot = Snapshot()
-            await marker_check.wait(rules, self._snapshot, is_lazy=False)
-        elif not is_suppressed():
+            await wait_on(marker_check.source(self._snapshot))
+            self._snapshot.taken_s = clock.monotonic()
+        else:
             # What other connections have seen or written on this server may follow the snapshot.
-            source = replace(marker_check.source(taken.snapshot), seen_markers=SeenMarkers())
-            await self._owner.reader.wait(rules, source, is_async=False)
+            await wait_on(replace(marker_check.source(taken.snapshot), seen_markers=SeenMarkers()))
 
-    async def _query(
-        self, primary: PrimaryConnection, send: read.Send, *, streams: bool
-    ) -> QueryResult:
+    async def _query(self, primary: PrimaryConnection) -> QueryResult:
         if self._taken is None:
             primary.note_transaction(self._snapshot)  # No other read can join this transaction.
             for text in _BEGIN:
                 await primary.link.run(text)
-            self._owner.tracked(primary.link).state.observe(Status.OPEN)
-        return await super()._query(primary, send, streams=streams)
+            self._reader.owner.tracked(primary.link).state.observe(Status.OPEN)
+        return await super()._query(primary)
 
     async def _release(
         self, attempt: Attempt, primary: PrimaryConnection, result: QueryResult
@@ -225,12 +204,13 @@ class TransactionRead(read.FallbackRead):
 
     def _settings_key(self) -> Hashable:
         tracked = self._reader.tracked
-        return tracked.address, tracked.peer.settings_version, self._link.options()
+        return tracked.address, tracked.peer.settings_version, self._reader.link.options()
 
     async def _check_query(self, taken: _PrimarySnapshot) -> None:
         """Raises `ResultMayDiffer` unless the query can run on the connection of the snapshot."""
         tracked, internal = self._reader.tracked, self._reader.internal
-        if await self._may_write(self._owner.rules_of(tracked.address.server)):
+        rules = self._reader.owner.rules_of(tracked.address.server)
+        if (await internal.catalog.access_of(self._statement, rules, internal.ask)).written:
             if not (await internal.facts()).is_read_only:
                 tracked.state.end_fallback()
             raise ResultMayDiffer("it calls a stored function")
@@ -243,7 +223,7 @@ class TransactionRead(read.FallbackRead):
             taken.settings_key = self._settings_key()
         self._search.settings_query = await taken.settings.check_for(internal, self._statement)
 
-    async def _continue(self, taken: _PrimarySnapshot, send: read.Send) -> QueryResult:
+    async def _continue(self, taken: _PrimarySnapshot) -> QueryResult:
         """Runs the query in the snapshot. Raises `ResultMayDiffer` if that fails."""
         tracked, pool, primary = self._reader.tracked, shared_pool(), taken.hold.primary
         if not pool.resume(taken.hold):
@@ -258,17 +238,12 @@ class TransactionRead(read.FallbackRead):
                 end_s=end_s,
                 step_s_min=taken.step_s_min,
             )
-        rules, result = self._owner.select(tracked.address.server), None
         try:
             with pool.closing_on_error(primary):
-                await self._link.copy_conversions(primary.link)
-                try:
-                    result = await self._read(limits, primary, rules, send, streams=False)
-                except Exception as error:
-                    # The snapshot outlasts an error such as a table that only the replica has.
-                    is_lost = primary.has_expired or primary.link.status() is Status.LOST
-                    if is_lost or error_code(error) != _NO_SUCH_TABLE:
-                        raise
+                await self._reader.link.copy_conversions(primary.link)
+                result = await self._read(limits, primary, self._wait_in_snapshot)
+                if result.error is not None and error_code(result.error) == _NEWER_TABLE:
+                    raise result.error
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
             tracked.state.end_fallback()
             # Another try must not wait for a silent server, or repeat a slow query.
@@ -277,6 +252,14 @@ class TransactionRead(read.FallbackRead):
             kind = _SnapshotLost if is_lost else ResultMayDiffer
             raise kind(f"it has failed there with {type(error).__name__}") from None
         await self._hold(taken.hold, limits)
-        if result is None:
-            raise ResultMayDiffer("the primary lacks one of its tables")
-        return result
+        failure = result.error
+        if failure is None or isinstance(failure, RendezvousError) or is_about_parameters(failure):
+            return result
+        raise ResultMayDiffer(f"it has failed there with {type(failure).__name__}")
+
+    async def _wait_in_snapshot(self, source: Source) -> None:
+        """Waits as a read whose own server is the primary."""
+        if not is_suppressed():
+            owner = self._reader.owner
+            rules = owner.select(self._reader.tracked.address.server)
+            await owner.reader.wait(rules, source, is_async=False)

@@ -97,6 +97,8 @@ class Statement:
     ... FROM and CREATE TABLE ... AS do. `call.py` treats it as a read only on a replica."""
     takes_lock: bool = False
     """Whether it asks for a lock, whose previous holder's writes the request then has to see."""
+    locks_table: bool = False
+    """Whether it may lock a table against reads, beyond its own end. See `table_locks.py`."""
     qualifiers: frozenset[str] = frozenset()
     """In MySQL, the words that precede a dot, and so may be databases."""
     only_kind: Kind | None = field(init=False, repr=False, compare=False)
@@ -119,7 +121,7 @@ PREPARE = Statement((Kind.PREPARE,))
 COMMIT_PREPARED = Statement((Kind.COMMIT_PREPARED,))
 ROLLBACK_PREPARED = Statement((Kind.ROLLBACK_PREPARED,))
 SETTING = Statement((Kind.SETTING,))
-UNKNOWN = Statement((Kind.UNKNOWN,), reads=True)
+UNKNOWN = Statement((Kind.UNKNOWN,), reads=True, locks_table=True)
 
 
 def second_phase(end: Statement, xid: object) -> Statement:
@@ -385,6 +387,7 @@ def _classify(shape: str, *, is_mysql: bool, has_backslashes: bool) -> _Shape:
         keeps_state=is_one_query and _keeps_state(parts[0], is_mysql=is_mysql),
         has_source=not reads and any(_has_source(one, shape, is_mysql=is_mysql) for one in parts),
         takes_lock=not _LOCKS.isdisjoint(names) or any(map(_locks_data, parts)),
+        locks_table=any(_locks_table(one, is_mysql=is_mysql) for one in parts),
         qualifiers=_qualifiers(shape, has_backslashes=has_backslashes) if is_mysql else frozenset(),
     )
     has_variables = not (is_mysql or words.isdisjoint(_NAMES_VARIABLE))
@@ -472,6 +475,18 @@ def _keeps_state(part: list[str], *, is_mysql: bool) -> bool:
 def _locks_data(part: list[str]) -> bool:
     """Returns whether one statement locks tables or rows, other than by changing them."""
     return part[0] == "lock" or not _ROW_LOCKS.isdisjoint(pairwise(part))
+
+
+def _locks_table(part: list[str], *, is_mysql: bool) -> bool:
+    """Returns whether one statement may take a lock that blocks plain queries of a table."""
+    kind = _kind_of(part, is_mysql=is_mysql)
+    if is_mysql:  # A change of the schema commits, and so keeps no lock.
+        return kind is Kind.LOCK_TABLES and "write" in part
+    if part[0] == "lock":  # The default mode is ACCESS EXCLUSIVE.
+        return "in" not in part or ("access", "exclusive") in pairwise(part)
+    if part[0] in {"grant", "revoke", "comment"} or _is_temporary(part):
+        return False
+    return kind in {Kind.DEFINITION, Kind.UNKNOWN} or part[0] in {"cluster", "reindex"}
 
 
 def _is_temporary(part: list[str]) -> bool:

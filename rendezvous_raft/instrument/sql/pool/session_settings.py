@@ -63,7 +63,7 @@ class PostgresSettings:
     query: str
     """Reads the settings again."""
     setters: frozenset[str]
-    """The functions, views and tables through which a query may change a setting."""
+    """The functions, views and tables through which a query may change its session."""
 
     async def admit(self, primary: PrimaryConnection) -> None:
         """Asks a new connection's server for its identity, its usage and its default settings.
@@ -107,12 +107,12 @@ class PostgresSettings:
         primary.backend = int(backend)
 
     async def check_for(self, _: InternalStatements, statement: Statement) -> str:
-        """Returns a query that reads the settings, or "" if the statement cannot change them.
+        """Returns a query for the settings and the cursors, or "" if the statement changes neither.
 
         The caller compares the query's results before and after the statement.
         """
         names = HIDDEN, *statement.words, *(f"{one}(" for one in statement.calls)
-        return "" if self.setters.isdisjoint(names) else self.query
+        return "" if self.setters.isdisjoint(names) else _WITH_CURSORS.format(settings=self.query)
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,6 +251,9 @@ FROM (
 """Returns the `values`, the `role` and the three parts of the `kind` of `PostgresSettings`. A
 custom variable that the replica lacks is null, which resets any value that it has on the
 primary."""
+_WITH_CURSORS = """SELECT *, (SELECT count(*)::text FROM pg_catalog.pg_cursors WHERE name <> '')
+FROM ({settings}) settings"""
+"""Adds the number of open cursors. A function can open one, from which the application fetches."""
 BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED, READ ONLY"
 _FOR_SESSION = {
     "default_transaction_read_only": "on",
@@ -312,6 +315,7 @@ WITH RECURSIVE stored (catalog, id, relation, tree) AS (
 ), code (catalog, id, name, suffix, text) AS (
   SELECT p.tableoid, p.oid, proname::text, CASE typtype WHEN 'c' THEN '' ELSE '(' END,
     lower(CASE prosrc WHEN '' THEN pg_get_functiondef(p.oid) ELSE prosrc END)
+    || CASE prorettype WHEN 'refcursor'::regtype THEN ';open ' ELSE '' END
   FROM pg_catalog.pg_proc p LEFT JOIN pg_catalog.pg_type t ON t.oid = proargtypes[0]
   WHERE p.oid >= 16384 AND prorettype NOT IN ('trigger'::regtype, 'event_trigger'::regtype)
   UNION ALL SELECT catalog, id, relname::text, '',
@@ -336,21 +340,22 @@ WITH RECURSIVE stored (catalog, id, relation, tree) AS (
 ), words (name, suffix, word) AS MATERIALIZED (
   SELECT name, suffix, unnest(regexp_split_to_array(text, $$\W+$$)) FROM uses"""
     # `setters` is the only recursive part. It starts with the code that calls `set_config`, or has
-    # SET or RESET where a statement can begin. Each round adds the objects that mention a setter's
-    # name, or EXECUTE, since dynamic SQL can call any setter. The recursion ends when a round adds
-    # no object.
+    # SET, RESET or OPEN where a statement can begin. Each round adds the objects that mention a
+    # setter's name, or EXECUTE, since dynamic SQL can call any setter. The recursion ends when a
+    # round adds no object.
     r"""
 ), setters (name, suffix) AS (
   SELECT name, suffix FROM code
-  WHERE text ~ $x$set_config|(^|[;'$/]|--[^\n]*|begin|then|else|loop)\s*(re)?set\s$x$
+  WHERE text ~ $x$set_config|(^|[;'$/]|--[^\n]*|begin|then|else|loop)\s*((re)?set|open)\s$x$
   UNION SELECT words.name, words.suffix FROM words JOIN (
     SELECT DISTINCT unnest(ARRAY['execute', substring(lower(name), $$\w+$$)]) FROM setters
   ) found (word) USING (word)
 ) SELECT name || suffix FROM setters"""
 )
-"""Returns the names through which a query may change a setting.
+"""Returns the names through which a query may change a setting, or leave a cursor open.
 
-These are the functions, views and tables whose code or policies contain `set_config`, SET or RESET.
+These are the functions that return a cursor, and the functions, views and tables whose code or
+policies contain `set_config`, SET, RESET or OPEN.
 If there are any, the result also has all objects that use them or run dynamic SQL.
 
 A function's name ends in "(", unless the function takes a row, and so can also be called as

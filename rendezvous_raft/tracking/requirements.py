@@ -1,0 +1,224 @@
+"""Finds out which writes one read needs on one server, for the data of one rule.
+
+The read needs one `RequiredWrites` for its request, one for each earlier request that it follows,
+and one for its *checkpoint*: a marker without data on the primary, which stands for all earlier
+commits. `required_checkpoints.py` has the pure rules for that checkpoint, and this module the I/O.
+
+The work has two halves, because a read that falls back at once needs no checkpoint. `find` only
+plans a new checkpoint, and `complete` commits it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from rendezvous_raft.context import Session
+from rendezvous_raft.context.claims import claimed_markers
+from rendezvous_raft.protocol.ids import branch_prefix
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.blocks import while_suppressed
+from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
+from rendezvous_raft.tracking.marker_checks import MarkerChecks
+from rendezvous_raft.tracking.read_limits import FREE_S, ReadLimits
+from rendezvous_raft.tracking.read_source import CheckpointWriter, RuleSettings
+from rendezvous_raft.tracking.required_checkpoints import (
+    CheckpointCause,
+    CheckpointChoice,
+    RequiredCheckpoint,
+    ServerState,
+    choose,
+    required_checkpoint,
+    stand_ins,
+)
+from rendezvous_raft.tracking.required_writes import (
+    CheckpointWrites,
+    ClusterAccess,
+    RequiredWrites,
+    requests_of,
+)
+from rendezvous_raft.tracking.server_memory import ServerMemory
+from rendezvous_raft.tracking.sync_async import resolved
+from rendezvous_raft.tracking.unbound_reads import ReadStart
+from rendezvous_raft.tracking.wait_budget import read_state_of
+
+
+class CheckpointPlan(NamedTuple):
+    """A checkpoint that the read has yet to take."""
+
+    writes: CheckpointWrites
+    since_s: float
+    writer: CheckpointWriter
+    queue: CheckpointQueue
+    is_futile: bool
+    """Whether the replica is known to lag, so that the read should first try the primary."""
+
+
+class Requirements:
+    """The writes that one read needs on one server. Only `find` makes use of that server."""
+
+    _checks: MarkerChecks
+    _memory: ServerMemory
+    plan: CheckpointPlan | None = None
+    checkpoint: CheckpointWrites | None = None
+    """The read's checkpoint, which may have failed. It is also among `writes`."""
+    has_asked_node = False
+    _requirement: RequiredCheckpoint | None = None
+    _stand_ins: Iterable[str] = ()
+    """The request's markers that save the read its checkpoint, if its server has one of them."""
+    _without_node: Sequence[RequiredWrites] = ()
+    """The requests whose node has not answered. The checkpoint covers their unnamed writes."""
+
+    def __init__(
+        self,
+        session: Session,
+        rule: RuleSettings,
+        cluster: ClusterAccess | None,
+        start: ReadStart,
+        *,
+        is_async: bool,
+    ) -> None:
+        self.session, self.rule, self.start, self.is_async = session, rule, start, is_async
+        self.shared = read_state_of(session)
+        self.limits = ReadLimits(session, self.shared, rule)
+        self.writes: list[RequiredWrites] = []
+        self._repairs: list[RequiredWrites] = []
+        """The requests that this read *repairs*: its checkpoint covers their unnamed writes."""
+        for one in requests_of(session):
+            access = None if cluster is None or self.is_passed_on(one) else cluster
+            self.writes.append(RequiredWrites(one, rule, access, self.shared.node_answers))
+            if self.writes[-1].needs_repair:
+                self._repairs.append(self.writes[-1])
+        self.may_ask_nodes = cluster is not None and bool(self.writes)
+        self._has_asked_for_repairs = not self._repairs
+
+    def is_passed_on(self, request: Session) -> bool:
+        """Returns whether a session holds the markers of a cookie that a caller has passed on.
+
+        Those markers arrive without their request ids, so no node can find their branches.
+        """
+        is_cookie = request is not self.session and self.limits.has_cookie
+        return is_cookie and request.request_id == self.session.request_id
+
+    async def find(self, checks: MarkerChecks, memory: ServerMemory) -> None:
+        """Finds out which writes the read needs besides those that the context names."""
+        self._checks, self._memory, found = checks, memory, self._unnamed_writes()
+        if self.may_ask_nodes:
+            await self._ask_nodes(one for one in self.writes if one not in self._repairs)
+            self._without_node = [one for one in self.writes if one.lacks_only_node]
+            if self._without_node:
+                found.append(RequiredCheckpoint(CheckpointCause.NO_NODE, self.start.moment_s()))
+        if requirement := required_checkpoint(self.session, self.rule, found):
+            self._requirement = requirement
+            self._stand_ins = () if found else stand_ins(self.session, self.rule, requirement)
+            if not self._stand_ins:
+                await self._plan_checkpoint(requirement)
+
+    async def complete(self) -> None:
+        """Commits the planned checkpoint, and asks a node for what that has not repaired."""
+        if (plan := self.plan) is not None:
+            self.plan, cause = None, plan.writes.cause
+            checkpoint = await plan.queue.take(
+                plan.writer,
+                self.rule,
+                plan.since_s,
+                proceeds=self.limits.proceeds or cause.reason is not None,
+                is_async=self.is_async,
+                is_doubt=cause.is_doubt,
+            )
+            if not checkpoint.was_hurried:  # Work after the response has time to try again.
+                self.shared.checkpoints[plan.queue] = checkpoint
+            self._use(plan.writes, checkpoint, plan.queue)
+        if not self._has_asked_for_repairs:
+            self._has_asked_for_repairs = True
+            await self._ask_nodes(self._repairs)
+
+    async def replace_stand_ins(self) -> bool:
+        """Takes a checkpoint after all if the markers that stood for it are in another shard.
+
+        Call it once the server has shown what it will ever have. Returns whether it has added one.
+        """
+        later, self._stand_ins = self._stand_ins, ()
+        if not (later and self._requirement and self._checks.seen.found.isdisjoint(later)):
+            return False
+        if not any(map(self.writes[0].is_closed, later)):
+            await self._plan_checkpoint(self._requirement)
+            await self.complete()
+        return self.checkpoint is not None
+
+    def _unnamed_writes(self) -> list[RequiredCheckpoint]:
+        """Returns what this read needs beyond the moment of its request."""
+        session, found = self.session, self.start.required(self.rule)
+        if claimed_markers(session, branch_prefix(self.rule.service)) != []:
+            found.append(RequiredCheckpoint(CheckpointCause.CLAIM, session.handling.began_s))
+        for one in self._repairs:
+            is_cookie = self.limits.is_cookie(one)
+            cause = CheckpointCause.COOKIE if is_cookie else CheckpointCause.CONTEXT
+            found.append(RequiredCheckpoint(cause, one.session.needs.since_s or self.start.began_s))
+        return found
+
+    async def _ask_nodes(self, requests: Iterable[RequiredWrites]) -> None:
+        """Asks for the writes that others may have made."""
+        is_on_primary = self._checks.is_on_primary
+        unsure = [
+            one
+            for one in requests
+            if one.has_node
+            and one.may_have_more(is_on_primary=is_on_primary(one.session.writes.markers))
+        ]
+        for one in unsure:
+            self.has_asked_node = True
+            await one.ask(self.limits.left_s(one), is_blocked=False)
+
+    async def _plan_checkpoint(self, requirement: RequiredCheckpoint) -> None:
+        """Reuses the request's checkpoint or plans a new one, unless the server is the primary."""
+        rule, source, cause = self.rule, self._checks.source, requirement.cause
+        if cause.is_doubt and not (source.is_follower or await resolved(source.may_lag(rule))):
+            self._note_repairs()
+            return
+        added = CheckpointWrites(self.session, rule, cause)
+        if source.checkpoint_writer is None or not rule.trust_connection:
+            self._add(added)
+            return
+        writer = source.checkpoint_writer()
+        queue, now_s = self._memory.queue_of(writer, rule), clock.monotonic()
+        state = ServerState(
+            now_s,
+            snapshot_s=source.snapshot.taken_s if source.snapshot else None,
+            known=self.shared.checkpoints.get(queue),
+            has_fallen_back=now_s < self._checks.seen.lagging_until_s and source.prefers_primary,
+            is_lagging=queue.is_lagging(),
+            falls_back_at_once=rule.when_late == "primary" and not rule.primary_after,
+        )
+        may_suffice = not source.is_follower and state.suffices_as_primary(requirement.since_s)
+        choice = choose(requirement, state)
+        if may_suffice and await while_suppressed(writer.is_primary(rule)):
+            self._note_repairs()
+        elif choice is CheckpointChoice.KNOWN and state.known:
+            self._use(added, state.known, queue)
+        elif source.follows_locks:  # A new checkpoint would carry the lock to the replica.
+            added.follows_locks = True
+            self._add(added)
+        else:
+            is_futile = choice is CheckpointChoice.FALL_BACK
+            self.plan = CheckpointPlan(added, requirement.since_s, writer, queue, is_futile)
+
+    def _use(self, added: CheckpointWrites, checkpoint: Checkpoint, queue: CheckpointQueue) -> None:
+        if checkpoint.failure is None:
+            self._checks.checkpoints.add(checkpoint.branch_id)
+            # A slow commit must not use up the wait budget.
+            self.limits.began_s = max(self.limits.began_s, checkpoint.ended_s - FREE_S)
+            self._note_repairs()
+        added.use(checkpoint, queue)
+        self._add(added)
+
+    def _add(self, added: CheckpointWrites) -> None:
+        # After a failed repair, `RequiredWrites.uncertainty` names the cause better.
+        is_failed_repair = self._repairs and added.checkpoint.failure is not None
+        if not is_failed_repair or added.cause is CheckpointCause.FRESH:
+            self.writes.append(added)
+            self.checkpoint = added
+
+    def _note_repairs(self) -> None:
+        for required in (*self._repairs, *self._without_node):
+            required.note_repair()
