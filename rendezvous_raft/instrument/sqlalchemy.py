@@ -48,6 +48,7 @@ from rendezvous_raft.tracking.blocks import suppress as uninstrumented
 from rendezvous_raft.tracking.sync_async import run_now
 
 _NO_PROTECTION = "the [[sqlalchemy]] rules protect no read"
+_NO_RELEASE = "poolers go unnoticed, and no monitor releases the write of a killed writer"
 
 
 class SqlAlchemyInstrumentor(SqlInstrumentor):
@@ -206,7 +207,10 @@ class _SqlAlchemyLink(Link):
 
     def peer(self) -> PeerState:
         # SQLAlchemy keeps `info` with the socket, so the state outlasts a checkout.
-        peer: PeerState = self.connection.info.setdefault("rendezvous", PeerState())
+        info = self.connection.info
+        if self.dialect.is_mysql and "rendezvous" not in info:
+            info["rendezvous_backend"] = self.backend()  # for `may_reconnect`
+        peer: PeerState = info.setdefault("rendezvous", PeerState())
         return peer
 
     def status(self) -> Status:
@@ -230,7 +234,21 @@ class _SqlAlchemyLink(Link):
         return str(chosen or self.connection.default_isolation_level or "")
 
     def backend(self) -> int | None:
-        return self.native.backend() if self.native else None
+        if self.native is not None:
+            return self.native.backend()
+        driver = self.connection.dialect.driver
+        if driver == "asyncmy":
+            return int(self._driver.thread_id())
+        if driver == "pg8000":  # The handshake's BackendKeyData begins with the process id.
+            key = optional(self._driver, "_backend_key_data", loss=_NO_RELEASE, library=driver)
+            return int.from_bytes(key[:4], "big") if key else None
+        return None
+
+    def may_reconnect(self) -> bool:
+        # No hook sees a `ping()` of the raw connection, which replaces a lost session of MySQL.
+        first = self.connection.info.get("rendezvous_backend")
+        is_replaced = first is not None and first != self.backend()
+        return is_replaced or (self.native is not None and self.native.may_reconnect())
 
     def shows_all_calls(self) -> bool:
         return False  # Event listeners and raw connections call the driver directly.

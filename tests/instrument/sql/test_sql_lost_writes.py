@@ -19,6 +19,7 @@ from rendezvous_raft.context import use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import suppress
 from rendezvous_raft.instrument.request.incoming import new_request
+from rendezvous_raft.instrument.sqlalchemy import _SqlAlchemyLink
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError
 from rendezvous_raft.monitor.primaries import connected
 from rendezvous_raft.settings.servers import Server
@@ -27,13 +28,16 @@ from rendezvous_raft.tracking.writes import recent_writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
+WITHOUT_ADAPTER = ["postgresql+pg8000", "mysql+asyncmy"]
+under_a_sqlalchemy_rule = pytest.mark.parametrize("is_in_driver", [False], ids=["rule"])
+
 
 class Writer:
     """Begins a transaction, and sends a message from within it."""
 
     def __init__(self, rig, *first):
         with pytest.MonkeyPatch.context() as patch:  # asyncpg would notice the end of its session.
-            patch.setattr(rig, "driver", rig.driver.replace("asyncpg", "psycopg"))
+            patch.setattr(rig, "driver", "psycopg" if rig.driver == "asyncpg" else rig.driver)
             self.rig, self.connection = rig, rig.connect(autocommit=False)
         self.session = new_request()
         with use_session(self.session):
@@ -53,6 +57,10 @@ class Writer:
         )
         until_sync(lambda: not self.rig.sql(f"SELECT 1 FROM {sessions} = {number}"))  # noqa: S608
 
+    def close(self):
+        with ignore(Exception):  # tidy: allow swallowing: some drivers report the dead session
+            self.connection.close()
+
     def is_awaited(self, message=None, region="eu"):
         reader = self.rig.connect(region)
         with use_context(message or self.message):
@@ -60,11 +68,16 @@ class Writer:
 
 
 @pytest.fixture
-def costs(rig, monkeypatch, caplog):
+def is_in_driver():
+    return True
+
+
+@pytest.fixture
+def costs(rig, is_in_driver, monkeypatch, caplog):
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
     monkeypatch.setattr(stuck_replicas, "REFRESH_S", 0.0)
     monkeypatch.setattr(lost_writes, "AGAIN_S", 0.0)
-    rig.instrument(standalone=True, is_in_driver=True)
+    rig.instrument(standalone=True, is_in_driver=is_in_driver)
     if rig.servers.kind == "oracle":
         rig.sql("GRANT REPLICATION CLIENT ON *.* TO app")
     if rig.servers.is_mysql:  # `monitor schema` stores this id.
@@ -99,8 +112,66 @@ def test_readers_wait_for_an_open_transaction_until_its_writer_has_died(rig, cos
     rig.servers.replicate()
     assert not writer.is_awaited(region="us")
     assert (losses(costs), as_monitor(rig, writer.marker)) == (1, [])
-    with ignore(Exception):  # tidy: allow swallowing: some drivers report the dead session
-        writer.connection.close()
+    writer.close()
+
+
+@under_a_sqlalchemy_rule
+@using(["postgresql+psycopg2", "postgresql+asyncpg", "mysql+pymysql", "mysql+mysqldb"])
+def test_a_reader_under_a_sqlalchemy_rule_releases_a_killed_writer(rig, costs):
+    writer = Writer(rig)
+    assert writer.is_awaited()
+    writer.kill()
+    assert writer.is_awaited(region="us"), "the replica has yet to get the new marker"
+    rig.servers.replicate()
+    with use_context(writer.message):
+        assert rig.connect("us", autocommit=False).execute(READ) == []
+    assert losses(costs) == 1
+    writer.close()
+
+
+@under_a_sqlalchemy_rule
+@using(WITHOUT_ADAPTER)
+def test_a_monitor_releases_a_killed_writer_whose_driver_has_no_adapter(rig, costs):
+    writer = Writer(rig)
+    assert as_monitor(rig, writer.marker) == []
+    writer.kill()
+    assert as_monitor(rig, writer.marker) == [writer.marker]
+    assert not writer.is_awaited()
+    writer.close()
+
+
+@under_a_sqlalchemy_rule
+@using(["mysql+pymysql", "mysql+asyncmy"])
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_transaction_on_a_session_that_a_raw_ping_has_opened_is_not_released(rig, costs):
+    writer = Writer(rig)
+    connection = writer.connection
+    with use_session(writer.session):
+        connection.end("commit")
+        connection.execute(BUMP)  # From now on, the connection keeps its `WriteTarget`.
+        connection.end("commit")
+    pooled = getattr(connection.raw, "sync_connection", connection.raw).connection
+    writer.kill()
+    rig.done(pooled.driver_connection.ping(True))
+    with use_session(new_request()):
+        connection.execute(BUMP)
+        ((marker, _),) = current_context().lineage.markers
+    assert as_monitor(rig, marker) == []
+
+
+@under_a_sqlalchemy_rule
+@using(WITHOUT_ADAPTER)
+def test_a_driver_without_an_adapter_names_no_session_behind_a_pooler(rig, costs, monkeypatch):
+    """A wrong number in the handshake stands in for the pooler."""
+    monkeypatch.setattr(_SqlAlchemyLink, "backend", lambda _: 2**31 - 1)
+    writer = Writer(rig)
+    assert as_monitor(rig, writer.marker) == []
+    with use_session(writer.session):
+        writer.connection.end("commit")
+    rig.servers.replicate()
+    for autocommit in True, False:
+        with use_context(writer.message):
+            assert rig.connect("us", autocommit=autocommit).execute(READ) == ROWS
 
 
 @using(BOTH)

@@ -29,20 +29,22 @@ def require(owner: object, *names: str, loss: str) -> None:
             raise RuntimeError(f"this version lacks the private name {name}, so {loss}")
 
 
-def optional(owner: object, name: str, *, loss: str) -> Any:
-    """Returns an attribute of an object of SQLAlchemy. If it is missing, warns and returns None."""
+def optional(owner: object, name: str, *, loss: str, library: str = "SQLAlchemy") -> Any:
+    """Returns an attribute of a library's object. If it is missing, warns and returns None."""
     try:
         return getattr(owner, name)
     except AttributeError:
-        warn_of_loss(name, loss)
+        warn_of_loss(name, loss, library)
         return None
 
 
-def warn_of_loss(name: str, loss: str) -> None:
-    """Warns once that SQLAlchemy lacks a name, and says what the application loses."""
+def warn_of_loss(name: str, loss: str, library: str = "SQLAlchemy") -> None:
+    """Warns once that a library lacks a name, and says what the application loses."""
     _log.warn_once(
-        "This version of SQLAlchemy lacks the private name %s, so %s. Upgrade Rendezvous, or"
-        " install an earlier version of SQLAlchemy",
+        "This version of %s lacks the private name %s, so %s. Upgrade Rendezvous, or"
+        " install an earlier version of %s",
+        library,
         name,
         loss,
+        library,
     )

@@ -117,7 +117,7 @@ class WriteTarget:
         """Returns whether `write_target.find` would give the same answer. Asks no server."""
         seen = peer.seen
         is_same = self.facts is catalog.known_facts and self.identity == seen.identity
-        return is_same and not (seen.is_pooled or link.of_driver().may_reconnect())
+        return is_same and not (seen.is_pooled or link.may_reconnect())
 
 
 @dataclass(eq=False, slots=True, weakref_slot=True)

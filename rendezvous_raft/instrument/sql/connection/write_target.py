@@ -48,7 +48,7 @@ async def _ulid_maker(
     internal: InternalStatements, link: Link, peer: PeerState, rule: Rule
 ) -> Callable[[str], str]:
     facts, seen = await internal.facts(), peer.seen
-    if not seen.identity or facts.is_galera or link.of_driver().may_reconnect():
+    if not seen.identity or facts.is_galera or link.may_reconnect():
         return facts.clock.ulid
     if internal.dialect.is_mysql:
         schema = facts.schema(rule) or internal.catalog.database
