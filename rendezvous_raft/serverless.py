@@ -23,7 +23,7 @@ from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.messages import find_context, parse_json
 from rendezvous_raft.protocol.policies import OnMissing, OnTimeout
 from rendezvous_raft.system import tracing
-from rendezvous_raft.tracking.waits import WaitBeforeRead, accepting_absence
+from rendezvous_raft.tracking.reads.waits import WaitBeforeRead, accepting_absence
 
 WAIT_S_MIN = 0.1
 """Shortest wait, however little time is left."""

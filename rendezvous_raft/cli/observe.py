@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from rendezvous_raft.tracking import observations
+from rendezvous_raft.tracking.reads import observations
 
 _NAMES = ("ALRM", "HUP", "INT", "QUIT", "TERM", "TTIN", "TTOU", "USR1", "USR2", "WINCH")
 _FORWARDED = frozenset(signal.Signals[f"SIG{name}"] for name in _NAMES)

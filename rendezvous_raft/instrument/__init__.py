@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from rendezvous_raft.instrument.rule import Rule
     from rendezvous_raft.tracking.blocks import confirm_writes, suppress
     from rendezvous_raft.tracking.read_source import StaleSnapshot
-    from rendezvous_raft.tracking.reads import moved_reads
-    from rendezvous_raft.tracking.writes import failed_markers
+    from rendezvous_raft.tracking.reads.reader import moved_reads
+    from rendezvous_raft.tracking.writes.write import failed_markers
 
 __all__ = [
     "NotSupported",
@@ -50,11 +50,11 @@ _MODULES = {
     "checkpoint": "rendezvous_raft.instrument.ordered",
     "checkpoint_async": "rendezvous_raft.instrument.ordered",
     "confirm_writes": "rendezvous_raft.tracking.blocks",
-    "failed_markers": "rendezvous_raft.tracking.writes",
+    "failed_markers": "rendezvous_raft.tracking.writes.write",
     "fresh": "rendezvous_raft.instrument.request.fresh_block",
     "hold": "rendezvous_raft.instrument.request.holds",
     "hold_async": "rendezvous_raft.instrument.request.holds",
-    "moved_reads": "rendezvous_raft.tracking.reads",
+    "moved_reads": "rendezvous_raft.tracking.reads.reader",
     "receiving": "rendezvous_raft.instrument.request.incoming",
     "suppress": "rendezvous_raft.tracking.blocks",
 }

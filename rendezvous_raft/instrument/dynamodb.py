@@ -56,7 +56,7 @@ from rendezvous_raft.shims.dynamodb import mark, mark_update, write_together
 from rendezvous_raft.shims.dynamodb_expressions import EMPTY_LIST, modernize
 from rendezvous_raft.system import Logger
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.unprotected import count_in_trace
+from rendezvous_raft.tracking.reads.unprotected import count_in_trace
 
 WRITES = {"PutItem": "Item", "UpdateItem": "Key"}
 """The operations that write, and their argument with the key of the item."""

@@ -34,9 +34,9 @@ from rendezvous_raft.instrument.rule import Rule, check_mode
 from rendezvous_raft.instrument.warnings.unmatched_patterns import UnmatchedPatterns
 from rendezvous_raft.system import once
 from rendezvous_raft.system.callers import place_in_application
-from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.blocks import is_tracked, suppress
-from rendezvous_raft.tracking.reads import Reader
+from rendezvous_raft.tracking.reads import observations, unprotected
+from rendezvous_raft.tracking.reads.reader import Reader
 from rendezvous_raft.tracking.sync_async import run_now
 
 if TYPE_CHECKING:  # they load gRPC

@@ -4,7 +4,7 @@ A replica that has a marker also has every write that preceded the marker. So th
 after a write, and never change the application's call.
 
 A hook first asks `select` for the rules of its call. It then calls `begin_write` for a write
-(`tracking/writes.py`), or `before_read` for a read (`tracking/reads.py`).
+(`tracking/writes/write.py`), or `before_read` for a read (`tracking/reads/reader.py`).
 
 A *hook* is a function that runs in place of a driver's function. A `Session` is the state of the
 current request, or of code outside of requests (`is_lasting`). A `Source` describes the connection
@@ -30,7 +30,7 @@ from rendezvous_raft.tracking.backoff import REFUSAL_S
 from rendezvous_raft.tracking.blocks import is_suppressed, is_tracked, tracks_any
 from rendezvous_raft.tracking.read_source import Source
 from rendezvous_raft.tracking.sync_async import resolved, run_now
-from rendezvous_raft.tracking.writes import Write
+from rendezvous_raft.tracking.writes.write import Write
 
 SERVERS_MAX = 1_000
 """For how many servers an instrumentor caches the rules. This bounds its memory."""

@@ -123,7 +123,7 @@ class Rule:
         """Returns whether `fresh` applies to the request whose state is `session`.
 
         It never applies to code outside of requests (`is_lasting`), for which
-        `tracking/unbound_reads.py` decides.
+        `tracking/reads/unbound_reads.py` decides.
         """
         if not self.fresh or session.is_lasting:
             return False

@@ -30,7 +30,7 @@ from rendezvous_raft.lab.traces import PostTrace
 from rendezvous_raft.monitor.pacing import raise_if_cancelled
 from rendezvous_raft.propagation import context_headers, find_context
 from rendezvous_raft.protocol.ids import IdFactory
-from rendezvous_raft.tracking import registrar
+from rendezvous_raft.tracking.writes import registrar
 from rendezvous_raft.types import Consistency
 
 SERVICE = "post-storage"

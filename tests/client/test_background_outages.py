@@ -25,7 +25,7 @@ from rendezvous_raft.errors import NoLeader, Overloaded, ProposalTimeout
 from rendezvous_raft.protocol import window
 from rendezvous_raft.protocol.shard_map import ANY_REQUEST, ShardMap, request_id_in
 from rendezvous_raft.shims.tracking import WriteTracker, confirm_writes
-from rendezvous_raft.tracking import registrar
+from rendezvous_raft.tracking.writes import registrar
 
 
 class Subclass(Client):

@@ -52,7 +52,7 @@ from rendezvous_raft.instrument.request import cluster_client
 from rendezvous_raft.lab.stores.redis import RedisStore
 from rendezvous_raft.monitor import close_visible_branches
 from rendezvous_raft.protocol.ids import IdFactory
-from rendezvous_raft.tracking.writes import Write
+from rendezvous_raft.tracking.writes.write import Write
 
 pytestmark = pytest.mark.slow
 

@@ -24,7 +24,7 @@ from rendezvous_raft.shims.branch_list import WriteConflict
 from rendezvous_raft.shims.dynamodb import DynamoDbShim
 from rendezvous_raft.shims.tracking import WRITTEN
 from rendezvous_raft.testing import TestServer
-from rendezvous_raft.tracking import observations
+from rendezvous_raft.tracking.reads import observations
 from rendezvous_raft.types import BranchId
 
 pytestmark = pytest.mark.slow

@@ -541,7 +541,7 @@ def test_an_application_is_instrumented_from_outside(
 def test_a_read_does_not_repeat_a_wait(
     store: redis.Redis, rendezvous_server: TestServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rendezvous_raft.tracking.required_writes.ASK_AGAIN_S", 600.0)
+    monkeypatch.setattr("rendezvous_raft.tracking.reads.required_writes.ASK_AGAIN_S", 600.0)
 
     def waits(*keys: str) -> int:
         """Returns how many of these reads ask the node for the branches of their service."""

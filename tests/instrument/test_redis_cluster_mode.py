@@ -21,7 +21,7 @@ from rendezvous_raft.instrument.redis.server_role import Role
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.stores.redis import RedisServer
 from rendezvous_raft.protocol import counters
-from rendezvous_raft.tracking import observations
+from rendezvous_raft.tracking.reads import observations
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("redis_server")]
 

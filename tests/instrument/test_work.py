@@ -31,8 +31,8 @@ from rendezvous_raft.instrument.request import work
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation import cookie
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
-from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.read_source import Source
+from rendezvous_raft.tracking.reads import observations
 
 pytestmark = pytest.mark.slow
 

@@ -21,7 +21,7 @@ from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation import asgi, calls, cookie, wsgi
 from rendezvous_raft.protocol.ids import IdFactory
-from rendezvous_raft.tracking.required_checkpoints import required_checkpoint
+from rendezvous_raft.tracking.checkpoints.required_checkpoints import required_checkpoint
 from rendezvous_raft.tracking.script_session import ScriptSession
 
 EDGE = IncomingPolicy(

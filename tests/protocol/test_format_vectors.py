@@ -18,7 +18,7 @@ from rendezvous_raft.propagation import cookie, signatures
 from rendezvous_raft.propagation.calls import learn
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
-from rendezvous_raft.tracking.required_writes import NodeAnswers, RequiredWrites
+from rendezvous_raft.tracking.reads.required_writes import NodeAnswers, RequiredWrites
 
 VECTORS = json.loads((Path(__file__).parents[2] / "docs" / "format-vectors.json").read_bytes())
 

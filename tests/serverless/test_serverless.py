@@ -27,7 +27,7 @@ from rendezvous_raft.propagation import context_headers, update_context
 from rendezvous_raft.serverless import rendezvous_handler
 from rendezvous_raft.shims.tracking import WriteTracker
 from rendezvous_raft.testing import TestServer
-from rendezvous_raft.tracking.waits import WaitBeforeRead
+from rendezvous_raft.tracking.reads.waits import WaitBeforeRead
 
 
 class Invocation:

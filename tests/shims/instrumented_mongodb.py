@@ -66,10 +66,11 @@ from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BRANCHES_PER_ITEM_MAX, MARKER_TABLE
 from rendezvous_raft.shims.mongodb import MongoDbShim
 from rendezvous_raft.shims.tracking import WRITTEN
-from rendezvous_raft.tracking import checkpoints, lost_writes
-from rendezvous_raft.tracking.marker_retries import MarkerRetries
+from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
+from rendezvous_raft.tracking.reads import lost_writes
 from rendezvous_raft.tracking.sync_async import resolved
-from rendezvous_raft.tracking.writes import recent_writes
+from rendezvous_raft.tracking.writes.marker_retries import MarkerRetries
+from rendezvous_raft.tracking.writes.write import recent_writes
 
 POSTS = Rule(service="posts", patterns=["blog.items"], regions=["eu", "us"], timeout=0.02)
 IGNORING_CASE = {"locale": "en", "strength": 2}

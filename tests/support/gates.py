@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from rendezvous_raft import RendezvousError
+from rendezvous_raft.tracking.reads.waits import accepting_absence
 from rendezvous_raft.tracking.sync_async import resolved
-from rendezvous_raft.tracking.waits import accepting_absence
 
 
 async def pass_gate(gate, client, timeout_s):

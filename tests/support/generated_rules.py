@@ -10,7 +10,8 @@ from rendezvous_raft.admin.rules import plan_rules
 from rendezvous_raft.admin.servers import parse_server
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.system import clock, once
-from rendezvous_raft.tracking import backoff, read_wait
+from rendezvous_raft.tracking import backoff
+from rendezvous_raft.tracking.reads import read_wait
 
 
 def generated_file():

@@ -7,7 +7,7 @@ from functools import partial
 from types import CellType, FunctionType, MethodType
 
 from rendezvous_raft.context import Session
-from rendezvous_raft.tracking.marker_retries import retries
+from rendezvous_raft.tracking.writes.marker_retries import retries
 
 
 def assert_retries_keep_no_request() -> None:

@@ -33,7 +33,9 @@ from rendezvous_raft.instrument.sql.pool.primary_pool import Wanted, shared_pool
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.system import process
 from rendezvous_raft.tls import client_files
-from rendezvous_raft.tracking import marker_retries, observations, registrar
+from rendezvous_raft.tracking.writes import marker_retries
+from rendezvous_raft.tracking.reads import observations
+from rendezvous_raft.tracking.writes import registrar
 from rendezvous_raft.tracking.script_session import ScriptSession
 
 ids, wanted = IdFactory(now_ms=lambda: 1), Wanted(Address("db", 5432, "shop", ""))

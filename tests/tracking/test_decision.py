@@ -10,8 +10,8 @@ from itertools import product
 
 import pytest
 
-from rendezvous_raft.tracking.decision import Action, Evidence, Policy, Timing, decide
 from rendezvous_raft.tracking.gaps import EvidenceGap
+from rendezvous_raft.tracking.reads.decision import Action, Evidence, Policy, Timing, decide
 
 POLICIES = (
     Policy(),

@@ -28,11 +28,11 @@ from rendezvous_raft.propagation import calls
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.shard_map import request_id_in
 from rendezvous_raft.tracking import backoff, cluster_outages
-from rendezvous_raft.tracking.close_waits import CloseWaiter
 from rendezvous_raft.tracking.read_source import Source
-from rendezvous_raft.tracking.reads import Reader
+from rendezvous_raft.tracking.reads.reader import Reader
 from rendezvous_raft.tracking.sync_async import run_now
-from rendezvous_raft.tracking.writes import Write
+from rendezvous_raft.tracking.writes.close_waits import CloseWaiter
+from rendezvous_raft.tracking.writes.write import Write
 
 STRICT = Rule(service="shop", regions=["us"], timeout=0.01)
 GENERATED = Rule(service="shop", regions=["us"], **generated())

@@ -14,7 +14,7 @@ START = """
 import logging.config, os, sys, threading, time
 from rendezvous_raft.client import evidence
 from rendezvous_raft.system import process
-from rendezvous_raft.tracking.reads import Reader
+from rendezvous_raft.tracking.reads.reader import Reader
 Reader(None, None)
 evidence.TOTALS_S = 3_600
 def count(warning=""):

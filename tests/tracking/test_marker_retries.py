@@ -11,7 +11,7 @@ import pytest
 
 from rendezvous_raft.client import evidence, queue_budget
 from rendezvous_raft.system.process import per_process
-from rendezvous_raft.tracking import marker_retries
+from rendezvous_raft.tracking.writes import marker_retries
 
 
 @pytest.fixture

@@ -17,8 +17,8 @@ from rendezvous_raft.client import background
 from rendezvous_raft.context import use_session
 from rendezvous_raft.errors import Unavailable
 from rendezvous_raft.system.process import per_process
-from rendezvous_raft.tracking import observations, unprotected
-from rendezvous_raft.tracking.observations import Finding, note
+from rendezvous_raft.tracking.reads import observations, unprotected
+from rendezvous_raft.tracking.reads.observations import Finding, note
 
 
 @pytest.fixture(autouse=True)

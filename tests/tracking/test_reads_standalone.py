@@ -29,10 +29,8 @@ from tracking_bench import (
 
 from rendezvous_raft.context import LOST, UNCONFIRMED, Session
 from rendezvous_raft.protocol.markers import MARKER_TTL_S_MIN
-from rendezvous_raft.tracking import reads
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.gaps import EvidenceGap
-from rendezvous_raft.tracking.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.read_source import (
     MARKERS_PER_CHECK_MAX,
     AbsenceReason,
@@ -41,6 +39,8 @@ from rendezvous_raft.tracking.read_source import (
     SeenMarkers,
     Snapshot,
 )
+from rendezvous_raft.tracking.reads import reader as reads
+from rendezvous_raft.tracking.reads.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.sync_async import run_now
 
 AT_ONCE, TOO_LATE = ("read", 0), ("DeadlineExceeded", 1)

@@ -33,11 +33,12 @@ from rendezvous_raft import errors
 from rendezvous_raft.context import LOST, UNCONFIRMED, Session
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
-from rendezvous_raft.tracking import backoff, cluster_outages, missing_writes
-from rendezvous_raft.tracking.close_waits import CloseWaiter
+from rendezvous_raft.tracking import backoff, cluster_outages
 from rendezvous_raft.tracking.gaps import EvidenceGap
 from rendezvous_raft.tracking.read_source import MissingTable, SeenMarkers, Snapshot
+from rendezvous_raft.tracking.reads import missing_writes
 from rendezvous_raft.tracking.sync_async import run_now
+from rendezvous_raft.tracking.writes.close_waits import CloseWaiter
 from rendezvous_raft.types import Status
 
 AT_ONCE, TOO_LATE = ("read", 0), ("DeadlineExceeded", 1)

@@ -25,8 +25,8 @@ from rendezvous_raft.propagation import (
     update_context,
 )
 from rendezvous_raft.shims.tracking import AsyncWriteTracker, WriteTracker
+from rendezvous_raft.tracking.reads.waits import WaitBeforeRead
 from rendezvous_raft.tracking.sync_async import run_now
-from rendezvous_raft.tracking.waits import WaitBeforeRead
 
 STRICT, LENIENT = WaitBeforeRead(["posts"]), WaitBeforeRead(["posts"], "proceed", "proceed")
 PAIRS = [("other", None), ("rendezvous-context", b"1;r=r1")]

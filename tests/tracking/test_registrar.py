@@ -21,7 +21,7 @@ from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import InvalidArgument, LimitExceeded, Unavailable, UnknownName
 from rendezvous_raft.protocol import window
 from rendezvous_raft.protocol.markers import WITHDRAWN
-from rendezvous_raft.tracking import registrar
+from rendezvous_raft.tracking.writes import registrar
 
 REFUSAL = InvalidArgument("no")
 

@@ -26,9 +26,9 @@ from tracking_bench import (
 from rendezvous_raft.context import Session
 from rendezvous_raft.instrument import Rule
 from rendezvous_raft.proofs.lost_writes import Relation
-from rendezvous_raft.tracking import read_wait
 from rendezvous_raft.tracking.read_source import NoCheckpoint
-from rendezvous_raft.tracking.wait_budget import read_state_of
+from rendezvous_raft.tracking.reads import read_wait
+from rendezvous_raft.tracking.reads.wait_budget import read_state_of
 
 STRICT = Rule(service="shop", timeout=3, regions=["eu"])
 LENIENT = Rule(service="shop", timeout=3, on_timeout="proceed")

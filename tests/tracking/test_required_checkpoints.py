@@ -12,9 +12,8 @@ from itertools import permutations
 import pytest
 from tracking_bench import STRICT, request
 
-from rendezvous_raft.tracking.checkpoints import USABLE_S, Checkpoint
-from rendezvous_raft.tracking.read_source import NoCheckpoint
-from rendezvous_raft.tracking.required_checkpoints import (
+from rendezvous_raft.tracking.checkpoints.checkpoint_queue import USABLE_S, Checkpoint
+from rendezvous_raft.tracking.checkpoints.required_checkpoints import (
     CheckpointCause,
     CheckpointChoice,
     RequiredCheckpoint,
@@ -22,6 +21,7 @@ from rendezvous_raft.tracking.required_checkpoints import (
     choose,
     required_checkpoint,
 )
+from rendezvous_raft.tracking.read_source import NoCheckpoint
 
 SINCE_S = 10
 # The numbers say when each checkpoint began and ended: only the first began after `SINCE_S`.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rendezvous_raft.tracking.script_budget import ScriptBudget
+from rendezvous_raft.tracking.checkpoints.script_budget import ScriptBudget
 
 waits = st.sampled_from([0, 0.001, 0.1, 2]) | st.floats(0, 2)
 pauses = st.sampled_from([0, 0.01, 600]) | st.floats(0, 5)

@@ -18,8 +18,10 @@ from rendezvous_raft.context import RendezvousContext, current_session, use_sess
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation import calls
-from rendezvous_raft.tracking import blocks, script_budget, unprotected
+from rendezvous_raft.tracking import blocks
+from rendezvous_raft.tracking.checkpoints import script_budget
 from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX, SeenMarkers, Snapshot
+from rendezvous_raft.tracking.reads import unprotected
 from rendezvous_raft.tracking.script_session import ScriptSession, committed_markers
 
 

@@ -35,9 +35,9 @@ from rendezvous_raft.instrument.request import cluster_client
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.serverless import rendezvous_handler
 from rendezvous_raft.shims.tracking import WriteTracker
-from rendezvous_raft.tracking import unprotected
 from rendezvous_raft.tracking.read_source import SeenMarkers, Source
-from rendezvous_raft.tracking.reads import Reader
+from rendezvous_raft.tracking.reads import unprotected
+from rendezvous_raft.tracking.reads.reader import Reader
 from rendezvous_raft.tracking.sync_async import run_now
 
 pytestmark = pytest.mark.slow
@@ -330,7 +330,7 @@ def test_rendezvous_never_imports_opentelemetry():
 import sys
 from rendezvous_raft.instrument import Rule
 from rendezvous_raft.testing import TestServer
-from rendezvous_raft.tracking import unprotected
+from rendezvous_raft.tracking.reads import unprotected
 with TestServer() as server, (client := server.client("us")).request():
     client.register_branch("posts", regions=["us"])
     client.wait_request(timeout=0.01)

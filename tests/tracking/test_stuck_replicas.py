@@ -33,8 +33,8 @@ from tracking_bench import (
 from rendezvous_raft.context import workload
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
-from rendezvous_raft.tracking import read_wait
 from rendezvous_raft.tracking.read_source import NoCheckpoint
+from rendezvous_raft.tracking.reads import read_wait
 
 # The ways in which a request needs a new write: by its context, by a cookie, or as a fresh read.
 KINDS = {

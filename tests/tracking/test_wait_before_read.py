@@ -14,8 +14,8 @@ from tracking_bench import request, sync_and_async
 
 from rendezvous_raft import errors
 from rendezvous_raft.context import Session, use_session
+from rendezvous_raft.tracking.reads.waits import WaitBeforeRead
 from rendezvous_raft.tracking.sync_async import resolved, run_now
-from rendezvous_raft.tracking.waits import WaitBeforeRead
 
 STRICT, LENIENT = WaitBeforeRead(["shop"]), WaitBeforeRead(["shop"], "proceed", "proceed", "us")
 SETTLED = {"details": {"settled": "true"}}

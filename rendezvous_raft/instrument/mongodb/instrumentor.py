@@ -71,14 +71,14 @@ from rendezvous_raft.proofs.names import Namer
 from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
 from rendezvous_raft.protocol.shard_map import with_hint
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
 from rendezvous_raft.tracking.primary_liveness import run_until
 from rendezvous_raft.tracking.read_source import SeenMarkers, Snapshot, Source, WaitOn
+from rendezvous_raft.tracking.reads import observations, unprotected
+from rendezvous_raft.tracking.reads.wait_budget import ATTEMPT_S_MIN
 from rendezvous_raft.tracking.sync_async import resolved, run_now
-from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
-from rendezvous_raft.tracking.writes import State, Write, find_earlier_markers
+from rendezvous_raft.tracking.writes.write import State, Write, find_earlier_markers
 
 DATABASES_MAX = 1_000
 """How many `DatabaseNotes` a process remembers, which bounds its memory."""
@@ -415,7 +415,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         return True
 
     def _source(self, markers: MarkerCollection, *, is_majority: bool, **more: Any) -> Source:
-        """Returns the functions with which `tracking/reads.py` examines the read's member."""
+        """Returns the functions with which `tracking/reads/` examines the read's member."""
         address = _address(markers.member)
         # Even on the primary, a majority read can miss what this process has written there.
         is_behind = is_majority and address in self._ahead_of_majority

@@ -3,9 +3,9 @@
 The invariant is that a fallback read differs from the replica's read only in its server. For
 example, a request runs `GET post:1` on a replica that lacks the request's marker:
 
-1. `tracking/read.py` calls `_fall_back`, which first sends the read to the replica and discards the
-   answer. Redis does not replicate its users, so only the replica can say whether it would allow
-   the read.
+1. `tracking/reads/read.py` calls `_fall_back`, which first sends the read to the replica and
+   discards the answer. Redis does not replicate its users, so only the replica can say whether it
+   would allow the read.
 2. `primary_pool.py` provides a connection with the reader's own login and options.
 3. `_prove` shows that the replica follows that server, and not another shard or a detached copy.
 4. `_read` checks for the request's markers there. redis-py's own code then sends the read on that
@@ -47,9 +47,9 @@ from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
 from rendezvous_raft.tracking.primary_liveness import run_until
 from rendezvous_raft.tracking.read_source import Source, WaitOn
-from rendezvous_raft.tracking.reads import Reader
+from rendezvous_raft.tracking.reads.reader import Reader
+from rendezvous_raft.tracking.reads.wait_budget import ATTEMPT_S_MIN
 from rendezvous_raft.tracking.sync_async import resolved
-from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
 
 STAYS = object()
 """Replaces the result of a read that is left to its replica. None would be a valid result."""

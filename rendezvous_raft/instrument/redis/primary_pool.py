@@ -37,8 +37,8 @@ from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import asking_primary
 from rendezvous_raft.tracking.primary_liveness import start_work
+from rendezvous_raft.tracking.reads.wait_budget import ATTEMPT_S_MIN
 from rendezvous_raft.tracking.sync_async import resolved, run_now
-from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
 
 CONNECTIONS_MAX = 32
 """The connections of one pool. They serve 400 commands a second from a primary 80 ms away."""

@@ -25,7 +25,7 @@ from rendezvous_raft.instrument.ordered import OrderedInstrumentor
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.redis.commands import Command, effects_of, keys_of
 from rendezvous_raft.system import Logger, once
-from rendezvous_raft.tracking import unprotected
+from rendezvous_raft.tracking.reads import unprotected
 
 _UNCOVERED = (
     "Sentinel has chosen %s for %r, but no rule covers that server, so reads may be stale. To cover"

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from rendezvous_raft.context.request_writes import onlookers
 from rendezvous_raft.settings import inputs
-from rendezvous_raft.tracking.close_waits import CloseWaiter
+from rendezvous_raft.tracking.writes.close_waits import CloseWaiter
 
 if TYPE_CHECKING:  # they load gRPC
     from rendezvous_raft.client import AsyncClient, Client

@@ -3,7 +3,7 @@
 Applications use it for reads that must see the writes of other requests. Entering the block only
 records its start in the session, the state of the current request. A read of a replica then commits
 a *checkpoint*, a write without data, on the primary. Once the replica has the checkpoint, it also
-has all earlier commits (`tracking/checkpoints.py`).
+has all earlier commits (`tracking/checkpoints/checkpoint_queue.py`).
 """
 
 from __future__ import annotations

@@ -30,11 +30,11 @@ from rendezvous_raft.instrument.rule import needs_cluster
 from rendezvous_raft.instrument.rule_types.holds import TIMEOUT_S, WHY_CLUSTER
 from rendezvous_raft.protocol.policies import check_seconds
 from rendezvous_raft.system import clock, once, tracing
-from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.blocks import is_tracked
+from rendezvous_raft.tracking.reads import observations
+from rendezvous_raft.tracking.reads.wait_budget import WaitBudget, read_state_of
 from rendezvous_raft.tracking.sync_async import run_now
-from rendezvous_raft.tracking.wait_budget import WaitBudget, read_state_of
-from rendezvous_raft.tracking.writes import recent_writes
+from rendezvous_raft.tracking.writes.write import recent_writes
 
 if TYPE_CHECKING:
     from rendezvous_raft.client.descriptions import BranchDescription

@@ -47,11 +47,11 @@ from rendezvous_raft.protocol.call_limits import NAME_BYTES_MAX, REQUIRED_BRANCH
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.policies import OnTimeout, check_policy, check_timeout
 from rendezvous_raft.system import Logger, clock, tracing
-from rendezvous_raft.tracking import observations
-from rendezvous_raft.tracking.decision import RECENT_S
-from rendezvous_raft.tracking.observations import Finding
+from rendezvous_raft.tracking.reads import observations
+from rendezvous_raft.tracking.reads.decision import RECENT_S
+from rendezvous_raft.tracking.reads.observations import Finding
+from rendezvous_raft.tracking.reads.wait_budget import WaitBudget, read_state_of
 from rendezvous_raft.tracking.sync_async import run_now
-from rendezvous_raft.tracking.wait_budget import WaitBudget, read_state_of
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import Client
@@ -181,7 +181,7 @@ class Work:
 
     @asynccontextmanager
     async def _expect(self) -> AsyncGenerator[None]:
-        from rendezvous_raft.tracking.registrar import Registration  # noqa: PLC0415 - loads gRPC
+        from rendezvous_raft.tracking.writes.registrar import Registration  # noqa: PLC0415 - loads gRPC
 
         if (session := entered_session()) is None:
             yield

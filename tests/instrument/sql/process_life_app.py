@@ -23,7 +23,7 @@ from rendezvous_raft.instrument import Work, fresh
 from rendezvous_raft.instrument.sql import PostgresInstrumentor, SqlRule
 from rendezvous_raft.instrument.sql.fallback import read
 from rendezvous_raft.system import process
-from rendezvous_raft.tracking import checkpoints
+from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
 
 SCENARIO, CLUSTER, PRIMARY, REPLICA = sys.argv[1:]
 

@@ -34,7 +34,7 @@ from rendezvous_raft.context import use_session
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.instrument import moved_reads
 from rendezvous_raft.instrument.request.incoming import new_request
-from rendezvous_raft.instrument.sql.adapters import django_fallback as django_adapter
+from rendezvous_raft.instrument.sql.adapters import django_databases as django_adapter
 from rendezvous_raft.instrument.sql.adapters import sqlalchemy_engines
 from rendezvous_raft.lab.stores.sql import UNPRIVILEGED, _without_root, find_postgres
 from rendezvous_raft.protocol import horizon

@@ -28,7 +28,7 @@ from django.urls import re_path
 from psycopg import pq
 
 from rendezvous_raft.client.evidence import reads_without_evidence
-from rendezvous_raft.tracking import checkpoints
+from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
 
 checkpoints.ANSWER_S = 60.0  # for a busy machine
 settings.configure(

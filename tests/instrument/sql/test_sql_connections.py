@@ -38,7 +38,9 @@ from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sql.pool import refused_logins
 from rendezvous_raft.lab.stores.sql import _without_root
-from rendezvous_raft.tracking import backoff, checkpoints, primary_liveness, wait_budget
+from rendezvous_raft.tracking import backoff, primary_liveness
+from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
+from rendezvous_raft.tracking.reads import wait_budget
 from rendezvous_raft.tracking.sync_async import run_now
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
@@ -140,7 +142,7 @@ from rendezvous_raft.instrument import fresh
 from rendezvous_raft.instrument.sql import *
 from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
-from rendezvous_raft.tracking import checkpoints
+from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
 
 pool_policy.IDLE_S = fallback_read.ATTEMPT_S_MIN = checkpoints.ANSWER_S = 240.0
 rule = SqlRule(service="shop", regions=["us"], when_late=sys.argv[3], pairs=[sys.argv[4:]],

@@ -36,7 +36,7 @@ from support.process_state import forget
 from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument import fresh
 from rendezvous_raft.instrument.request.incoming import new_request
-from rendezvous_raft.instrument.sql.adapters import django_fallback, sqlalchemy_engines
+from rendezvous_raft.instrument.sql.adapters import django_databases, sqlalchemy_engines
 from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.lab.stores.sql import UNPRIVILEGED, PostgresStore
 
@@ -122,7 +122,7 @@ class Application:
             django_settings.configure(DATABASES=databases, LOGGING_CONFIG=None)
             django.setup()
         self._databases = ConnectionHandler({})
-        monkeypatch.setattr(django_fallback, "connections", self._databases)
+        monkeypatch.setattr(django_databases, "connections", self._databases)
         monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 30.0)
         forget(sqlalchemy_engines, WeakKeyDictionary)  # the engines of earlier tests
 

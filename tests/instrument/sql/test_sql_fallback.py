@@ -36,7 +36,7 @@ from support.waiting import until_sync
 
 from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument.request.incoming import new_request
-from rendezvous_raft.instrument.sql.adapters import django_fallback as django_adapter
+from rendezvous_raft.instrument.sql.adapters import django_databases as django_adapter
 from rendezvous_raft.instrument.sql.connection import replication_proof
 from rendezvous_raft.instrument.sql.fallback import attempt as fallback_attempt
 from rendezvous_raft.instrument.sql.fallback import cursor as fallback_cursor
@@ -45,9 +45,9 @@ from rendezvous_raft.instrument.sql.fallback import slow_query_checks
 from rendezvous_raft.instrument.sql.language import catalog
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sql.pool import primary_connection, primary_pool, session_settings
-from rendezvous_raft.tracking import read_wait
+from rendezvous_raft.tracking.reads import read_wait
 from rendezvous_raft.tracking.sync_async import run_now
-from rendezvous_raft.tracking.writes import recent_writes
+from rendezvous_raft.tracking.writes.write import recent_writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 

@@ -19,7 +19,7 @@ from rendezvous_raft.instrument import fresh, moved_reads, suppress
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sql.fallback import transaction
 from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
-from rendezvous_raft.tracking import read_wait
+from rendezvous_raft.tracking.reads import read_wait
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 

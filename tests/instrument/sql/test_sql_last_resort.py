@@ -39,8 +39,9 @@ from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.cookie import BrowserCookie
 from rendezvous_raft.propagation.edge import http_headers
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import checkpoints, primary_liveness
-from rendezvous_raft.tracking.writes import recent_writes
+from rendezvous_raft.tracking import primary_liveness
+from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
+from rendezvous_raft.tracking.writes.write import recent_writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 

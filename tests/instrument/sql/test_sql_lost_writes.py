@@ -23,8 +23,9 @@ from rendezvous_raft.instrument.sqlalchemy import _SqlAlchemyLink
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError
 from rendezvous_raft.monitor.primaries import connected
 from rendezvous_raft.settings.servers import Server
-from rendezvous_raft.tracking import checkpoints, lost_writes, stuck_replicas
-from rendezvous_raft.tracking.writes import recent_writes
+from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
+from rendezvous_raft.tracking.reads import lost_writes, stuck_replicas
+from rendezvous_raft.tracking.writes.write import recent_writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 

@@ -46,7 +46,7 @@ from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.language import catalog
 from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
 from rendezvous_raft.system import once
-from rendezvous_raft.tracking import checkpoints
+from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
 from rendezvous_raft.tracking.read_source import NoCheckpoint
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]

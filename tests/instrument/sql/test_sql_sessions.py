@@ -22,7 +22,7 @@ from rendezvous_raft.instrument import checkpoint_async
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.shims.sql import AsyncSqlShim, SqlShim
 from rendezvous_raft.system import once
-from rendezvous_raft.tracking.writes import recent_writes
+from rendezvous_raft.tracking.writes.write import recent_writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 in_both_modes = pytest.mark.parametrize("standalone", [False, long(True)])

@@ -42,7 +42,7 @@ from rendezvous_raft.monitor.probes.mysql import MysqlServer
 from rendezvous_raft.monitor.probes.postgres import PostgresServer
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import MYSQL_SCHEMA, POSTGRES_SCHEMA
-from rendezvous_raft.tracking.writes import recent_writes
+from rendezvous_raft.tracking.writes.write import recent_writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 

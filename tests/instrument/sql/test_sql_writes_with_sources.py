@@ -12,7 +12,7 @@ from rendezvous_raft import RendezvousContext, current_context, use_context
 from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sql.language import catalog
-from rendezvous_raft.tracking.writes import recent_writes
+from rendezvous_raft.tracking.writes.write import recent_writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -31,7 +31,8 @@ import sqlalchemy
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.instrument import fresh, suppress
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import checkpoints, read_limits
+from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
+from rendezvous_raft.tracking.reads import read_limits
 
 BROWSER_HEADERS = {"Sec-Fetch-Dest": "document", "Sec-Fetch-Site": "same-origin"}
 

@@ -234,7 +234,8 @@ def test_multi_primary_group_replication_is_reported_until_its_reads_wait(proces
 
 MIGRATION = """
 import pymysql, sys, urllib.parse
-from rendezvous_raft.tracking import checkpoints, read_limits
+from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
+from rendezvous_raft.tracking.reads import read_limits
 checkpoints.ANSWER_S = read_limits.PATIENCE_S = 60.0
 port = urllib.parse.urlsplit(sys.argv[1]).port
 connection = pymysql.connect(host="127.0.0.1", port=port, user="app", database="shop")

@@ -33,7 +33,7 @@ from rendezvous_raft.instrument.sql import MysqlInstrumentor, PostgresInstrument
 from rendezvous_raft.monitor.checkpoints import CheckpointWriter
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError
 from rendezvous_raft.monitor.settings import WatchConfig
-from rendezvous_raft.tracking.writes import recent_writes
+from rendezvous_raft.tracking.writes.write import recent_writes
 
 OLD, NEW = "eu", "us"
 

@@ -34,8 +34,8 @@ from rendezvous_raft.monitor.monitor import Monitor
 from rendezvous_raft.monitor.sdk import SdkMetadataService
 from rendezvous_raft.monitor.settings import WatchConfig
 from rendezvous_raft.testing import TestServer
-from rendezvous_raft.tracking import checkpoints
-from rendezvous_raft.tracking.reads import moved_reads
+from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
+from rendezvous_raft.tracking.reads.reader import moved_reads
 
 RECOVERY_S = 5.0
 PATIENCE_S = 45.0

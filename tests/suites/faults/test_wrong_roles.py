@@ -23,7 +23,7 @@ from rendezvous_raft.instrument import suppress
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.shims.redis import RedisShim
-from rendezvous_raft.tracking import checkpoints
+from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 STORES = {

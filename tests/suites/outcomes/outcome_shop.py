@@ -29,7 +29,8 @@ from sqlalchemy import QueuePool
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import checkpoints, read_wait, stuck_replicas
+from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
+from rendezvous_raft.tracking.reads import read_wait, stuck_replicas
 
 PATIENCE_S = 150
 REDIS_URL, QUEUES = os.environ["SHOP_BROKER"], [os.environ["SHOP_QUEUE"]]

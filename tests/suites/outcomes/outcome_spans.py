@@ -8,7 +8,7 @@ from __future__ import annotations
 from contextvars import ContextVar
 from types import SimpleNamespace
 
-from rendezvous_raft.tracking.read_limits import FREE_S
+from rendezvous_raft.tracking.reads.read_limits import FREE_S
 
 spans_of_read = ContextVar("spans_of_read")
 

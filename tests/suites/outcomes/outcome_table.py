@@ -15,7 +15,7 @@ from outcome_work import RARE_WORK, UNNAMED_WORK, WORK
 from chaos.benches.virtual_time import advance, run_virtual
 from rendezvous_raft.context import late
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import read_wait
+from rendezvous_raft.tracking.reads import read_wait
 
 OUTCOMES = ("fresh", "counted", "silent", "failed")
 COSTS = ("delay", "primary", "replica", "node")

@@ -14,7 +14,7 @@ from rendezvous_raft.context import current_context, late, request_writes
 from rendezvous_raft.errors import Unavailable
 from rendezvous_raft.instrument import hold_async
 from rendezvous_raft.instrument.request import cluster_client, holds
-from rendezvous_raft.tracking import close_waits
+from rendezvous_raft.tracking.writes import close_waits
 
 SHOP = replace(RULES["shop"], timeout=60)
 

@@ -45,13 +45,10 @@ from chaos.benches.virtual_time import VirtualLoop, advance, run_virtual
 from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.instrument import server_clock
 from rendezvous_raft.protocol.limits import CONTEXT_BRANCHES_MAX
-from rendezvous_raft.tracking import (
-    checkpoints,
-    database_identity,
-    read_wait,
-    required_writes,
-    writes,
-)
+from rendezvous_raft.tracking import database_identity
+from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
+from rendezvous_raft.tracking.reads import read_wait, required_writes
+from rendezvous_raft.tracking.writes import write as writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

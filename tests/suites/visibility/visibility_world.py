@@ -26,7 +26,7 @@ from rendezvous_raft.server.api import admin_service, metadata_service
 from rendezvous_raft.server.api.drain import DrainSignal
 from rendezvous_raft.server.api.failures import FailureReporter
 from rendezvous_raft.testing.connections import ENDPOINT, ONCE
-from rendezvous_raft.tracking.waits import WaitBeforeRead
+from rendezvous_raft.tracking.reads.waits import WaitBeforeRead
 
 
 class ServedCall:

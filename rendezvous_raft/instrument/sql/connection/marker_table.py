@@ -46,7 +46,7 @@ from rendezvous_raft.system import Logger
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 from rendezvous_raft.tracking.read_source import AbsenceReason
-from rendezvous_raft.tracking.writes import Write
+from rendezvous_raft.tracking.writes.write import Write
 
 NOT_TIDY = (
     "Old markers in %s are not deleted, so their table grows. The application needs the privileges"

@@ -40,8 +40,8 @@ from rendezvous_raft.instrument.sql.connection.transaction_state import WriteOut
 from rendezvous_raft.instrument.sql.language.dialects import is_plain, literals
 from rendezvous_raft.system import process
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.marker_retries import retries
-from rendezvous_raft.tracking.writes import State, Write
+from rendezvous_raft.tracking.writes.marker_retries import retries
+from rendezvous_raft.tracking.writes.write import State, Write
 
 WATCH_AFTER_S = 0.2
 """With asyncio, a second phase within this time needs no background task. A program that ends right

@@ -39,8 +39,8 @@ from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhauste
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
 from rendezvous_raft.system import clock, process
 from rendezvous_raft.tracking.backoff import Backoff
+from rendezvous_raft.tracking.reads.wait_budget import ATTEMPT_S_MIN
 from rendezvous_raft.tracking.sync_async import resolved, run_now
-from rendezvous_raft.tracking.wait_budget import ATTEMPT_S_MIN
 
 BUDGETS_MAX = 1_000
 """The databases and users whose budgets a process remembers. This bounds the memory."""

@@ -49,7 +49,6 @@ from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.system import EventCounts, clock, once, tracing
 from rendezvous_raft.tracking.blocks import is_confirming, suppress
 from rendezvous_raft.tracking.gaps import EvidenceGap
-from rendezvous_raft.tracking.marker_retries import retries
 from rendezvous_raft.tracking.read_source import (
     MARKERS_PER_CHECK_MAX,
     FindMarkers,
@@ -58,10 +57,11 @@ from rendezvous_raft.tracking.read_source import (
     SeenMarkers,
 )
 from rendezvous_raft.tracking.sync_async import resolved
+from rendezvous_raft.tracking.writes.marker_retries import retries
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client
-    from rendezvous_raft.tracking.registrar import Registration
+    from rendezvous_raft.tracking.writes.registrar import Registration
 
 ENDED_MAX = 25_000
 """A process remembers between this many and twice as many ended writes, which bounds its memory.
@@ -381,7 +381,7 @@ def _earlier_markers(session: Session, rule: RuleSettings) -> list[tuple[Session
 
 @cache
 def _registrar() -> Any:
-    from rendezvous_raft.tracking import registrar  # noqa: PLC0415 - it loads gRPC
+    from rendezvous_raft.tracking.writes import registrar  # noqa: PLC0415 - it loads gRPC
 
     return registrar
 

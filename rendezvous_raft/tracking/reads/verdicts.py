@@ -14,11 +14,11 @@ from rendezvous_raft.client.evidence import Reason, reason_of
 from rendezvous_raft.context.claims import is_unverified
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.system.tracing import Cause
-from rendezvous_raft.tracking.decision import Evidence, is_accepted
+from rendezvous_raft.tracking.checkpoints.required_checkpoints import CheckpointCause
 from rendezvous_raft.tracking.gaps import EvidenceGap
-from rendezvous_raft.tracking.read_limits import ReadLimits
-from rendezvous_raft.tracking.required_checkpoints import CheckpointCause
-from rendezvous_raft.tracking.required_writes import RequiredWrites
+from rendezvous_raft.tracking.reads.decision import Evidence, is_accepted
+from rendezvous_raft.tracking.reads.read_limits import ReadLimits
+from rendezvous_raft.tracking.reads.required_writes import RequiredWrites
 
 
 class Problem(NamedTuple):

@@ -29,16 +29,16 @@ from contextlib import suppress as ignore
 
 from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.system.tracing import Cause
-from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX, Backoff
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.bystanders import WaitingReads
 from rendezvous_raft.tracking.call_deadlines import asking_primary
-from rendezvous_raft.tracking.decision import RECENT_S, Timing
-from rendezvous_raft.tracking.lost_writes import Releases
-from rendezvous_raft.tracking.marker_checks import MarkerChecks
-from rendezvous_raft.tracking.missed_markers import Lag, MissedMarkers
+from rendezvous_raft.tracking.checkpoints import checkpoint_queue
 from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX, RuleSettings, Source
+from rendezvous_raft.tracking.reads.bystanders import WaitingReads
+from rendezvous_raft.tracking.reads.decision import RECENT_S, Timing
+from rendezvous_raft.tracking.reads.lost_writes import Releases
+from rendezvous_raft.tracking.reads.marker_checks import MarkerChecks
+from rendezvous_raft.tracking.reads.missed_markers import Lag, MissedMarkers
 from rendezvous_raft.tracking.sync_async import resolved
 
 STUCK_LIMITS = 2
@@ -209,7 +209,7 @@ class PrimaryAnswers:
             self.failure = "the datastore offers no way to its primary"
             return set()
         asked = list(dict.fromkeys(branch_ids))[:MARKERS_PER_CHECK_MAX]
-        timeout_s = checkpoints.ANSWER_S + rule.primary_after
+        timeout_s = checkpoint_queue.ANSWER_S + rule.primary_after
         self._is_asking, began_s = True, clock.monotonic()
         tracing.count_primary_call(rule.service, "question")
         try:

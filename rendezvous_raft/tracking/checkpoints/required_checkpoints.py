@@ -23,7 +23,7 @@ from typing import NamedTuple, Self
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session
 from rendezvous_raft.protocol.ids import branch_prefix
-from rendezvous_raft.tracking.checkpoints import Checkpoint
+from rendezvous_raft.tracking.checkpoints.checkpoint_queue import Checkpoint
 from rendezvous_raft.tracking.read_source import RuleSettings
 
 

@@ -14,9 +14,9 @@ from rendezvous_raft.context import Session
 from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import allowance_s, within_deadline
-from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
+from rendezvous_raft.tracking.checkpoints.checkpoint_queue import Checkpoint, CheckpointQueue
 from rendezvous_raft.tracking.read_source import SeenMarkers
-from rendezvous_raft.tracking.required_writes import NodeAnswers
+from rendezvous_raft.tracking.reads.required_writes import NodeAnswers
 
 ATTEMPT_S_MIN = 1.0
 """The least time for a fallback, so that a request with a spent budget can still read fresh data.

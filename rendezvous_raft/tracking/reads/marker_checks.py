@@ -35,7 +35,7 @@ from rendezvous_raft.tracking.read_source import (
     Source,
 )
 from rendezvous_raft.tracking.sync_async import resolved
-from rendezvous_raft.tracking.writes import recent_writes
+from rendezvous_raft.tracking.writes.write import recent_writes
 
 EXPLAINED_S = 0.1
 """How long a waiting read assumes that lag still explains a missing marker. Asking why after every

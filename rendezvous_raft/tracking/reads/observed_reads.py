@@ -14,20 +14,20 @@ from rendezvous_raft.context.claims import claimed_markers
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.system.callers import place_in_application
-from rendezvous_raft.tracking import observations, unprotected
-from rendezvous_raft.tracking.marker_checks import MarkerChecks
-from rendezvous_raft.tracking.observations import Finding
+from rendezvous_raft.tracking.checkpoints.required_checkpoints import required_checkpoint, stand_ins
 from rendezvous_raft.tracking.read_source import AbsenceReason, RuleSettings, Source
-from rendezvous_raft.tracking.required_checkpoints import required_checkpoint, stand_ins
-from rendezvous_raft.tracking.required_writes import (
+from rendezvous_raft.tracking.reads import observations, unprotected
+from rendezvous_raft.tracking.reads.marker_checks import MarkerChecks
+from rendezvous_raft.tracking.reads.observations import Finding
+from rendezvous_raft.tracking.reads.required_writes import (
     ClusterAccess,
     NodeAnswers,
     RequiredWrites,
     requests_of,
 )
+from rendezvous_raft.tracking.reads.unbound_reads import ReadStart
+from rendezvous_raft.tracking.reads.wait_budget import read_state_of
 from rendezvous_raft.tracking.sync_async import resolved, run_now
-from rendezvous_raft.tracking.unbound_reads import ReadStart
-from rendezvous_raft.tracking.wait_budget import read_state_of
 
 
 async def observe(

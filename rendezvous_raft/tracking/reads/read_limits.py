@@ -22,12 +22,12 @@ from rendezvous_raft.context import Session
 from rendezvous_raft.context.deadline import seconds_to_deadline
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking.checkpoints import GRACE_S
-from rendezvous_raft.tracking.decision import Policy, Timing
+from rendezvous_raft.tracking.checkpoints.checkpoint_queue import GRACE_S
+from rendezvous_raft.tracking.checkpoints.required_checkpoints import CheckpointCause
 from rendezvous_raft.tracking.read_source import RuleSettings
-from rendezvous_raft.tracking.required_checkpoints import CheckpointCause
-from rendezvous_raft.tracking.required_writes import CheckpointWrites, RequiredWrites
-from rendezvous_raft.tracking.wait_budget import SharedReadState, WaitBudget
+from rendezvous_raft.tracking.reads.decision import Policy, Timing
+from rendezvous_raft.tracking.reads.required_writes import CheckpointWrites, RequiredWrites
+from rendezvous_raft.tracking.reads.wait_budget import SharedReadState, WaitBudget
 
 FREE_S = 0.1
 """Lag up to this time is ordinary. A read that can fail does not charge such a wait to its request,

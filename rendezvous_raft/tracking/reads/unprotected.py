@@ -14,8 +14,8 @@ from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import claim_missing_context, current_session
 from rendezvous_raft.system import once, tracing
 from rendezvous_raft.system.callers import place_in_application
-from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.read_source import RuleSettings
+from rendezvous_raft.tracking.reads import observations
 
 PLACES_MAX = 20
 """The most places in the code that get a warning, which bounds the memory and the log.

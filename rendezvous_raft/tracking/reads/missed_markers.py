@@ -21,7 +21,7 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking.decision import RECENT_S
+from rendezvous_raft.tracking.reads.decision import RECENT_S
 
 KEPT_FACTOR = 3
 """A marker is kept for this many times `RECENT_S`, the longest lag that a rule asks about. Until

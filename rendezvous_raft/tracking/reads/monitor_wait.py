@@ -6,13 +6,13 @@ Such a read waits at its node until the monitors have closed the branches of its
 from __future__ import annotations
 
 from rendezvous_raft.system.tracing import Cause
-from rendezvous_raft.tracking import unprotected
-from rendezvous_raft.tracking.checkpoints import GRACE_S
-from rendezvous_raft.tracking.read_limits import FREE_S
-from rendezvous_raft.tracking.required_checkpoints import required_checkpoint
-from rendezvous_raft.tracking.required_writes import CheckpointWrites
-from rendezvous_raft.tracking.requirements import Requirements
-from rendezvous_raft.tracking.verdicts import Problem, Verdict, cause_of
+from rendezvous_raft.tracking.checkpoints.checkpoint_queue import GRACE_S
+from rendezvous_raft.tracking.checkpoints.required_checkpoints import required_checkpoint
+from rendezvous_raft.tracking.reads import unprotected
+from rendezvous_raft.tracking.reads.read_limits import FREE_S
+from rendezvous_raft.tracking.reads.required_writes import CheckpointWrites
+from rendezvous_raft.tracking.reads.requirements import Requirements
+from rendezvous_raft.tracking.reads.verdicts import Problem, Verdict, cause_of
 
 
 async def wait_for_monitors(needs: Requirements) -> Verdict:

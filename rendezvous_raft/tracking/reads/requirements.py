@@ -18,11 +18,8 @@ from rendezvous_raft.context.claims import claimed_markers
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import while_suppressed
-from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
-from rendezvous_raft.tracking.marker_checks import MarkerChecks
-from rendezvous_raft.tracking.read_limits import FREE_S, ReadLimits
-from rendezvous_raft.tracking.read_source import CheckpointWriter, RuleSettings
-from rendezvous_raft.tracking.required_checkpoints import (
+from rendezvous_raft.tracking.checkpoints.checkpoint_queue import Checkpoint, CheckpointQueue
+from rendezvous_raft.tracking.checkpoints.required_checkpoints import (
     CheckpointCause,
     CheckpointChoice,
     RequiredCheckpoint,
@@ -31,16 +28,19 @@ from rendezvous_raft.tracking.required_checkpoints import (
     required_checkpoint,
     stand_ins,
 )
-from rendezvous_raft.tracking.required_writes import (
+from rendezvous_raft.tracking.read_source import CheckpointWriter, RuleSettings
+from rendezvous_raft.tracking.reads.marker_checks import MarkerChecks
+from rendezvous_raft.tracking.reads.read_limits import FREE_S, ReadLimits
+from rendezvous_raft.tracking.reads.required_writes import (
     CheckpointWrites,
     ClusterAccess,
     RequiredWrites,
     requests_of,
 )
-from rendezvous_raft.tracking.server_memory import ServerMemory
+from rendezvous_raft.tracking.reads.server_memory import ServerMemory
+from rendezvous_raft.tracking.reads.unbound_reads import ReadStart
+from rendezvous_raft.tracking.reads.wait_budget import read_state_of
 from rendezvous_raft.tracking.sync_async import resolved
-from rendezvous_raft.tracking.unbound_reads import ReadStart
-from rendezvous_raft.tracking.wait_budget import read_state_of
 
 
 class CheckpointPlan(NamedTuple):

@@ -40,14 +40,14 @@ from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.context.claims import claims_of
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.system import clock, tracing
-from rendezvous_raft.tracking import observations
-from rendezvous_raft.tracking.observed_reads import observe
-from rendezvous_raft.tracking.read import Read, fallbacks
+from rendezvous_raft.tracking.checkpoints.required_checkpoints import required_checkpoint
 from rendezvous_raft.tracking.read_source import RuleSettings, SeenMarkers, Source
-from rendezvous_raft.tracking.required_checkpoints import required_checkpoint
-from rendezvous_raft.tracking.required_writes import ClusterAccess
-from rendezvous_raft.tracking.server_memory import ServerMemory
-from rendezvous_raft.tracking.unbound_reads import ReadStart
+from rendezvous_raft.tracking.reads import observations
+from rendezvous_raft.tracking.reads.observed_reads import observe
+from rendezvous_raft.tracking.reads.read import Read, fallbacks
+from rendezvous_raft.tracking.reads.required_writes import ClusterAccess
+from rendezvous_raft.tracking.reads.server_memory import ServerMemory
+from rendezvous_raft.tracking.reads.unbound_reads import ReadStart
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client

@@ -21,19 +21,19 @@ from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.system import clock
 from rendezvous_raft.system.tracing import Cause
-from rendezvous_raft.tracking.checkpoints import GRACE_S
-from rendezvous_raft.tracking.decision import Action, Evidence, decide
+from rendezvous_raft.tracking.checkpoints.checkpoint_queue import GRACE_S
+from rendezvous_raft.tracking.checkpoints.required_checkpoints import CheckpointCause
 from rendezvous_raft.tracking.gaps import EvidenceGap
-from rendezvous_raft.tracking.marker_checks import MarkerChecks
-from rendezvous_raft.tracking.missing_writes import UNWATCHED, Lacking, MissingWrites
-from rendezvous_raft.tracking.read_limits import FREE_S, age_s, is_optional
 from rendezvous_raft.tracking.read_source import AbsenceReason, Source, WaitOn
-from rendezvous_raft.tracking.required_checkpoints import CheckpointCause
-from rendezvous_raft.tracking.required_writes import RequiredWrites
-from rendezvous_raft.tracking.requirements import Requirements
-from rendezvous_raft.tracking.server_memory import ServerMemory
+from rendezvous_raft.tracking.reads.decision import Action, Evidence, decide
+from rendezvous_raft.tracking.reads.marker_checks import MarkerChecks
+from rendezvous_raft.tracking.reads.missing_writes import UNWATCHED, Lacking, MissingWrites
+from rendezvous_raft.tracking.reads.read_limits import FREE_S, age_s, is_optional
+from rendezvous_raft.tracking.reads.required_writes import RequiredWrites
+from rendezvous_raft.tracking.reads.requirements import Requirements
+from rendezvous_raft.tracking.reads.server_memory import ServerMemory
+from rendezvous_raft.tracking.reads.verdicts import Problem, Verdict, cause_of
 from rendezvous_raft.tracking.sync_async import resolved
-from rendezvous_raft.tracking.verdicts import Problem, Verdict, cause_of
 
 PAUSE_SHARE = 0.2
 """The pause between two marker checks, as a share of the time that the read has waited."""

@@ -22,14 +22,17 @@ from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session
 from rendezvous_raft.system import Logger, clock, once
-from rendezvous_raft.tracking import unprotected
+from rendezvous_raft.tracking.checkpoints.required_checkpoints import (
+    CheckpointCause,
+    RequiredCheckpoint,
+)
+from rendezvous_raft.tracking.checkpoints.script_budget import PERIOD_S, ScriptBudget
 from rendezvous_raft.tracking.read_source import RuleSettings, Source
-from rendezvous_raft.tracking.required_checkpoints import CheckpointCause, RequiredCheckpoint
-from rendezvous_raft.tracking.script_budget import PERIOD_S, ScriptBudget
+from rendezvous_raft.tracking.reads import unprotected
+from rendezvous_raft.tracking.reads.server_memory import ServerMemory
+from rendezvous_raft.tracking.reads.wait_budget import read_state_of
 from rendezvous_raft.tracking.script_session import ScriptSession
-from rendezvous_raft.tracking.server_memory import ServerMemory
 from rendezvous_raft.tracking.sync_async import resolved
-from rendezvous_raft.tracking.wait_budget import read_state_of
 
 _BUSY = (
     "code outside of any request has used up its budget of checkpoints for %s, so its reads may be"

@@ -51,7 +51,8 @@ from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import end_of_wait_s, within_deadline
-from rendezvous_raft.tracking.checkpoints import Checkpoint, CheckpointQueue
+from rendezvous_raft.tracking.checkpoints.checkpoint_queue import Checkpoint, CheckpointQueue
+from rendezvous_raft.tracking.checkpoints.required_checkpoints import CheckpointCause
 from rendezvous_raft.tracking.cluster_outages import ANSWER_S, NO_ANSWER, ClusterOutages
 from rendezvous_raft.tracking.gaps import EvidenceGap
 from rendezvous_raft.tracking.primary_liveness import run_until
@@ -60,10 +61,9 @@ from rendezvous_raft.tracking.read_source import (
     NoCheckpoint,
     RuleSettings,
 )
-from rendezvous_raft.tracking.required_checkpoints import CheckpointCause
+from rendezvous_raft.tracking.reads.waits import WaitBeforeRead, accepting_absence
 from rendezvous_raft.tracking.sync_async import resolved
-from rendezvous_raft.tracking.waits import WaitBeforeRead, accepting_absence
-from rendezvous_raft.tracking.writes import recent_writes
+from rendezvous_raft.tracking.writes.write import recent_writes
 from rendezvous_raft.types import Verdict
 
 if TYPE_CHECKING:

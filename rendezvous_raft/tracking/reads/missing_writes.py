@@ -22,16 +22,16 @@ from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.proofs.lost_writes import MissingWrite
 from rendezvous_raft.system import tracing
 from rendezvous_raft.system.tracing import Cause
-from rendezvous_raft.tracking.decision import RECENT_S
 from rendezvous_raft.tracking.gaps import EvidenceGap
-from rendezvous_raft.tracking.lost_writes import OVERDUE_S_MAX, OVERDUE_S_MIN, PATIENCE_S
-from rendezvous_raft.tracking.marker_checks import MarkerChecks
-from rendezvous_raft.tracking.missed_markers import Lag
-from rendezvous_raft.tracking.read_limits import FREE_S, ReadLimits, age_s
 from rendezvous_raft.tracking.read_source import AbsenceReason, MissingTable
-from rendezvous_raft.tracking.required_writes import RequiredWrites
-from rendezvous_raft.tracking.stuck_replicas import ReplicaProgress, is_hopeless
-from rendezvous_raft.tracking.writes import recent_writes
+from rendezvous_raft.tracking.reads.decision import RECENT_S
+from rendezvous_raft.tracking.reads.lost_writes import OVERDUE_S_MAX, OVERDUE_S_MIN, PATIENCE_S
+from rendezvous_raft.tracking.reads.marker_checks import MarkerChecks
+from rendezvous_raft.tracking.reads.missed_markers import Lag
+from rendezvous_raft.tracking.reads.read_limits import FREE_S, ReadLimits, age_s
+from rendezvous_raft.tracking.reads.required_writes import RequiredWrites
+from rendezvous_raft.tracking.reads.stuck_replicas import ReplicaProgress, is_hopeless
+from rendezvous_raft.tracking.writes.write import recent_writes
 
 Lacking = Mapping[str, AbsenceReason]
 """The branches whose markers a server lacks, each with the reason."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 from functools import lru_cache
 
-from rendezvous_raft.tracking.checkpoints import CheckpointQueue
+from rendezvous_raft.tracking.checkpoints.checkpoint_queue import CheckpointQueue
+from rendezvous_raft.tracking.checkpoints.script_budget import ScriptBudget
 from rendezvous_raft.tracking.read_source import CheckpointWriter, RuleSettings, Source
-from rendezvous_raft.tracking.script_budget import ScriptBudget
-from rendezvous_raft.tracking.stuck_replicas import ReplicaProgress
+from rendezvous_raft.tracking.reads.stuck_replicas import ReplicaProgress
 
 SERVERS_MAX = 1_000
 """The servers that a `ServerMemory` keeps. This bounds the memory if addresses keep changing."""

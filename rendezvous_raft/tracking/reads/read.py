@@ -20,16 +20,16 @@ from rendezvous_raft.context import Session
 from rendezvous_raft.system import EventCounts, clock, once, tracing
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.system.tracing import Outcome
-from rendezvous_raft.tracking import unprotected
-from rendezvous_raft.tracking.monitor_wait import wait_for_monitors
 from rendezvous_raft.tracking.read_source import RuleSettings, Source
-from rendezvous_raft.tracking.read_wait import ReadWait
-from rendezvous_raft.tracking.required_writes import ClusterAccess, RequiredWrites
-from rendezvous_raft.tracking.requirements import Requirements
-from rendezvous_raft.tracking.server_memory import ServerMemory
-from rendezvous_raft.tracking.unbound_reads import ReadStart
-from rendezvous_raft.tracking.verdicts import Problem, Verdict
-from rendezvous_raft.tracking.wait_budget import read_state_of
+from rendezvous_raft.tracking.reads import unprotected
+from rendezvous_raft.tracking.reads.monitor_wait import wait_for_monitors
+from rendezvous_raft.tracking.reads.read_wait import ReadWait
+from rendezvous_raft.tracking.reads.required_writes import ClusterAccess, RequiredWrites
+from rendezvous_raft.tracking.reads.requirements import Requirements
+from rendezvous_raft.tracking.reads.server_memory import ServerMemory
+from rendezvous_raft.tracking.reads.unbound_reads import ReadStart
+from rendezvous_raft.tracking.reads.verdicts import Problem, Verdict
+from rendezvous_raft.tracking.reads.wait_budget import read_state_of
 
 fallbacks = EventCounts(
     "rendezvous_moved_reads",

@@ -23,10 +23,10 @@ from rendezvous_raft.proofs.lost_writes import (
     reporting_once,
 )
 from rendezvous_raft.system import EventCounts, Logger, clock, once
-from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.call_deadlines import asking_primary
+from rendezvous_raft.tracking.checkpoints import checkpoint_queue
 from rendezvous_raft.tracking.read_source import RuleSettings, Source
 
 OVERDUE_S_MIN, OVERDUE_S_MAX = 2.0, 3.0
@@ -88,7 +88,7 @@ class Releases:
         waiting = chain(self.suspects.get(read, ()), *list(self.suspects.values()))
         writes = {one.branch_id: one for one in waiting}
         asked = list(islice(self.due(writes), RELEASED_AT_ONCE_MAX))
-        timeout_s, began_s = checkpoints.ANSWER_S + rule.primary_after, clock.monotonic()
+        timeout_s, began_s = checkpoint_queue.ANSWER_S + rule.primary_after, clock.monotonic()
         released: Iterable[str] = ()
         self.is_busy = True
         try:

@@ -1,0 +1,1 @@
+"""Markers without data, which stand for the writes that no context names."""
