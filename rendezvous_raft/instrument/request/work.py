@@ -181,7 +181,7 @@ class Work:
 
     @asynccontextmanager
     async def _expect(self) -> AsyncGenerator[None]:
-        from rendezvous_raft.tracking.writes.registrar import Registration  # noqa: PLC0415 - loads gRPC
+        from rendezvous_raft.tracking.writes.registrar import Registration  # noqa: PLC0415 - gRPC
 
         if (session := entered_session()) is None:
             yield
