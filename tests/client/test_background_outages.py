@@ -172,6 +172,7 @@ async def test_a_full_queue_counts_what_it_drops(node, client, monkeypatch):
 
 
 async def test_a_shard_that_is_down_delays_no_other(node, client, monkeypatch):
+    monkeypatch.setattr(background, "SILENCE_S", 3_600)  # Only its failure makes a shard down.
     monkeypatch.setattr(window, "PAUSE_S_MIN", 3_600)
     monkeypatch.setattr(window, "PAUSE_S_MAX", 3_600)
     router, in_shard = client._routes.sharded(), request_id_in("s2", ANY_REQUEST)

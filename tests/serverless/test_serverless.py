@@ -86,12 +86,12 @@ def test_a_handler_runs_in_its_request_when_the_data_is_visible(
 def test_the_response_to_a_call_says_what_the_handler_has_written(
     name: str, rendezvous_server: TestServer
 ) -> None:
-    client = rendezvous_server.client("eu")
+    client, written = rendezvous_server.client("eu"), []
 
     @rendezvous_handler(client)
     def write(event: Any, invocation: Any) -> Any:
         if event["path"] == "/write":
-            client.register_branch("posts", regions=["us"])
+            written.append(client.register_branch("posts", regions=["us"]))
         return {"statusCode": 201, name: {"x": "y"}}
 
     with client.request("r1") as caller:
@@ -101,7 +101,7 @@ def test_the_response_to_a_call_says_what_the_handler_has_written(
         assert answer[name].pop("x") == "y"
         received = {key: value[0] if several else value for key, value in answer[name].items()}
         update_context(received)
-        assert caller.context.min_revision == client.describe_request("r1").revision
+        assert caller.context.min_revision == written[0].revision
         assert write({"path": "/", name: sent}, Invocation())[name] == {"x": "y"}
 
 
@@ -413,15 +413,18 @@ def test_the_state_of_a_window_passes_through_all_records(rendezvous_server):
 
 @pytest.mark.parametrize(("answer", "body"), [({"n": Decimal(1)}, '{"n": 1}'), ("ok", "ok")])
 def test_a_plain_answer_to_an_http_api_gets_the_context(answer, body, rendezvous_server):
-    client = rendezvous_server.client()
-    handle = rendezvous_handler(client)(lambda *_: client.register_branch("posts") and answer)
+    client, written = rendezvous_server.client(), []
+
+    @rendezvous_handler(client)
+    def handle(*_):
+        written.append(client.register_branch("posts"))
+        return answer
+
     event = {"version": "2.0", "requestContext": {}, "headers": {"rendezvous-context": "1;r=a"}}
     response = handle(event, Invocation())
     assert (response["statusCode"], response["body"]) == (200, body)
-    assert (
-        RendezvousContext.from_headers(response["headers"]).min_revision
-        == client.describe_request("a").revision
-    )
+    context = RendezvousContext.from_headers(response["headers"])
+    assert (context.request_id, context.min_revision) == ("a", written[0].revision)
     assert handle({**event, "routeArn": "an authorizer"}, Invocation()) is answer
 
 
