@@ -431,7 +431,7 @@ class InstrumentationContract:
 
     @in_thread
     def test_a_read_that_fails_on_the_primary_runs_on_its_secondary(self, servers, members):
-        rule = replace(POSTS, when_late="primary", on_timeout="proceed")
+        rule = replace(POSTS, when_late="primary", on_timeout="proceed", patterns=["blog.*"])
         both = type(members.clients[0])(servers.uri("eu"), readPreference="secondary")
         patches = MongoDbInstrumentor([rule], standalone=True).instrument()
         inverse = {"$expr": {"$divide": [1, "$_id"]}}

@@ -144,8 +144,9 @@ class Read:
             if verdict.has_delayed:
                 self._delay.note(Outcome.VISIBLE)
                 self._note_cause(verdict)
-            may_leave = source is not None and source.fall_back is not None
-            if self._on_primary is not None or (verdict.is_fatal and not may_leave):
+            # A read that will fail waits for no further rule, unless it may still fall back.
+            will_fail = verdict.problems and verdict.is_fatal and not (source and source.fall_back)
+            if will_fail or self._on_primary is not None:
                 break
         return verdicts
 
@@ -153,13 +154,17 @@ class Read:
         """Raises the first problem that the policy does not accept, or else counts the read."""
         has_fallen_back = self._on_primary is not None
         verdicts = on_own_server if self._on_primary is None else self._on_primary
-        if not has_fallen_back and any(one.has_tried_fallback for one in verdicts):
-            self._delay.note_failed_fallback()
+        unproven, has_needs = [], False
         for verdict in verdicts:
             verdict.remember()
+            has_needs |= verdict.has_needs
+            if verdict.problems:
+                unproven.append(verdict)
+            if verdict.has_tried_fallback:
+                self._delay.note_failed_fallback()
         self._start.end()
-        self._raise_if_fatal(verdicts)
-        if unproven := [one for one in verdicts if one.problems]:
+        if unproven:
+            self._raise_if_fatal(unproven)
             self._note_cause(unproven[0])
             # An unasked checkpoint is the reason only if there is no other.
             problems = (problem for one in unproven for problem in one.problems)
@@ -171,7 +176,7 @@ class Read:
             self._start.count_refusal(self._rules[0].service)
         elif not has_fallen_back:
             self._start.note_evidence()
-            if any(one.has_needs for one in verdicts):
+            if has_needs:
                 self._delay.note_checked()
 
     def _raise_if_fatal(self, verdicts: Sequence[Verdict]) -> None:

@@ -77,11 +77,10 @@ async def held_by_caller(
     return found
 
 
-async def precede_writes(reader: TrackedConnection, internal: InternalStatements) -> bool:
+def precede_writes(holders: list[TrackedConnection], reader: Link) -> bool:
     """Returns whether a read could wait for something that follows the locks of its caller."""
-    holders = await held_by_caller(reader, internal)
     # MySQL replicates no locks. But it accepts no marker before UNLOCK TABLES.
-    return any(not internal.dialect.is_mysql or one.writes or one.due for one in holders)
+    return any(not reader.dialect.is_mysql or one.writes or one.due for one in holders)
 
 
 def _servers_of(facts: DatabaseFacts | None) -> str:

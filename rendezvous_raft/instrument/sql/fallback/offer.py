@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql.connection import table_locks
 from rendezvous_raft.instrument.sql.fallback.read import FallbackRead, Send
 from rendezvous_raft.instrument.sql.fallback.transaction import TransactionRead, can_take_snapshot
 from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
@@ -46,8 +45,6 @@ async def fallback_for(
         statement.calls
         and (await internal.catalog.access_of(statement, rules, internal.ask)).written
     ):
-        return None
-    if await table_locks.held_by_caller(tracked, internal):  # The query would wait for them.
         return None
     if not keeps_snapshot:
         return FallbackRead(reader, statement, send, streams=is_lazy and not link.dialect.is_mysql)
