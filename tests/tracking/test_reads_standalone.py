@@ -224,7 +224,7 @@ def test_a_read_waits_for_nothing_that_may_follow_a_lock_of_its_caller(
 ):
     session = request(server.write(lag_s))
     session = session.fresh_from_now() if is_fresh else session
-    assert server.read(session, rule, follows_locks=True) == (outcome, 0)
+    assert server.read(session, rule, follows_locks=lambda _rule: True) == (outcome, 0)
     assert (len(server.checks), server.checkpoints) == (1, [])
 
 

@@ -27,8 +27,8 @@ PRIVATE_NAMES = {
     "aiohttp": {"aiohttp:ClientSession": "_base_url"},
     "asyncpg": {
         "asyncpg:Connection": (
-            "_addr _config _drop_local_statement_cache _execute _get_statement _params _protocol"
-            " _stmt_cache_enabled _transport"
+            "_Connection__execute _addr _config _drop_local_statement_cache _get_statement _params"
+            " _protocol _stmt_cache_enabled _transport"
         ),
         "asyncpg.connect_utils": "_connect_addr",
         "asyncpg.cursor:Cursor": "_connection _query _state",

@@ -325,7 +325,7 @@ class ReadWait:
 
     async def _obstacles(self) -> list[Obstacle]:
         """Returns why each write blocks the read, unless its marker still has time to arrive."""
-        if self._source.follows_locks:
+        if await resolved(self._source.follows_locks(self.rule)):
             return [Obstacle(one, EvidenceGap.OWN_LOCKS, x) for one, x in self._blocked.items()]
         if (added := self._needs.checkpoint) and added.grace_until_s == -math.inf:
             may_leave = self._can_fall_back and self._source.prefers_primary
@@ -348,8 +348,8 @@ class ReadWait:
         for required in writes:
             if error := required.uncertainty():
                 # If only a node has failed, the checkpoint has already tried the primary.
-                has_tried = error is required.error and required.is_complete
-                doubts.append(Obstacle(required, required.gap_of(error), {}, error, not has_tried))
+                may_move = error is not required.error or not required.is_complete
+                doubts.append(Obstacle(required, required.gap_of(error), {}, error, may_move))
         return doubts
 
     async def _wait_for_claims(self, failed: RequiredWrites) -> bool:

@@ -196,7 +196,7 @@ class Requirements:
             self._note_repairs()
         elif choice is CheckpointChoice.KNOWN and state.known:
             self._use(added, state.known, queue)
-        elif source.follows_locks:  # A new checkpoint would carry the lock to the replica.
+        elif await resolved(source.follows_locks(rule)):  # A checkpoint would bring the lock.
             added.follows_locks = True
             self._add(added)
         else:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from importlib import import_module
 
@@ -14,6 +15,7 @@ import psycopg2.extras
 import pytest
 from sql_applications import request
 from sql_rig import INSERT, MYSQL, POSTGRES, READ, ROWS, keep_idle_connections, using
+from sqlalchemy.ext.asyncio import create_async_engine
 from support.generated_rules import generated
 
 from rendezvous_raft.context import Session, current_session, use_session
@@ -345,3 +347,39 @@ def test_asyncpg_waits_to_prepare_only_if_the_replica_lacks_a_name(rig, monkeypa
         rig.done(reader.execute("COMMIT" if begin else "SELECT 1"))
     assert pauses
     assert not counts
+
+
+@using(["asyncpg"])
+def test_the_rows_of_a_prepared_statement_have_the_columns_that_it_names(rig):
+    start(rig)
+    rig.sql("CREATE TABLE changing AS SELECT 1 AS a, 2 AS b; GRANT ALL ON changing TO PUBLIC")
+    rig.callback(rig.sql, "DROP TABLE changing")
+    rig.servers.replicate()
+    writer, reader = rig.connect(), rig.connect("us").raw
+    rig.sql("ALTER TABLE changing DROP a, ADD c int DEFAULT 3")
+    with request():
+        writer.execute(INSERT)
+        prepared = rig.done(reader.prepare("SELECT * FROM changing"))
+        names = [one.name for one in prepared.get_attributes()]
+        assert list(rig.done(prepared.fetchrow()).keys()) == names
+
+
+@using(["asyncpg"])
+def test_an_event_loop_that_ends_after_a_fallback_reports_no_error(rig, caplog):
+    start(rig)
+    urls = [rig.servers.urls[one].replace(":", "+asyncpg:", 1) for one in ("eu", "us")]
+
+    async def page():
+        primary, replica = map(create_async_engine, urls)
+        async with primary.begin() as writer:
+            await writer.exec_driver_sql(INSERT)
+        async with replica.connect() as reader:
+            assert (await reader.exec_driver_sql(READ)).all()
+        await primary.dispose()
+        await replica.dispose()
+
+    for _ in range(8):  # The loop closes its generators in any order.
+        rig.sql("DELETE FROM items")
+        with request():
+            asyncio.run(page())
+    assert not [one for one in caplog.records if one.name == "asyncio"]

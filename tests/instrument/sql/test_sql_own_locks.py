@@ -27,7 +27,15 @@ LOCKS = [
     "LOCK items",
     "DO $$BEGIN TRUNCATE items; END$$",
     "SELECT empty_items()",
+    "INSERT INTO purges VALUES (empty_items())",
+    "INSERT INTO purges DEFAULT VALUES",
+    "SELECT * FROM purging",
 ]
+SCHEMA = """
+CREATE FUNCTION empty_items() RETURNS int LANGUAGE sql AS 'TRUNCATE items; SELECT 1';
+CREATE TABLE purges (n int DEFAULT empty_items());
+CREATE VIEW purging AS SELECT empty_items();
+GRANT ALL ON purges, purging TO PUBLIC"""
 
 
 @pytest.fixture
@@ -60,8 +68,8 @@ def fresh_block(_writer):
 @pytest.mark.parametrize("work", [script, after_write, fresh_block])
 @using(["psycopg", "asyncpg", *map(long, ("psycopg2", "psycopg_async", "postgresql+psycopg"))])
 def test_a_caller_that_locks_a_table_reads_its_replica_at_once(rig, costs, work):
-    rig.sql("CREATE FUNCTION empty_items() RETURNS void LANGUAGE sql AS 'TRUNCATE items'")
-    rig.callback(rig.sql, "DROP FUNCTION empty_items")
+    rig.sql(SCHEMA)
+    rig.callback(rig.sql, "DROP TABLE purges; DROP FUNCTION empty_items CASCADE")
     writer, locker, reader = start(rig)
     for number, lock in enumerate(LOCKS, 1):
         with work(writer):
@@ -84,6 +92,17 @@ def test_reads_are_fresh_beside_a_weaker_lock_and_after_the_transaction(rig):
         locker.end("commit")
         assert reader.execute(READ) == ROWS
     assert counts == {"moved": 2}
+
+
+@using(["psycopg", "asyncpg"])
+def test_reads_are_fresh_beside_statements_that_only_might_have_locked_a_table(rig):
+    writer, locker, reader = start(rig)
+    with request():
+        writer.execute(INSERT)
+        for text in ("DO $$BEGIN END$$", "CREATE TEMP TABLE own (n int)", "CREATE TABLE new ()"):
+            locker.execute(text)
+            assert reader.execute(READ) == ROWS, text
+        locker.end("rollback")
 
 
 @using(["pymysql"])

@@ -54,6 +54,7 @@ from rendezvous_raft.instrument.sql.language.dialects import POSTGRES, SAVEPOINT
 from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
 from rendezvous_raft.instrument.sql.marker_check import SqlMarkerCheck
 from rendezvous_raft.instrument.sql.pool.refused_logins import log_in, named_in
+from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer
 from rendezvous_raft.shims.sql_drivers import unwrapped
 from rendezvous_raft.tracking.blocks import is_suppressed
 
@@ -224,12 +225,21 @@ async def _fetch_prepared(
 
     async def on_primary(other: Any) -> Any:
         form = {name: getattr(state, name) for name in ("record_class", "ignore_custom_codec")}
-        result = await other._execute(text, *arguments, return_status=True, **form)
+        result, used = await other._Connection__execute(
+            text, *arguments, return_status=True, **form
+        )
+        # The caller may already have taken the names of the columns from the replica's statement.
+        if _columns(used) != _columns(state):
+            raise ResultMayDiffer("the query has other columns there")
         records, prepared._last_status, _ = result
         return records
 
     send = partial(original, prepared, *arguments)
     return await _call(owner, prepared._connection, text, send, on_primary=on_primary)
+
+
+def _columns(statement: Any) -> list[tuple[str, str]]:
+    return [(one.name, one.type.name) for one in statement._get_attributes()]
 
 
 async def _execute(

@@ -27,7 +27,7 @@ import sys
 from abc import ABC, abstractmethod
 from collections import ChainMap
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
 from contextlib import suppress as ignore
 from dataclasses import replace
 from functools import partial
@@ -108,7 +108,9 @@ class Factory(ABC):
             raise UnsuitableFactory("the application's code chooses the TLS options")
         offers = (x for one in required if own for x in tls_options.offers(one, own))
         left = [*encryption.choices(own, required, offers)] if own else [None]
-        async with AsyncExitStack() as stack:
+        # At its end, an event loop closes all generators at once. `aclosing` keeps that
+        # `GeneratorExit` from being thrown into the inner generator, which may be closed already.
+        async with aclosing(AsyncExitStack()) as stack:
             while True:
                 chosen, destination = left.pop(0), address
                 if own and chosen and chosen is not own:
@@ -461,7 +463,7 @@ async def _reopen(factory: Factory, address: Address, repeat: Reopen) -> AsyncGe
 
     The factory may need a current request, or may choose another tenant than last time.
     """
-    async with AsyncExitStack() as stack:
+    async with aclosing(AsyncExitStack()) as stack:  # See `Factory.open` for `aclosing`.
         link = None
         try:
             link = await stack.enter_async_context(factory.open(None))
