@@ -194,7 +194,7 @@ def test_a_write_does_what_it_would_without_the_fallback(rig):
     assert rig.sql(IDS) == [(1,)]
 
 
-@engines
+@every_driver
 @pytest.mark.parametrize("cause", ["killed", "full server", "migration"])
 def test_a_transaction_that_has_lost_its_snapshot_takes_a_newer_one(rig, costs, cause, monkeypatch):
     if cause == "migration" and rig.servers.kind != "oracle":

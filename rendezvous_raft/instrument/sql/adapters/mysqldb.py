@@ -231,13 +231,18 @@ def _execute(owner: SqlInstrumentor, original: Hook, cursor: Any, query: Any) ->
 
 def _execute_on_primary(cursor: Any, query: Any, primary: Link) -> QueryResult:
     """Runs a query with a copy of a cursor. Returns its attributes, and the `_SAVED_METHODS`."""
-    with closing(copy.copy(cursor)) as other:
-        other.connection = primary.connection
+    other = copy.copy(cursor)
+    other.connection = primary.connection
+    try:
         BaseCursor._query(other, query)
         attributes = dict(vars(other))
         if isinstance(cursor, CursorUseResultMixIn):
             attributes["_result"] = _FetchedRows(fetch_stream(other._fetch_row))
         saved = {name: getattr(primary.connection, name)() for name in _SAVED_METHODS}
+    finally:
+        # Closing the cursor clears the driver's error, which is the only sign of a lost connection.
+        if primary.status() is not Status.LOST:
+            other.close()
     return QueryResult(attributes=attributes, returned=saved)
 
 

@@ -17,12 +17,15 @@ of a pipeline, and before the first one after each synchronization.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncGenerator, Generator, Hashable, Iterable
 from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
+from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from itertools import repeat
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import psycopg
 from psycopg import conninfo, errors, generators, pq, sql
@@ -56,6 +59,9 @@ _IDLE = int(pq.TransactionStatus.IDLE)
 _ENDS_WITH_SYNC = "_rendezvous_ends_with_sync"
 """An attribute that says whether a pipeline's last result was that of a synchronization. A fetch
 empties the pipeline too, but leaves its implicit transaction open."""
+
+_notices: WeakKeyDictionary[Any, list[errors.Diagnostic]] = WeakKeyDictionary()
+"""What each primary connection has received in its last read, which may still fail."""
 
 
 class PsycopgLink(LibpqLink):
@@ -163,12 +169,24 @@ class PsycopgLink(LibpqLink):
         return super().options(), self.connection.info.parameter_status("client_encoding")
 
     async def copy_conversions(self, primary: Link) -> None:
-        """Copies the adapters, factories and notice handlers to a primary connection."""
-        for name in ("cursor_factory", "server_cursor_factory", "row_factory", "_notice_handlers"):
+        """Copies the adapters and factories to a primary connection, which keeps its notices."""
+        kept = _notices[primary.connection] = []
+        # A notice is valid only during its callback, but a copy stays valid.
+        primary.connection._notice_handlers = [lambda notice: kept.append(copy(notice))]
+        for name in ("cursor_factory", "server_cursor_factory", "row_factory"):
             setattr(primary.connection, name, getattr(self.connection, name))
         primary.connection._adapters = self.connection.adapters
         threshold = self.connection.prepare_threshold
         primary.connection.prepare_threshold = threshold if primary.may_prepare else None
+
+    async def adopt_diagnostics(self, primary: Link) -> None:
+        """Hands the notices of a fallback read to this connection's handlers."""
+        for notice in _notices.pop(primary.connection, ()):
+            for handler in self.connection._notice_handlers:
+                try:
+                    handler(notice)
+                except Exception:  # The driver also logs this, and goes on.
+                    logging.getLogger("psycopg").exception("error processing notice callback")
 
     def _exchange(self, text: str, *, is_name: bool) -> Generator[Any, Any, Rows]:
         """Sends a text, or a prepared statement's name, outside of any pipeline.

@@ -140,14 +140,22 @@ class Psycopg2Link(LibpqLink):
         return super().options(), self.connection.encoding
 
     async def copy_conversions(self, primary: Link) -> None:
-        """Copies the typecasters, the cursor class and the notice list to a primary connection."""
+        """Copies the typecasters and the cursor class to a primary connection."""
         own, other = self.connection, primary.connection
         if not other.autocommit:
             other.autocommit = True
-        other.cursor_factory, other.notices = own.cursor_factory, own.notices
+        other.cursor_factory, other.notices = own.cursor_factory, []
         for name in ("string_types", "binary_types"):
             getattr(other, name).clear()
             getattr(other, name).update(getattr(own, name))
+
+    async def adopt_diagnostics(self, primary: Link) -> None:
+        """Adds the notices of a fallback read to this connection's."""
+        notices = self.connection.notices
+        for notice in primary.connection.notices:
+            notices.append(notice)  # The application may replace the list with any such object.
+        if isinstance(notices, list):
+            del notices[:-50]  # The driver keeps this many.
 
 
 def link_to(connection: Any) -> Link | None:

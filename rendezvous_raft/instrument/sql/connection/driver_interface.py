@@ -250,7 +250,7 @@ class Link(ABC):
     async def copy_conversions(self, primary: Link) -> None:  # noqa: B027 - it is optional
         """Makes a primary connection convert parameters and rows as this connection does."""
 
-    async def adopt_diagnostics(self, primary: Link) -> None:  # noqa: B027 - only MySQL has them
+    async def adopt_diagnostics(self, primary: Link) -> None:  # noqa: B027 - it is optional
         """Takes over the warnings of a fallback read, as if this connection had run the query."""
 
     def fileno(self) -> int:
