@@ -36,6 +36,7 @@ PRIVATE_NAMES = {
         "asyncpg.pool:PoolConnectionProxy": "_con",
         "asyncpg.prepared_stmt:PreparedStatement": "_connection _last_status _query _state",
         "asyncpg.protocol:Protocol": "_is_cancelling",
+        "asyncpg.protocol.protocol:PreparedStatementState": "_get_attributes",
     },
     "celery.result": {"celery.result:AsyncResult": "_cache"},
     "MySQLdb": {"MySQLdb.cursors:BaseCursor": "_executed _fetch_row _get_db _query _result"},

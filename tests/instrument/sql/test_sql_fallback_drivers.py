@@ -389,10 +389,10 @@ def test_an_event_loop_that_ends_after_a_fallback_reports_no_error(rig, caplog):
 def test_each_notice_arrives_once_also_if_its_query_runs_again(rig):
     start(rig)
     rig.sql(
-        "CREATE FUNCTION greet(n int) RETURNS int STABLE LANGUAGE plpgsql"
+        "CREATE FUNCTION divide(n int) RETURNS int STABLE LANGUAGE plpgsql"
         " AS $$BEGIN RAISE NOTICE 'hello'; RETURN 1 / n; END$$"
     )
-    rig.callback(rig.sql, "DROP FUNCTION greet")
+    rig.callback(rig.sql, "DROP FUNCTION divide")
     rig.servers.replicate()
     writer, reader, notices = rig.connect(), rig.connect("us"), []
     if rig.driver == "psycopg":
@@ -401,7 +401,7 @@ def test_each_notice_arrives_once_also_if_its_query_runs_again(rig):
         reader.raw.notices = notices
     with request():
         writer.execute(INSERT)
-        assert reader.execute("SELECT greet(1) FROM items") == [(1,)]
+        assert reader.execute("SELECT divide(1) FROM items") == [(1,)]
         with pytest.raises(Exception, match="division by zero"):
-            reader.execute("SELECT greet(count(*)::int * 0) FROM items")
+            reader.execute("SELECT divide(count(*)::int * 0) FROM items")
     assert [one.split()[-1] for one in notices] == ["hello", "hello"]
