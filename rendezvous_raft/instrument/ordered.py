@@ -243,4 +243,4 @@ class OrderedInstrumentor(Instrumentor):
             StaleSnapshot: The transaction is older than one of them.
             RendezvousError: Do not read.
         """
-        run_now(self.reader.wait(rules, source, is_async=False))
+        run_now(self.reader.wait(tuple(rules), source, is_async=False))

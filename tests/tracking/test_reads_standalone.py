@@ -643,9 +643,13 @@ def test_a_transaction_that_began_without_a_write_is_counted_for_each_read(serve
     assert outcomes == [("timeout", 1), ("old_snapshot", 0)]
 
 
-def test_what_a_snapshot_has_shown_does_not_settle_its_connection(server):
-    server.read(session := request(server.write()), snapshot=Snapshot())
-    assert not server.seen.is_settled(session, "shop")
+@pytest.mark.parametrize("is_older", [True, False])
+def test_only_a_check_before_the_snapshot_settles_its_connection(world, server, is_older):
+    session, snapshot = request(server.write()), Snapshot()
+    if is_older:
+        snapshot.taken_s = world.now_s
+    assert server.read(session, snapshot=snapshot) == AT_ONCE
+    assert server.seen.is_settled(session, "shop") != is_older
 
 
 @pytest.mark.parametrize(("more", "outcome"), [((), "read"), ((UNCONFIRMED,), "VisibilityUnknown")])

@@ -268,9 +268,9 @@ class ReadWait:
             return False
         if needs.has_asked_node or (self._has_paused and any(x.has_node for x in needs.writes)):
             return False
-        # Behind a pooler, the next read may reach another server. A snapshot ends with its
-        # transaction. In both cases, this read's evidence does not hold for later reads.
-        is_tied = self._checks.seen.is_pooled or self._source.snapshot
+        # Behind a pooler, the next read may reach another server. A check within an older snapshot
+        # skips some writes. In both cases, this read's evidence does not hold for later reads.
+        is_tied = self._checks.seen.is_pooled or self._checks.in_snapshot
         return self.rule.trust_connection and not is_tied
 
     def _note_use_of_checkpoint(self) -> None:

@@ -32,7 +32,7 @@ The same coroutines serve synchronous drivers: `resolved` awaits a result only i
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.client import evidence
@@ -100,7 +100,7 @@ class Reader:
         )
 
     async def wait(
-        self, rules: Iterable[RuleSettings], source: Source | None, *, is_async: bool
+        self, rules: Sequence[RuleSettings], source: Source | None, *, is_async: bool
     ) -> bool:
         """Returns when the read may go ahead. Without asyncio, the coroutine never suspends.
 
@@ -122,6 +122,8 @@ class Reader:
             if self.observes:
                 start = ReadStart(session, source, self._memory)
                 await observe(session, tuple(rules), source, start, self._clusters[False])
+            elif _is_settled(session, rules, source):
+                return False
             elif await self._read(session, rules, source, is_async=is_async).run():
                 return True
         if source and (snapshot := source.snapshot) and not snapshot.is_taken:
@@ -177,3 +179,13 @@ class Reader:
     ) -> Read:
         cluster = self._clusters[is_async]
         return Read(session, tuple(rules), source, cluster, self._memory, is_async=is_async)
+
+
+def _is_settled(session: Session, rules: Sequence[RuleSettings], source: Source | None) -> bool:
+    """Returns whether the request's earlier reads on a connection have left nothing to wait for."""
+    if source is None or source.snapshot or session.handling.quiet_s is not None:
+        return False
+    seen = source.seen_markers
+    return seen is not None and all(
+        rule.trust_connection and seen.is_settled(session, rule.service) for rule in rules
+    )

@@ -21,6 +21,7 @@ from support.generated_rules import generated
 from rendezvous_raft.context import Session, current_session, use_session
 from rendezvous_raft.instrument.sql.fallback import cursor as fallback_cursor
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.reads.reader import Reader
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
@@ -405,3 +406,18 @@ def test_each_notice_arrives_once_also_if_its_query_runs_again(rig):
         with pytest.raises(Exception, match="division by zero"):
             reader.execute("SELECT divide(count(*)::int * 0) FROM items")
     assert [one.split()[-1] for one in notices] == ["hello", "hello"]
+
+
+@using(["psycopg", "pymysql"])
+def test_only_the_first_query_of_a_snapshot_seeks_evidence(rig, monkeypatch):
+    start(rig, timeout=60)
+    writer, reader, waits = rig.connect(), rig.connect("us"), []
+    wait = Reader.wait
+    monkeypatch.setattr(Reader, "wait", lambda *x, **y: waits.append(1) or wait(*x, **y))
+    with request() as counts:
+        writer.execute(INSERT)
+        rig.servers.replicate()
+        reader.execute("BEGIN" + " ISOLATION LEVEL REPEATABLE READ" * (rig.driver == "psycopg"))
+        assert [reader.execute(READ) for _ in range(5)] == [ROWS] * 5
+        reader.execute("COMMIT")
+    assert (len(waits), dict(counts)) == (1, {})

@@ -351,15 +351,13 @@ def _execute(
         return original(cursor, *arguments, **options)
     details = {"is_many": name == "executemany", "is_lazy": cursor.name is not None}
     link, execute = Psycopg2Link(connection), partial(original, cursor, *arguments, **options)
-    can_fall_back = name == "execute" and may_fall_back_by_name(cursor.name)
+    can_fall_back = name == "execute" and (not cursor.name or may_fall_back_by_name(cursor.name))
     send = partial(psycopg2_results.send, cursor, execute) if can_fall_back else None
-    with _lock(connection):
-        psycopg2_results.restore(cursor)
-        with outermost(owner, link, statement, send, **details) as result:
-            if result is not None:
-                return result.returned
-            psycopg2_results.restore(cursor)  # The query may have run on the primary in vain.
-            return execute()
+    with _lock(connection), outermost(owner, link, statement, send, **details) as result:
+        if result is not None:
+            return result.returned
+        psycopg2_results.restore(cursor)  # This query or the last one may have run on the primary.
+        return execute()
 
 
 def _has_sql(values: object) -> bool:
