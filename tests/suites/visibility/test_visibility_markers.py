@@ -47,7 +47,7 @@ from rendezvous_raft.instrument import server_clock
 from rendezvous_raft.protocol.limits import CONTEXT_BRANCHES_MAX
 from rendezvous_raft.tracking import database_identity
 from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
-from rendezvous_raft.tracking.reads import read_wait, required_writes
+from rendezvous_raft.tracking.reads import read_wait, required_writes, requirements
 from rendezvous_raft.tracking.writes import write as writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -496,7 +496,7 @@ FAULTS = {
     "the ids from a released SDK are ignored": (
         STALE, required_writes.RequiredWrites, "wanted", "elif self._has_unnamed", "elif False"),
     "a read that gives up is not counted": (
-        STALE, read_wait.ReadWait, "_give_up", "self.problems.append(", "list("),
+        STALE, read_wait.ReadWait, "_give_up", "self._note_problem(", "slice("),
     "an open transaction is released": (
         STALE, required_writes.RequiredWrites, "has_ended", "return self", "return True or self"),
     "a response is ignored": (
@@ -504,11 +504,11 @@ FAULTS = {
     "a request shares a checkpoint that began before it": (
         STALE, checkpoints.Checkpoint, "serves", "self.began_s >", "self.ended_s >"),
     "a fresh read without a checkpoint is not counted": (
-        STALE, read_wait.ReadWait, "_note_no_checkpoint", "self.problems.append(", "list("),
+        STALE, read_wait.ReadWait, "keep_waiting_or_give_up", "self._note_problem(", "slice("),
     "a request keeps its checkpoint after it has lost a context": (
-        STALE, read_wait, "choose", " and known.serves(requirement.since_s)", ""),
+        STALE, requirements, "choose", " and known.serves(requirement.since_s)", ""),
     "a checkpoint serves only the earliest of its causes": (
-        STALE, read_wait, "required_checkpoint", "max(", "min("),
+        STALE, requirements, "required_checkpoint", "max(", "min("),
 }  # fmt: skip
 """For each fault: the failure that the judge must report, the class or module, its function, a
 piece of that function's source, and the wrong text that replaces the piece."""
