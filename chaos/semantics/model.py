@@ -168,7 +168,10 @@ class Model:
         """Returns everything except the revision, the time and the remembered answers."""
         ignored = ("revision", "time_ms", "wall_ms", "answers")
         values = (value for name, value in vars(self).items() if name not in ignored)
-        return *values, list(self.memory.searches)  # Equal dictionaries may differ in their order.
+        # The end of a coverage is a change, although only the time shows it here.
+        renewals = self.memory.coverages.items()
+        live = {key for key, at_ms in renewals if self.time_ms - at_ms < COVERAGE_TTL_MS}
+        return *values, live, list(self.memory.searches)  # Equal dictionaries may differ in order.
 
     # Writes
 

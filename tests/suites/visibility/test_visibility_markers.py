@@ -546,7 +546,7 @@ def test_the_machine_finds_a_planted_fault(name, monkeypatch):
         phases=[Phase.generate],
         report_multiple_bugs=False,
     )
-    machine = FaultyWithLosses if owner is read_wait else Faulty
+    machine = FaultyWithLosses if owner is requirements else Faulty
     with pytest.raises(AssertionError, match=wanted):
         run_state_machine_as_test(machine, settings=search)
 
