@@ -147,7 +147,7 @@ def _note(pool: Any) -> None:
 
 @lru_cache(maxsize=64)
 def _class_with_checks(kind: Any) -> Any:
-    """Returns a TLS connection's class if it may make checks of its own, or else its base."""
+    """Returns the class if the application has overridden a TLS method, or else the driver's."""
     classes = inspect.getmro(kind)
     foreign = (one for one in classes if not one.__module__.startswith(("redis.", "builtins")))
     if any(name in vars(one) for one in foreign for name in _TLS_METHODS):

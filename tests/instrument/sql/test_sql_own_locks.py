@@ -1,4 +1,4 @@
-"""No read waits for anything that follows a table lock of its own caller.
+"""A read does not wait while its caller holds a table lock that could then block the query.
 
 `rig.connect("us")` leads to a replica that gets no new writes, and so no locks either.
 """
