@@ -105,7 +105,9 @@ def instrument(rig, **changes):
     always="mysqlclient",
 )
 def test_the_application_gets_every_connection_of_its_limit(rig, account, patient, monkeypatch):
-    monkeypatch.setattr(pool_policy, "QUICK_CHECK_S", 240.0)
+    # Between two calls, an asyncio driver's loop stands still, so `TURN_S` is its idle time.
+    for name in ("QUICK_CHECK_S", "TURN_S"):
+        monkeypatch.setattr(pool_policy, name, 240.0)
     instrument(rig, is_in_driver=False)
     account.connect(1)
     with request(), fresh():

@@ -50,7 +50,7 @@ def sqlalchemy(installation):
 
 @pytest.mark.parametrize(
     ("suite", "passed_min", "marked_min"),
-    [(django, 180, 90), (sqlalchemy, 800, 120)],
+    [(django, 180, 90), pytest.param(sqlalchemy, 800, 120, marks=pytest.mark.long)],
     ids=["django", "sqlalchemy"],
 )
 async def test_each_difference_is_explained(suite, passed_min, marked_min, postgres, tmp_path):

@@ -19,7 +19,7 @@ from installations import (
     wait_until_listening,
 )
 from redis import Redis
-from visits import APPLICATIONS, Addresses, MLflow
+from visits import APPLICATIONS, Addresses, MLflow, Prefect
 
 from rendezvous_raft.devcluster.topology import free_ports
 
@@ -47,7 +47,10 @@ class Run:
 
 @pytest.mark.parametrize(
     "application",
-    [*APPLICATIONS, pytest.param(MLflow(), marks=pytest.mark.long)],
+    [
+        pytest.param(one, marks=[pytest.mark.long] * isinstance(one, Prefect | MLflow))
+        for one in (*APPLICATIONS, MLflow())
+    ],
     ids=lambda one: one.name,
 )
 async def test_only_the_stale_pages_change(application, postgres, tmp_path):
