@@ -45,6 +45,7 @@ pytest_plugins = [
     "support.released",
     "support.shared_compilation",
     "support.stalls",
+    "support.steady_budget",
     "support.system_authorities",
 ]
 

@@ -20,7 +20,7 @@ COLORS = (
     *("#1d5fb8", "#b86e00", "#17703a", "#7b3fa0", "#0b8a8f", "#c2449a"),
     *("#b3261e", "#4a5562", "#7d8a00", "#4f9be8", "#6b4226", "#12295c"),
 )
-NAMED_COLORS = {"blue": 0, "orange": 1, "green": 2, "purple": 3, "red": 6}
+NAMED_COLORS = {"blue": 0, "orange": 1, "green": 2, "purple": 3, "red": 6, "yellow": 8}
 """The places of Grafana's colors in `COLORS`."""
 LEFT, WIDTH, HEIGHT = 70, 430, 110
 """Pixels of a graph that fills half of a dashboard: its labels, its time axis, and its height."""

@@ -20,6 +20,8 @@ from chaos.running.history import Event, Metered, Recovered
 
 ADDED_STATEMENTS_MAX = 5
 """The most statements that Rendezvous may add on the primary, for each request."""
+IDLE_STATEMENTS_PER_S_MAX = 1
+"""How often a process may ask how full the primary is, while it keeps a connection there."""
 CONNECTIONS_PER_USER_MAX = 2
 """Each user may hold one connection for the application's own statements, and one for fallbacks. A
 process may have one more, for its checkpoints."""
@@ -38,6 +40,7 @@ STATEMENTS_NAMED = 12
 class Cost:
     """What the load has cost in a span of time. `Metered` describes the fields."""
 
+    length_s: float
     users: int
     requests: int
     own_statements: float
@@ -63,6 +66,7 @@ class Cost:
             for pid, mb in one.memory_mb.items()
         )
         return cls(
+            length_s=last.at_s - first.at_s,
             users=last.users,
             owed_statements=first.owed_statements,
             requests=last.requests - first.requests,
@@ -89,7 +93,9 @@ class Cost:
 
     def excesses(self) -> Iterator[tuple[str, str]]:
         """Yields the kind and a description of each cost that exceeds its bound."""
-        if self.statements > self.statements_max + self.owed_statements:
+        # The requests' own bound covers those questions, unless there are no requests.
+        idle = IDLE_STATEMENTS_PER_S_MAX * self.processes * self.length_s * (not self.requests)
+        if self.statements > self.statements_max + self.owed_statements + idle:
             text = f"{self.requests} requests cost the primary {self.statements} statements"
             yield STATEMENTS, f"{text}; their own are {self.own_statements:.0f}"
         if self.connections > self.connections_max:

@@ -18,6 +18,7 @@ marker. Its first read takes a checkpoint. Its tasks get `d=shop-01J…`.
 
 from __future__ import annotations
 
+from rendezvous_raft.context.handling import Priority
 from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, IN_FLIGHT, UNREPORTED
 from rendezvous_raft.context.session import Session
 from rendezvous_raft.context.value import LOST, RendezvousContext
@@ -52,7 +53,7 @@ def unverified_session(context: RendezvousContext, request_id: str) -> Session:
     )
     session = Session(RendezvousContext(request_id, context.zone))
     note_claims(session, *claims)
-    session.needs.note_unknown_writes(are_own=False)
+    session.needs.note_unknown_writes(are_own=False, priority=Priority.READ)
     return session
 
 

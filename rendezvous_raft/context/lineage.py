@@ -17,6 +17,8 @@ adds these fields to format 1. A reader that does not know them ignores them:
 | `d` | the writes that an unverified caller has claimed. See `claims.py` |
 | `k` | present if a reader needs writes that nobody can name, and so takes a checkpoint |
 | `k=m` | the same, but each marker in `m` follows those writes, and can stand for the checkpoint |
+| `g` | beside `k`: the `Priority` of that need. Without it, the writes may be the user's own |
+| `w` | the key of the API client for which the request works |
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ from functools import lru_cache
 from itertools import chain, repeat
 from urllib.parse import quote, unquote
 
+from rendezvous_raft.context.handling import Priority
 from rendezvous_raft.protocol.call_limits import GENERATED_ID, ID_ALPHABET, ID_BYTES_MAX
 
 ANY_SERVICE = "*"
@@ -42,10 +45,15 @@ IN_FLIGHT = "!"
 UNCOMMITTED_MAX = 4
 """The most open transactions that a context lists when it is short of space."""
 
+CALLER_LENGTH = 16
+"""The hexadecimal digits in the key of an API client."""
+
 Marker = tuple[str, str]
 """The id of a branch, and the origin of the data. Each datastore has its own form of origins."""
 
 _is_id = re.compile(rf"{ID_ALPHABET}{{1,{ID_BYTES_MAX}}}").fullmatch
+_is_caller = re.compile(f"[0-9a-f]{{{CALLER_LENGTH}}}").fullmatch
+_PRIORITIES = {str(one.value): one for one in Priority}
 _GENERATED_END = re.compile(GENERATED_ID)
 _GENERATED_END_LEN = 27
 
@@ -76,6 +84,10 @@ class Lineage:
     """Whether the receiver's reads need all that was committed before the context arrived."""
     are_markers_later: bool = field(default=False, kw_only=True)
     """Whether the sender has written all `markers` after the writes that need the checkpoint."""
+    priority: Priority | None = field(default=None, kw_only=True)
+    """When the receiver may do without that checkpoint. None: never, as it may cover own writes."""
+    caller: str = field(default="", kw_only=True)
+    """The key of the API client for which the request works."""
 
     def encode(self, space: int) -> str:
         """Returns the fields, each after a `;`, in at most `space` characters.
@@ -137,6 +149,8 @@ class Lineage:
                 claims=claims,
                 needs_checkpoint="k" in fields,
                 are_markers_later=fields.get("k") == "m",
+                priority=_PRIORITIES.get(fields.get("g", "")) if "k" in fields else None,
+                caller=fields["w"] if _is_caller(fields.get("w", "")) else "",
             )
         except ValueError:
             return DAMAGED
@@ -156,6 +170,7 @@ class Lineage:
             ),
             claims=tuple(dict.fromkeys(claim for one in lineages for claim in one.claims)),
             needs_checkpoint=any(one.needs_checkpoint for one in lineages),
+            caller=next((one.caller for one in lineages if one.caller), ""),
         )
 
 
@@ -189,6 +204,10 @@ def _text(lineage: Lineage) -> str:
         text += ";o=" + ",".join(lineage.uncommitted)
     if lineage.needs_checkpoint:
         text += ";k=m" if lineage.are_markers_later else ";k=1"
+        if lineage.priority is not None:
+            text += f";g={lineage.priority.value}"
+    if lineage.caller:
+        text += f";w={lineage.caller}"
     return text
 
 

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Any
 
-from rendezvous_raft.context.handling import Handling
+from rendezvous_raft.context.handling import Handling, Priority
 from rendezvous_raft.context.lineage import ANY_SERVICE, UNREPORTED, Lineage, Marker, service_of
 from rendezvous_raft.context.value import (
     FIRST_REVISION,
@@ -93,7 +93,7 @@ class RequestWrites:
         self._markers: dict[str, str] = {}
         """For the id of each marker, its *origin*: the database that took the write."""
         self.later: set[str] | None = None
-        """The markers that were written after `ReadNeeds.since_s`, if there is such a moment."""
+        """The markers that were written after the latest moment in `ReadNeeds`, if it has one."""
         self._unnamed: dict[str, None] = {}  # `<service>-`, or a sign such as `ANY_SERVICE`
         self._replaced: tuple[str, ...] = ()  # markers that a later marker covers
         self._unneeded: dict[str, None] = {}
@@ -491,6 +491,7 @@ class RequestWrites:
         *,
         earlier_open: bool = False,
         is_fresh: bool = False,
+        priority: Priority | None = None,
     ) -> RendezvousContext:
         """Returns a context with these writes, and notes that they have left.
 
@@ -500,6 +501,7 @@ class RequestWrites:
             requests: Those requests, in the form of `Lineage.earlier_requests`.
             earlier_open: Whether one of those markers may be uncommitted.
             is_fresh: Whether the context leaves a `fresh()` block, so its receiver is fresh too.
+            priority: That of the receiver's checkpoint. None: the context is complete.
         """
         with self.lock:
             self.exports += 1
@@ -507,9 +509,9 @@ class RequestWrites:
             self._unsent.clear()
             lineage = None
             # Code that no request bounds may have learned of a write at any time.
-            later = set() if is_fresh or self.handling.quiet_s == 0 else self.later
+            later = None if is_fresh or self.handling.quiet_s == 0 else self.later
             has_lists = self._markers or earlier or requests or self.claims
-            if has_lists or later is not None or self._would_mislead_readers():
+            if has_lists or priority is not None or self._would_mislead_readers():
                 is_open = self.open or earlier_open or self.others_open
                 lineage = Lineage(
                     tuple(self._markers.items()),
@@ -519,8 +521,11 @@ class RequestWrites:
                     (*self.callers_open, *self.open) if is_open else None,
                     requests,
                     claims=self.claims or (),
-                    needs_checkpoint=later is not None,
-                    are_markers_later=bool(later and later.issuperset(self._markers)),
+                    needs_checkpoint=priority is not None,
+                    are_markers_later=priority is not None
+                    and bool(later and later.issuperset(self._markers)),
+                    priority=None if priority is Priority.FIRM else priority,
+                    caller=self.handling.caller,
                 )
             return RendezvousContext(
                 self.request_id,

@@ -71,8 +71,8 @@ class Rule:
     """How many seconds a request waits before its reads fall back to the primary."""
     fresh: bool | None = None
     """SQL, Redis, MongoDB: which reads of a replica take a checkpoint on the primary, and so see
-    all earlier commits. Unset: those whose context may be incomplete. `true`: also those of page
-    views and of complete contexts. `false`: only those whose context is known to lack writes."""
+    all earlier commits. Unset: all, as long as that is cheap. `true`: all, at any price. `false`:
+    only those whose context is known to lack writes."""
     fresh_paths: Sequence[str] | None = None
     """Limits `fresh` to these HTTP paths or gRPC methods, with `*` and `?`. Tasks are then fresh
     only if `fresh_tasks` names them."""

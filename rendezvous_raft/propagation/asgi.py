@@ -114,9 +114,8 @@ def _describe(scope: Scope) -> CallDetails:
     size = _size_of(scope, cookies)
     method = scope.get("method", "")
     from_browser = is_browser(lambda name: _joined(scope, name.encode(), b","))
-    return CallDetails(
-        scope["headers"], paths, _addresses(scope), cookies, tokens, size, method, from_browser
-    )
+    details = cookies, tokens, size, method, from_browser, _decoded(scope["headers"])
+    return CallDetails(scope["headers"], paths, _addresses(scope), *details)
 
 
 def _size_of(scope: Scope, cookies: str) -> RequestSize | None:

@@ -1,9 +1,9 @@
 """Tells a browser from an API client, by the headers of an HTTP request.
 
-A browser keeps Rendezvous's cookie, so its request without that cookie follows no recent write. An
-API client may drop cookies, so nothing is known about its writes, and its reads take a checkpoint.
-A mistake in one direction gives a stale read, and in the other only costs a round trip. So a caller
-counts as a browser only if it sends a header that no HTTP library sends by itself.
+A browser keeps Rendezvous's cookie, which names its recent writes. So its page views are the first
+to do without a checkpoint when that gets expensive. Any other caller gives way later, and has
+records of its writes (`callers.py`). A caller counts as a browser only if it sends a header that no
+HTTP library sends by itself.
 """
 
 from __future__ import annotations

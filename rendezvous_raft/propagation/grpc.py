@@ -103,8 +103,9 @@ class _Server:
         metadata = details.invocation_metadata
         # gRPC does not give an interceptor the peer's address, so only proxies' headers are used.
         addresses = (str(value) for key, value in metadata if key in ADDRESS_HEADERS)
+        texts = ((key, str(value)) for key, value in metadata)
         call = IncomingCall(
-            CallDetails(metadata, (details.method,), addresses),
+            CallDetails(metadata, (details.method,), addresses, all_headers=texts),
             on_dropped=self._on_dropped,
             start_request=self._start_request,
             admission=self._admission,

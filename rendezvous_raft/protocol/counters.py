@@ -31,6 +31,10 @@ ORIGIN = NOTE + "origin"
 """The key with an id of the data, which a primary shares with its replicas."""
 REGISTRY = NOTE + "counters"
 """The sorted set of all counters by their age, with which writers find old ones."""
+RECORD = NOTE + "caller:"
+"""Precedes a caller's key. The value is the branch id of that caller's latest write."""
+RECORD_TTL_S = 600
+"""How long such a record stays, which bounds the memory. A browser's cookie lasts as long."""
 
 
 def counter_of(branch_id: str, prefix: str) -> tuple[str, str]:

@@ -33,6 +33,10 @@ MARKER_PREFIX = "rendezvous:"
 """Redis: a marker is the key `rendezvous:<branch id>`, unless the writer chose another prefix."""
 MARKER_TABLE = "rendezvous_branches"
 """PostgreSQL, MySQL, MariaDB: a marker is a row with the branch id in this table."""
+RECORD = "caller"
+"""Begins the id of a *record*: a marker that says that a certain API client has written."""
+RECORDS_MAX = 16
+"""How many of a caller's newest records a read needs. Parallel writes commit in any order."""
 MARKER_TTL_DAYS = 15
 """How long a marker lasts. It must outlive its branch, which can be open for 14 days (V17)."""
 DOCTOR_PREFIX = "rendezvous-doctor-"
@@ -133,6 +137,11 @@ def check_marker_ttl(ttl_s: object) -> float:
 def marker_key(branch_id: str, prefix: str = MARKER_PREFIX) -> str:
     """Returns the key that exists in Redis once the write of the branch is visible."""
     return prefix + branch_id
+
+
+def record_prefix(caller: str) -> str:
+    """Returns how the ids of a caller's records begin, in SQL and MongoDB. A ULID follows."""
+    return f"{RECORD}{caller}-"
 
 
 def stream_key(service: str, prefix: str = MARKER_PREFIX) -> str:

@@ -36,6 +36,7 @@ class Outcome(StrEnum):
     VISIBLE = "visible"
     FALLBACK = "fallback"
     REGISTERED = "registered"
+    OWN_WRITES = "own_writes"
     UNPROVEN = "unproven"
     ERROR = "error"
 
@@ -49,6 +50,7 @@ class Cause(StrEnum):
     LOST_WRITE = "lost_write"
     OPEN_TRANSACTION = "open_transaction"
     CHECKPOINT = "checkpoint"
+    BUDGET = "budget"
     CLUSTER = "cluster"
     MARKER_CHECK = "marker_check"
     OTHER_DATA = "other_data"
@@ -237,9 +239,9 @@ def registering(request_id: str) -> Generator[Delay]:
         yield block
 
 
-def note_unproven(reason: str) -> None:
+def note_unproven(reason: str, *, sees_own_writes: bool = False) -> None:
     """Tells the current block, if there is one, that the application goes on without evidence."""
-    current().note(Outcome.UNPROVEN, reason)
+    current().note(Outcome.OWN_WRITES if sees_own_writes else Outcome.UNPROVEN, reason)
 
 
 def count_fresh_read(service: str) -> None:

@@ -36,9 +36,9 @@ class Trait(Flag):
 
 
 _NO_PRIMARY = (
-    "For a checkpoint, the process must reach the primary as a user who may write markers. In SQL,"
-    f" that takes SELECT, INSERT and DELETE on {MARKER_TABLE}. If the application does not name the"
-    " primary, set `primary` in the rule"
+    "For a checkpoint, the process must reach the primary. Where checkpoints are rows, as in"
+    f" PostgreSQL, its user needs SELECT, INSERT and DELETE on {MARKER_TABLE}. If the application"
+    " does not name the primary, set `primary` in the rule"
 )
 _RELEASE = (
     "Its marker will probably not arrive, and its data may be gone. If this goes on, end the"
@@ -66,6 +66,11 @@ _CREATE_TABLE = (
 _REPAIR_CONTEXT = (
     "A checkpoint repairs a full context, unless that comes from an open transaction."
     f" {_NO_PRIMARY}"
+)
+_SAVE_BUDGET = (
+    "Reads see only their caller's own writes while checkpoints are expensive. Check the replica's"
+    " lag and the primary, or put reads that must be fresh into a `fresh()` block; see"
+    " docs/fresh-reads.md"
 )
 _ALLOW_INFO = (
     "Allow INFO for the writers and readers of Redis, or give each primary a rule with its own"
@@ -108,6 +113,10 @@ class EvidenceGap(Enum):
     """No marker check on this connection can succeed."""
     NO_CHECKPOINT = Reason.NO_CHECKPOINT, Cause.CHECKPOINT, Trait.MISSING | Trait.FINAL, _NO_PRIMARY
     """The read needs a checkpoint, and no primary has accepted one."""
+    BUDGET = Reason.OWN_WRITES, Cause.BUDGET, Trait.FINAL | Trait.HARMLESS, _SAVE_BUDGET
+    """The read has given up a checkpoint that nobody has asked for. See `freshness_budget.py`."""
+    DISTANT = Reason.DISTANT_PRIMARY, Cause.BUDGET, Trait.FINAL | Trait.HARMLESS, ""
+    """A page view takes no checkpoint, because the replica exists to save that round trip."""
     OVERFLOW = Reason.CANNOT_KNOW, Cause.UNKNOWN_WRITES, Trait.NONE, _REPAIR_CONTEXT
     """The context was full, and lacks the ids of some writes."""
     UNKNOWN = Reason.CANNOT_KNOW, Cause.UNKNOWN_WRITES, Trait.FINAL, ""

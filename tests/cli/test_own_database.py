@@ -34,6 +34,7 @@ from rendezvous_raft.monitor.settings import PostgresProbeConfig
 from rendezvous_raft.settings.datastores import DATASTORES
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+LONG = pytest.mark.long(reason="runs `doctor` many times, and each run starts several programs")
 
 RULES, MONITOR = Path("rendezvous-rules.toml"), Path("rendezvous-monitor.toml")
 PROGRAM = (sys.executable, "-m", "rendezvous_raft")
@@ -182,7 +183,7 @@ async def test_from_one_url_to_a_standalone_application(store):
     assert "the marker has not reached" in await faults(primary, replica)
 
 
-@pytest.mark.parametrize("store", ["postgres", "mysql"], indirect=True)
+@pytest.mark.parametrize("store", ["postgres", pytest.param("mysql", marks=LONG)], indirect=True)
 async def test_each_driver_sets_up_and_checks_a_standalone_application(store, monkeypatch):
     is_postgres = store.name == "postgres"
     user = "PASSWORD" if is_postgres else "IDENTIFIED BY"
@@ -485,7 +486,7 @@ async def test_doctor_says_what_follows_from_refused_functions(store, monkeypatc
     RULES.write_text(RULES.read_text().replace("timeout = 3", "timeout = 0.2"))
     lines = (await command("doctor", *urls, status=1)).splitlines()[2:]
     assert [line.split()[0] for line in lines] == ["ok", "ok", "failed", "warning"], lines
-    assert "API client, gets none; without primary fallback, it may be stale" in lines[2]
+    assert "needs a checkpoint gets none; without primary fallback, it may be stale" in lines[2]
     assert "cannot fall back to the primary, so it waits for up to 0.2 s" in lines[3]
 
 
@@ -571,7 +572,7 @@ async def test_doctor_shows_the_round_trip_of_a_checkpoint_and_how_to_avoid_it(s
         await command(*STANDALONE, primary := primary.replace(address, link.address))
         link.one_way_s = 0.005
         said = await command("doctor", "--timeout", "60", primary, replica)
-    shown = re.search(r"ok\t.*checkpoint, which takes (\S+) ms.*rendezvous-token", said)
+    shown = re.search(r"ok\t.*checkpoint, which takes (\S+) ms.*fresh = false", said)
     assert shown, said
     assert float(shown[1]) >= 10
 
@@ -595,6 +596,7 @@ async def test_doctor_demands_a_rule_for_each_host_of_a_multi_host_url(store):
     assert "which the driver can choose" in await command("doctor", *urls, status=1)
 
 
+@LONG
 @pytest.mark.parametrize("store", ["postgres"], indirect=True)
 async def test_multi_host_urls_work_with_a_cluster(store, monkeypatch):
     monkeypatch.setattr(report, "MAPPERS", ("django",))
@@ -628,6 +630,7 @@ async def test_doctor_does_not_claim_a_checkpoint_that_a_fresh_read_skips(store)
     assert re.search("warning.*takes no checkpoint, and may be stale.*`pairs`", said), said
 
 
+@LONG
 @pytest.mark.parametrize("store", ["redis"], indirect=True)
 async def test_an_application_checks_a_cluster_without_the_settings_of_its_monitors(
     store, monkeypatch

@@ -105,7 +105,9 @@ def answers(user):
 
 
 @pytest.mark.parametrize("command", [*IN_CI, *long(OTHERS)])
-def test_a_browser_reads_its_write_and_a_stranger_pays_nothing(command, serve):
+def test_a_browser_reads_its_write_and_a_stranger_pays_nothing(command, serve, tmp_path):
+    rules = tmp_path / "rendezvous-rules.toml"  # Checkpoints would hide a fault of the cookie.
+    rules.write_text(rules.read_text().replace("[[redis]]", "[[redis]]\nfresh = false"))
     with serve(command) as user:
         saved = user.post(path := f"/{uuid.uuid4().hex}")
         assert len(saved.headers.get_list("rendezvous-token")) == 1

@@ -432,7 +432,7 @@ def test_a_copy_of_a_visitors_header_is_passed_on_as_claims(server):
     received = {CONTEXT_HEADER: f"1;r=r1;v=900;m=!{invented}"}
     with use_session(unverified_session(RendezvousContext.from_headers(received), "r1")):
         requests.get(f"{server.own}/200", headers=received, timeout=40)
-    assert server.got(CONTEXT_HEADER) == [[f"1;r=r1;m=;d={invented};k=1"]]
+    assert server.got(CONTEXT_HEADER) == [[f"1;r=r1;m=;d={invented};k=1;g=1"]]
 
 
 async def test_a_client_says_how_its_timeout_applies_to_a_streamed_body(server):

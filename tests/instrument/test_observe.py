@@ -57,14 +57,14 @@ os._exit(0)
 """
 SUMMARY = """\
 Rendezvous observed 4 stale reads among 7 after a write.
-Without --observe, 1 reads would need 1 checkpoints, each a round trip to the primary. These reads \
-may have been stale. To save checkpoints, let API clients return the rendezvous-token header, or \
-opt out with suppress() or `fresh = false`.
+Without --observe, 2 reads would need 2 checkpoints, each a round trip to the primary. These reads \
+may have been stale. In trouble, a budget bounds their price, and most reads see only their \
+caller's own writes. To opt out, use suppress() or `fresh = false`.
 Stale reads, whose server lacked a write of their request:
        3  shop  shop.py:10 in place  route /*
        1  shop  shop.py:14 in show  route /*
 Checkpoints that would be taken, usually one for each request:
-       1  shop  shop.py:14 in show  route /*
+       2  shop  shop.py:14 in show  route /*
 """
 RUN = [sys.executable, "-m", "rendezvous_raft", "run", "--observe"]
 

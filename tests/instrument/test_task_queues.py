@@ -71,6 +71,8 @@ async def ports(tmp_path):
                 replica.replicaof("127.0.0.1", servers[0].port)
                 await servers[1].wait_info("replication", "master_link_status", "up")
                 replica.replicaof(*nowhere.getsockname())
+            with Redis("127.0.0.1", servers[0].port) as primary:
+                primary.set("lag", "")  # From here on, the replica reaches no checkpoint.
             yield [one.port for one in servers]
         finally:
             for server in servers:

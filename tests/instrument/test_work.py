@@ -252,7 +252,8 @@ def test_a_page_without_evidence_is_served_and_counted(fault, site, rendezvous_s
     metric = "rendezvous_late_job_reads_total", {"reason": "cookie"}
     before, late = Counter(reads_without_evidence()), REGISTRY.get_sample_value(*metric) or 0
     assert browser.get("/hasty" if fault == "late" else "/patient").json == [False, []]
-    assert set(Counter(reads_without_evidence()) - before) == {"cookie"}
+    # The stand-in for a replica has no checkpoints, so its reads count as `own_writes`.
+    assert set(Counter(reads_without_evidence()) - before) == {"cookie", "own_writes"}
     assert (REGISTRY.get_sample_value(*metric) or 0) - late == (fault != "down")
 
 

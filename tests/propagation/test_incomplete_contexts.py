@@ -15,13 +15,12 @@ from rendezvous_raft.context import (
     entered_session,
     use_session,
 )
-from rendezvous_raft.instrument import Rule
+from rendezvous_raft.context.handling import Priority
 from rendezvous_raft.instrument.outside_requests import OutsideInstrumentor
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation import asgi, calls, cookie, wsgi
 from rendezvous_raft.protocol.ids import IdFactory
-from rendezvous_raft.tracking.checkpoints.required_checkpoints import required_checkpoint
 from rendezvous_raft.tracking.script_session import ScriptSession
 
 EDGE = IncomingPolicy(
@@ -32,7 +31,8 @@ FETCH = {"sec-fetch-site": "same-origin", "sec-fetch-dest": "empty"}
 
 
 def takes_checkpoint(session):
-    return required_checkpoint(session, Rule(service="shop")) is not None
+    """Returns whether the request needs a checkpoint even if the primary is distant."""
+    return session.priority is not Priority.PAGE
 
 
 def write():
@@ -123,18 +123,18 @@ def caller(request):
         ({**FETCH, "sec-fetch-site": "cross-site", "cookie": "third=party"}, False),
     ],
 )
-def test_only_a_caller_that_keeps_cookies_has_a_complete_context(caller, headers, is_complete):
+def test_only_a_browser_has_a_complete_context(caller, headers, is_complete):
     assert caller.call("GET", headers)[0] is not is_complete
     assert caller.call("POST", headers)[0]
 
 
-def test_an_api_client_that_returns_the_token_or_the_cookie_pays_nothing(caller):
+def test_the_token_makes_a_context_complete_but_a_cookie_jar_does_not(caller):
     token = caller.call("POST", {}, write)[1]["rendezvous-token"]
     assert not caller.call("GET", {"rendezvous-token": token})[0]
-    assert not caller.call("GET", {"cookie": f"rendezvous={token}"})[0]
+    assert caller.call("GET", {"cookie": f"rendezvous={token}"})[0]
 
 
-def test_a_call_with_a_complete_context_pays_nothing(caller):
+def test_a_call_with_a_complete_context_counts_as_a_page_view(caller):
     headers = RendezvousContext("r").to_headers()
     assert not caller.call("POST", headers, policy=IncomingPolicy())[0]
 
@@ -166,6 +166,7 @@ def write_and_start_child():
         ("POST", write, WHOLE, False),
         ("GET", bool, {"content-type": "text/csv"}, False),
         ("GET", jobs.fields_to_send, WHOLE, False),
+        ("GET", lambda: current_session().needs.note_unknown_writes(), WHOLE, True),
         ("POST", write, {"content-type": "text/plain"}, True),
         ("GET", bool, {"content-type": "text/event-stream; charset=utf-8"}, True),
         ("POST", write_and_send_task, WHOLE, True),

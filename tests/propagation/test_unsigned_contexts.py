@@ -10,6 +10,7 @@ import pytest
 from rendezvous_raft import RendezvousContext, current_context
 from rendezvous_raft.context import CONTEXT_HEADER, Session, claims, use_session
 from rendezvous_raft.context.deadline import seconds_to_deadline
+from rendezvous_raft.context.handling import Priority
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy, use_shards_of
@@ -88,7 +89,7 @@ async def test_no_carrier_makes_a_marker_or_a_revision_of_a_visitors_header(name
         await asgi.ContextMiddleware(app_async, admission=EDGE)(scope, None, None)
     assert seen == [RendezvousContext("sent")] * 3
     assert [one.lineage for one in seen] == [
-        Lineage(claims=(f"!{MARKER}",), needs_checkpoint=True)
+        Lineage(claims=(f"!{MARKER}",), needs_checkpoint=True, priority=Priority.READ)
     ] * 3
 
 
@@ -115,7 +116,7 @@ def test_a_gateway_that_copies_a_visitors_header_passes_on_only_claims():
     with use_session(call({CONTEXT_HEADER: TEXT}).session), pytest.raises(ConnectionError):
         ClientInterceptor().intercept_unary_unary(send_grpc, Call(), b"")
     assert RendezvousContext.from_headers(sent[0]).lineage == Lineage(
-        claims=(f"!{MARKER}",), needs_checkpoint=True
+        claims=(f"!{MARKER}",), needs_checkpoint=True, priority=Priority.READ
     )
 
 

@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 import structlog
 
-from rendezvous_raft.context import late
+from rendezvous_raft.context import late, workload
 from rendezvous_raft.instrument.patching import imports
 from rendezvous_raft.instrument.patching.patcher import Patcher
 from rendezvous_raft.system import once
@@ -42,6 +42,7 @@ def pytest_configure() -> None:
 def _the_test_leaves_nothing() -> Iterator[None]:
     once.forget()
     late.forget()
+    workload.forget()
     with restored():
         yield
 

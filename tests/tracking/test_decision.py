@@ -70,6 +70,8 @@ UNKNOWN       fall_back          early | fail    proceed fail      fall_back fal
 OLD_SNAPSHOT  fall_back          early | fail    proceed fail      proceed   proceed   proceed
 OWN_LOCKS     -                  early | fail    proceed fail      proceed   proceed   proceed
 REFUSED       -                  early | fail    fail    fail      proceed   proceed   proceed
+BUDGET        -                  early | proceed proceed proceed   proceed   proceed   proceed
+DISTANT       -                  early | proceed proceed proceed   proceed   proceed   proceed
 NO_NODE       -                  early | proceed proceed proceed   proceed   proceed   proceed
 UNWATCHED     -                  early | proceed proceed proceed   proceed   proceed   proceed
 NAMELESS      -                  early | proceed proceed proceed   proceed   proceed   proceed
@@ -104,6 +106,8 @@ def test_the_invariants(gap):
         if policy.never_fails or policy.request_proceeds or cookie:
             assert action is not Action.FAIL
         elif not policy.rule_proceeds and gap not in {
+            EvidenceGap.BUDGET,
+            EvidenceGap.DISTANT,
             EvidenceGap.NO_NODE,
             EvidenceGap.UNWATCHED,
             EvidenceGap.NAMELESS,

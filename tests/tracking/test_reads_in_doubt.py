@@ -18,7 +18,7 @@ from rendezvous_raft.tracking.script_session import ScriptSession
 
 
 def unsure():
-    """Returns a request such as that of an API client."""
+    """Returns a request such as the holder of a lock, which never gives way."""
     (session := Session.private("call")).needs.note_unknown_writes(are_own=False)
     return session
 
@@ -75,7 +75,8 @@ def test_who_pays_nothing(server, world, make, rule, source):
 
 
 @pytest.mark.parametrize(
-    ("make", "reason"), [(unsure, "no_context"), (ended, "no_request"), (in_server, "no_request")]
+    ("make", "reason"),
+    [(unsure, "no_checkpoint"), (ended, "own_writes"), (in_server, "own_writes")],
 )
 def test_a_doubt_fails_no_read_and_tries_the_primary_first(server, make, reason):
     server.commit = answering(NoCheckpoint("no privilege"))
@@ -146,12 +147,12 @@ def test_an_unasked_checkpoint_waits_out_ordinary_lag(server, lag_s, is_fresh, o
 
 def test_a_loop_of_reads_waits_out_the_lag_only_at_first(server, world):
     server.lag_s = 0.05
-    outcomes = reads(server, world, in_server(), 1_000, FALLBACK, fall_back=answering(True))
-    assert sum(waited_s for _, waited_s in outcomes) < 0.3
-    assert not world.counted
+    reads(server, world, in_server(), 1_000, FALLBACK, fall_back=answering(True))
+    assert world.now_s < 8, "waiting for each read would take 50 s"
+    assert list(world.counted) == ["own_writes"]
 
 
-def test_a_long_lag_costs_most_api_calls_no_checkpoint(server, world):
+def test_a_long_lag_costs_most_holders_of_a_lock_no_checkpoint(server, world):
     server.lag_s, source = 9, {"fall_back": answering(True)}
     for _ in range(500):
         world.sleep(0.01)

@@ -566,10 +566,10 @@ def test_a_request_stays_on_the_primary_only_for_rules_that_prefer_it(server):
     assert server.read(session, LENIENT, fall_back=YES) == ("read", 0.3)
 
 
-def test_a_request_that_has_fallen_back_reads_other_services_from_its_replica(server):
+def test_a_request_that_has_fallen_back_goes_back_in_time_for_no_service(server):
     session = request(new_id())
     assert server.read(session, FALLBACK, fall_back=YES) == ("fallback", 0)
-    assert server.read(session, replace(FALLBACK, service="mail"), fall_back=YES) == AT_ONCE
+    assert server.read(session, replace(FALLBACK, service="mail"), fall_back=YES)[0] == "fallback"
 
 
 def test_a_call_may_proceed_although_its_rule_would_raise(server):

@@ -19,7 +19,6 @@ from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation import calls
 from rendezvous_raft.tracking import blocks
-from rendezvous_raft.tracking.checkpoints import script_budget
 from rendezvous_raft.tracking.read_source import MARKERS_PER_CHECK_MAX, SeenMarkers, Snapshot
 from rendezvous_raft.tracking.reads import unprotected
 from rendezvous_raft.tracking.script_session import ScriptSession, committed_markers
@@ -35,7 +34,7 @@ def test_each_context_that_leaves_begins_a_request():
     blank = session.context
     session.writes.inherit({"shop-1": HERE})
     assert (blank.request_id, blank.min_revision) == ("b", 0)
-    assert session.context.encode() == f"1;r=c;v=1;q=shop-1;m={HERE}!shop-1;k=1"
+    assert session.context.encode() == f"1;r=c;v=1;q=shop-1;m={HERE}!shop-1;k=1;g=1"
     assert (session.writes.is_private, session.needs.proceeds, session.writes.is_registering) == (
         True,
         True,
@@ -66,10 +65,9 @@ def test_the_open_transaction_of_a_callee_is_remembered(world):
         assert session.writes.others_open
 
 
-def test_a_child_of_a_fork_keeps_committed_markers_and_gets_its_own_budget(server, monkeypatch):
-    monkeypatch.setattr(script_budget, "CHECKPOINTS_MAX", 0.9)
-    session = starting(committed := server.write(), is_server=True)
-    assert [server.read(session)[0] for _ in "12"] == ["read", "busy_script"]
+def test_a_child_of_a_fork_keeps_committed_markers_and_gets_its_own_budget(server):
+    server.lag_s, session = 0.9, starting(committed := server.write(), is_server=True)
+    assert [server.read(session)[0] for _ in "12345"][::4] == ["read", "own_writes"]
     begin_write(session)
 
     def in_child():
@@ -171,9 +169,11 @@ def test_it_learns_from_the_response_of_any_request(world):
 
 @pytest.mark.parametrize(
     ("make", "foreign", "forgets"),
-    [(script_with, "", False), (script_with, "a", True), (request, "a", False)],
+    [(script_with, "", False), (script_with, "a", True), (request, "a", True)],
 )
-def test_a_connection_forgets_what_it_has_shown_to_a_script_session(make, foreign, forgets):
+def test_a_connection_forgets_what_it_has_shown_to_a_script_or_a_long_request(
+    make, foreign, forgets
+):
     seen, session = SeenMarkers(), make()
     seen.settle(session, "shop", map(str, range(2 * MARKERS_PER_CHECK_MAX)), 0)
     seen.foreign.update(foreign)
@@ -259,17 +259,10 @@ def test_ordinary_lag_does_not_use_up_the_time_of_a_script(server, lag_s, outcom
     assert last == outcome
 
 
-def test_each_replica_has_its_own_budget(server, monkeypatch):
-    monkeypatch.setattr(script_budget, "CHECKPOINTS_MAX", 0.9)
-    session, source, outcomes = starting(is_server=True), server.source, []
-    for name in "ababc":
-        server.source = lambda name=name: replace(source(), server=name)
-        outcomes.append(server.read(session)[0] == "read")
-    assert outcomes == [True, True, False, False, True]
-
-
-@pytest.mark.parametrize(("lag_s", "outcome"), [(0, "read"), (9, "no_request")])
-def test_the_first_read_of_a_transaction_decides_for_all(server, lag_s, outcome):
+@pytest.mark.parametrize(
+    ("lag_s", "first", "later"), [(0, "read", "read"), (9, "own_writes", "no_request")]
+)
+def test_the_first_read_of_a_transaction_decides_for_all(server, lag_s, first, later):
     server.lag_s, session, snapshot = lag_s, starting(is_server=True), Snapshot()
-    assert [server.read(session, snapshot=snapshot)[0] for _ in "123"] == [outcome] * 3
+    assert [server.read(session, snapshot=snapshot)[0] for _ in "123"] == [first, later, later]
     assert len(server.checkpoints) == 1

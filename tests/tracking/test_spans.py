@@ -30,6 +30,7 @@ from rendezvous_raft import DeadlineExceeded, current_context
 from rendezvous_raft.client import background
 from rendezvous_raft.context import use_session
 from rendezvous_raft.context.deadline import note_timeout
+from rendezvous_raft.context.handling import Priority
 from rendezvous_raft.instrument import Rule, confirm_writes, hold
 from rendezvous_raft.instrument.request import cluster_client
 from rendezvous_raft.instrument.tasks import jobs
@@ -101,6 +102,15 @@ def test_a_span_names_the_server_without_credentials(server, page, name, expecte
     server.name = name
     server.read(request(server.write(0.3)), system="postgresql")
     assert page.take(*SERVER, "db.namespace") == [("visible", "postgresql", *expected)]
+
+
+def test_a_checkpoint_that_outwaits_a_cookie_does_not_hide_a_stuck_replica(server, world, page):
+    server.lag_s = inf
+    for _ in range(40):
+        world.sleep(0.5)
+        (session := page_after(server.write(inf), patience_s=0.05)).needs.make_fresh(Priority.PAGE)
+        server.read(session, LENIENT, may_lag=lambda _: True)
+    assert set(page.take("rendezvous.cause")[-20:]) == {("unproven", "stuck_replica")}
 
 
 def test_a_span_tells_lag_a_deadline_a_stuck_replica_and_a_lost_write_apart(server, world, page):
@@ -328,6 +338,7 @@ def test_a_confirmed_write_gets_a_span(rendezvous_server, page, monkeypatch):
 def test_rendezvous_never_imports_opentelemetry():
     program = """
 import sys
+from rendezvous_raft.context.handling import Priority
 from rendezvous_raft.instrument import Rule
 from rendezvous_raft.testing import TestServer
 from rendezvous_raft.tracking.reads import unprotected

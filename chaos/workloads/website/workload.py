@@ -38,7 +38,7 @@ from rendezvous_raft.devcluster.directories import temporary_directory
 from rendezvous_raft.devcluster.node_process import NodeProcess
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports, monitor_toml
 from rendezvous_raft.instrument.receive import Reception
-from rendezvous_raft.tracking.reads.read_limits import FREE_S
+from rendezvous_raft.tracking.checkpoints.ticket import FREE_S
 
 STANDALONE, CLUSTER = MODES = ("standalone", "cluster")
 FALLS_BACK, WAITS = LIBRARIES = ("sqlalchemy", "psycopg")

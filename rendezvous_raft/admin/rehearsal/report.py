@@ -43,9 +43,8 @@ _SUCCESSES = {
     Step.FALLBACK: "if {} lags, a read falls back to the primary",
 }
 _PRICE = (
-    "a request pays that once if no context lists the writes that it needs, as for a form or an API"
-    " client; a page view pays nothing. Nor does a GET of an API client that returns the"
-    " rendezvous-token header. To opt out, use suppress(), or set `fresh = false` in the rule;"
+    "a request or task that reads a replica pays that once. A page view pays nothing if the primary"
+    " is distant. To opt out, use suppress(), or set `fresh = false` in the rule;"
     " see docs/production.md#added-latency"
 )
 
@@ -186,7 +185,7 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
         Step.WRITE: f"writes to {name} are not protected, so later reads can miss them",
         Step.MARKER_CHECK: f"reads of {name} are not protected",
         Step.CHECKPOINT: (
-            f"a read of {name} that needs a checkpoint, as for a form or an API client, gets none;"
+            f"a read of {name} that needs a checkpoint gets none;"
             f" without primary fallback, it {ending}"
         ),
         Step.FALLBACK: f"if {name} lags, a read cannot fall back to the primary, so it {waits}",

@@ -68,7 +68,8 @@ from rendezvous_raft.instrument.patching import private_names
 from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.proofs.names import Namer
-from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE, record_prefix
 from rendezvous_raft.protocol.shard_map import with_hint
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
@@ -687,8 +688,16 @@ def _abandon(writes: _Writes, pid: int) -> None:
     if not writes.may_be_committed:
         _withdraw(writes)
     for (database, _), write in writes.by_database.items():
-        branch_ids = [one for _, one in write.markers]
-        write.marker_failed(None, partial(_insert_again, writes.client, "", database, branch_ids))
+        retry = partial(_insert_again, writes.client, "", database, _ids_of(write))
+        write.marker_failed(None, retry)
+
+
+def _ids_of(write: Write) -> list[str]:
+    """Returns the ids of a write's markers, and that of its caller's record."""
+    branch_ids = [one for _, one in write.markers]
+    if branch_ids and (caller := write.caller):
+        branch_ids.append(record_prefix(caller) + horizon.split(branch_ids[0])[1])
+    return branch_ids
 
 
 async def _mark(
@@ -702,7 +711,7 @@ async def _mark(
     # Only an acknowledged write that an election can lose ties its retry to the same primary.
     election = "" if error or writes.is_durable else writes.election
     for (database, _), write in pending.items():
-        branch_ids = [one for _, one in write.markers]
+        branch_ids = _ids_of(write)
         retry = partial(_insert_again, writes.client, election, database, branch_ids)
         if failure is None:
             try:

@@ -33,6 +33,8 @@ from rendezvous_raft.protocol.markers import (
     MONGODB_HORIZON_ALLOWED,
     MONGODB_INDEX,
     MONGODB_WRITTEN_AT,
+    RECORDS_MAX,
+    record_prefix,
 )
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.blocks import suppress
@@ -132,6 +134,11 @@ class MarkerCollection:
             found.update(entry["id"] for one in documents for entry in one[MONGODB_BRANCHES])
         return found
 
+    async def find_records(self, caller: str) -> list[str]:
+        """Returns the newest records of a caller's writes."""
+        wanted = {"_id": {"$regex": f"^{record_prefix(caller)}"}}
+        return [one["_id"] for one in await self._find(wanted, RECORDS_MAX, is_newest_first=True)]
+
     async def explain(self, _: object, missing: Mapping[str, str]) -> dict[str, AbsenceReason]:
         """Returns why each marker is missing, such as lag or deletion.
 
@@ -229,10 +236,19 @@ class MarkerCollection:
     async def _notes(self) -> list[str]:
         return [one["_id"] for one in await self._find(_NOTES, NOTES_MAX)]
 
-    async def _find(self, query: dict[str, Any], count: int, collection: str = MARKER_TABLE) -> Any:
+    async def _find(
+        self,
+        query: dict[str, Any],
+        count: int,
+        collection: str = MARKER_TABLE,
+        *,
+        is_newest_first: bool = False,
+    ) -> Any:
         """Runs a query that leaves no cursor open. The strict Stable API has no `distinct`."""
         command: dict[str, Any] = {"find": collection, "filter": query}
         command |= {"projection": dict.fromkeys(query, 1), "batchSize": count, "singleBatch": True}
+        if is_newest_first:
+            command |= {"sort": {"_id": -1}, "limit": count}
         if self.session is None:
             command["readConcern"] = {"level": self.level}
         return (await self._command(command))["cursor"]["firstBatch"]

@@ -85,7 +85,7 @@ _SCRIPTS = frozenset({"EVAL", "EVALSHA", "FCALL"})
 _STORING = frozenset({"GEORADIUS", "GEORADIUSBYMEMBER", "SORT"})
 """The commands that write only with the option STORE."""
 _MARKER_KEY = re.compile(
-    r"stream:.+|.+-[0-9A-Z]{26}|counter:[0-9A-Z]{14}|note:(horizon|origin|counters)"
+    r"stream:.+|.+-[0-9A-Z]{26}|counter:[0-9A-Z]{14}|note:(horizon|origin|counters|caller:.+)"
 )
 """Matches the keys that Rendezvous stores, after their prefix: the forms of markers, and three
 bookkeeping keys (`note:`). `primary_history.py` explains the counters and the notes."""

@@ -148,6 +148,9 @@ class MarkerWriter:
                 own = self._counter.commands(branch_id, place)
             else:
                 own = [redis_markers.lone_marker(branch_id, place)]
+            if caller := self.write.session.handling.caller:
+                key = place.prefix + counters.RECORD + caller
+                own.append(("SET", key, branch_id, "EX", counters.RECORD_TTL_S))
             if self._announces:
                 own.append(redis_markers.announcement(branch_id, rule.service, place))
             if self._flushed_origin and not steps:  # the origin is that of the first rule

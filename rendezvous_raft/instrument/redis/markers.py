@@ -26,6 +26,7 @@ from rendezvous_raft.instrument.rule_types.redis import MarkerPlace
 from rendezvous_raft.protocol import counters
 from rendezvous_raft.protocol.markers import marker_key, stream_key
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.checkpoints import positions
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 
 STREAM_ENTRIES_MAX = 1_000
@@ -44,9 +45,22 @@ def announcement(branch_id: str, service: str, place: MarkerPlace) -> Command:
 
 
 async def find_markers(
-    borrowed: BorrowedConnection, rule: Any, branch_ids: Sequence[str]
+    borrowed: BorrowedConnection, rule: Any, branch_ids: Sequence[str], *, is_primary: bool = False
 ) -> list[str]:
     """Returns the branches whose writes the connection's server has. This is the marker check."""
+    wanted, markers = positions.split(branch_ids)
+    found = await _find_counters(borrowed, rule, markers) if markers else []
+    if wanted:
+        role = Role.of(await borrowed.ask(("INFO", "replication")))
+        # A proxy may send INFO to the primary, and the application's read to a replica.
+        if role.is_replica or is_primary:
+            found += (one for one in wanted if role.has_reached(wanted[one]))
+    return found
+
+
+async def _find_counters(
+    borrowed: BorrowedConnection, rule: Any, branch_ids: Sequence[str]
+) -> list[str]:
     place = MarkerPlace.of(rule)
     keys = counters.keys_to_read(branch_ids, place.prefix)
     try:

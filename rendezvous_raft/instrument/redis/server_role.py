@@ -38,6 +38,8 @@ class Role(NamedTuple):
     """Whether the server is a replica, or has had one lately."""
     is_writable: bool = False
     """Whether the server is a replica that takes writes too."""
+    offset: int | None = None
+    """How much of its replication id's history the server has. None: it does not say."""
 
     @classmethod
     async def ask(cls, borrowed: BorrowedConnection) -> Role:
@@ -52,6 +54,8 @@ class Role(NamedTuple):
         """Reads the answer to `INFO replication`."""
         facts = text(answer)
         ids = [one for one in re.findall(r"master_replid2?:(\w+)", facts) if one.strip("0")]
+        kind = "slave" if "role:slave" in facts else "master"
+        offset = re.search(rf"\b{kind}_repl_offset:(\d+)", facts)
         return cls(
             replication_ids=tuple(ids),
             is_replica="role:slave" in facts,
@@ -60,12 +64,28 @@ class Role(NamedTuple):
             has_info="role:" in facts,
             is_replicated=bool(ids and _find_replication(facts)),
             is_writable="slave_read_only:0" in facts,
+            offset=int(offset[1]) if offset else None,
         )
 
     @property
     def is_primary(self) -> bool:
         """Whether the server is known to be a primary. An empty role is neither kind."""
         return bool(self.replication_ids) and not self.is_replica
+
+    @property
+    def position(self) -> str:
+        """The replication id with the offset, or "" if the server names neither."""
+        has_both = self.replication_ids and self.offset is not None
+        return f"{self.replication_ids[0]}/{self.offset}" if has_both else ""
+
+    def has_reached(self, position: str) -> bool:
+        """Returns whether the server has all that a primary had at a `position`.
+
+        A server's former id does not count: that position may come from a former primary.
+        """
+        history, _, offset = position.partition("/")
+        is_same = self.replication_ids[:1] == (history,)
+        return is_same and self.offset is not None and self.offset >= int(offset)
 
     def identity(self, database: int) -> str:
         """Returns the replication id with a database's number, or "" if the server names no id."""

@@ -110,7 +110,7 @@ def _execute_command(original: Hook, /, *arguments: Any, **options: Any) -> Any:
     if not _is_candidate(words):
         return result
     if _text(words[0]).upper() in _WAITS_FOR_ITEM and not is_suppressed():
-        workload.note_server()
+        workload.note_worker()
     return _noting(result, partial(_has_lock, words))
 
 

@@ -5,8 +5,9 @@ application is replaced with a `_ServedApplication`, which runs each call in `Co
 the framework does not matter, and the request also spans the middleware around the framework.
 
 Other servers, and the consumers of queues without hooks, get no request for their work. Their
-process only stops being a script (`workload.note_server`), which makes each of its reads fresh. An
-import would be too early for that, because a report imports the same modules as the application.
+process only stops being a script (`workload.note_server`), which lets its reads fall back. The
+reads of a consumer also never give way (`workload.note_worker`). An import would be too early for
+that, because a report imports the same modules as the application.
 
 This module loads at the start of every process, and does without `patching/patcher.py`. That would
 import the rest of Rendezvous together with the server, before gunicorn lets gevent patch Python.
@@ -95,7 +96,8 @@ def watch() -> None:
     """Hooks each of the functions above after its import. Calling it again has no effect."""
     if _undo:
         return
-    hooks: dict[str, Function] = dict.fromkeys((*OTHER_SERVERS, *CONSUMERS), _start)
+    hooks: dict[str, Function] = dict.fromkeys(OTHER_SERVERS, _start_server)
+    hooks |= dict.fromkeys(CONSUMERS, _start_worker)
     hooks |= {place: partial(_take_application, name) for place, name in WEB_SERVERS.items()}
     for place, hook in hooks.items():
         patch = partial(_patch, place, hook)
@@ -159,10 +161,17 @@ def _patch(place: str, hook: Function) -> None:
     _undo.append(restore)
 
 
-def _start(original: Function, /, *arguments: Any, **options: Any) -> Any:
+def _start_server(original: Function, /, *arguments: Any, **options: Any) -> Any:
     from rendezvous_raft.context import workload
 
-    workload.note_server()
+    workload.note_server(hides_calls=True)
+    return original(*arguments, **options)
+
+
+def _start_worker(original: Function, /, *arguments: Any, **options: Any) -> Any:
+    from rendezvous_raft.context import workload
+
+    workload.note_worker()
     return original(*arguments, **options)
 
 
@@ -186,7 +195,7 @@ def _served(application: Function) -> Function:
     # Under `rendezvous run`, this import loads the rules of `[[receive]]`.
     from rendezvous_raft.propagation import nested_applications
 
-    workload.note_server()
+    workload.note_server(hides_calls=not nested_applications.has_rules())
     if isinstance(application, _ServedApplication) or not nested_applications.has_rules():
         return application
     return _ServedApplication(application)

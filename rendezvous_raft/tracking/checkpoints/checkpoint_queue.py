@@ -24,9 +24,10 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from rendezvous_raft.system import clock, tracing
-from rendezvous_raft.tracking.backoff import Backoff
+from rendezvous_raft.tracking.backoff import PAUSE_S_MAX, Backoff
 from rendezvous_raft.tracking.blocks import while_suppressed
 from rendezvous_raft.tracking.call_deadlines import STEP_S_MIN, asking_primary, primary_end_s
+from rendezvous_raft.tracking.checkpoints.ticket import FREE_S
 from rendezvous_raft.tracking.primary_liveness import EXTENSION_S_MAX
 from rendezvous_raft.tracking.read_source import CheckpointWriter, NoCheckpoint, RuleSettings
 
@@ -72,6 +73,11 @@ class Checkpoint(NamedTuple):
         """Returns whether the checkpoint covers all that was committed before a moment."""
         return self.began_s > since_s
 
+    def is_quick(self, now_s: float) -> bool:
+        """Returns whether the checkpoint shows that the primary has just been healthy."""
+        is_current = self.failure is None and now_s < self.ended_s + PAUSE_S_MAX
+        return is_current and self.ended_s - self.began_s < FREE_S
+
     def is_recent(self, now_s: float) -> bool:
         """Returns whether the checkpoint is so young that no writer has deleted its marker."""
         return now_s < self.ended_s + USABLE_S
@@ -106,6 +112,7 @@ class CheckpointQueue:
         proceeds: bool,
         is_async: bool,
         is_doubt: bool = False,
+        end_s: float = math.inf,
     ) -> Checkpoint:
         """Returns a checkpoint that began after a moment, or a failure.
 
@@ -117,6 +124,7 @@ class CheckpointQueue:
             is_async: Whether the driver is one for asyncio.
             is_doubt: Whether the read may need no write at all. It then gives a silent primary only
                 a moment to answer. The attempt continues, and an answer helps the next read.
+            end_s: When the read gives up, however well the primary answers.
         """
         timeout_s = ANSWER_S + rule.primary_after if proceeds else max(ANSWER_S, rule.timeout)
         while True:
@@ -128,11 +136,13 @@ class CheckpointQueue:
             if (waiting := self._in_flight.setdefault(is_async, own)) is own:
                 token = _committing.set(self)
                 is_probe = is_doubt and self._is_still_silent()
-                limit_s = STEP_S_MIN if is_probe else math.inf
+                # A limit costs a thread, so it applies only if the primary may be slow.
+                limit_s = math.inf if self._latest.is_quick(now_s) else end_s - now_s
+                limit_s = min(limit_s, STEP_S_MIN) if is_probe else limit_s
                 try:
                     with asking_primary(proceeds=proceeds, limit_s=limit_s):
                         done = await self._commit(writer, rule, timeout_s, is_probe=is_probe)
-                    if not (is_probe and done.was_hurried):
+                    if not (is_probe and done.was_hurried) or done.ended_s >= end_s:
                         return done
                     continue  # The primary has begun to answer.
                 finally:
@@ -145,8 +155,8 @@ class CheckpointQueue:
             # Without any limit, one hanging checkpoint would stall every read of this queue.
             patience_s, left_s = timeout_s + EXTENSION_S_MAX, math.inf
             try:
-                with asking_primary(proceeds=proceeds) as end_s:
-                    left_s = max(end_s - now_s, 0.0)
+                with asking_primary(proceeds=proceeds) as deadline_s:
+                    left_s = max(min(end_s, deadline_s) - now_s, 0.0)
                     await self._wait_for_end(waiting, min(patience_s, left_s), is_async=is_async)
             except TimeoutError:
                 # Keep waiting only if the primary has answered since, and the caller has time.

@@ -1,12 +1,14 @@
 """Decides whether a read needs a checkpoint, and where it gets one. It does no I/O.
 
-A checkpoint is an empty write on the primary. A replica that has it also has every earlier commit.
-**A read takes a checkpoint unless its context is known to be complete.** So a situation that nobody
+A checkpoint is the primary's position, or an empty write there. A replica that has it also has
+every earlier commit.
+
+**Every call and task takes a checkpoint, and another one after news.** So a situation that nobody
 has foreseen costs a round trip, and not a stale read. `required_checkpoint` says after which moment
 the checkpoint must begin, and `choose` says where the read gets it. Neither reads a clock.
 
-A *fresh* read must see all commits before the start of its request or `fresh()` block, even if its
-context is complete. The application asks for that. All other checkpoints are *unasked*.
+The application can *ask* for a checkpoint, with `fresh()` or in a rule. All others are *unasked*,
+and `freshness_budget.py` bounds the price of those that no known write needs.
 
 The invariant: a read never relies on a checkpoint, or on a snapshot of the primary, that began
 before that moment. For example, a fresh request's first read writes a checkpoint, and its second
@@ -31,7 +33,7 @@ class CheckpointCause(IntEnum):
     """Why a read needs writes that no context names. The strictest cause comes first."""
 
     reason: Reason | None
-    """Set if no read ever fails for this checkpoint. It is the label of a read that lacks it."""
+    """Set if no read ever fails for this checkpoint. It is the label of a read that has none."""
     is_doubt: bool
     """Whether the cause does not prove that a write is missing. `fresh = false` opts out."""
 
@@ -43,6 +45,8 @@ class CheckpointCause(IntEnum):
     """An unverified caller has named a write (`context/claims.py`)."""
     COOKIE = Reason.COOKIE, False
     """The user's cookie is known to lack writes."""
+    RECORD = Reason.TIMEOUT, False
+    """The caller's records stand in for a checkpoint (`own_records.py`)."""
     NO_CONTEXT = Reason.NO_CONTEXT, True
     """Nothing says that the context is complete (`ReadNeeds.since_s`)."""
     NO_NODE = Reason.UNAVAILABLE, True
@@ -50,7 +54,9 @@ class CheckpointCause(IntEnum):
     NO_REQUEST = Reason.NO_REQUEST, True
     """A server reads outside of a request, after its end, or in a stream (`unbound_reads.py`)."""
     STARTUP = Reason.NO_REQUEST, False
-    """A script or a starting server reads. Its checkpoints have a budget, and no fallback."""
+    """A script or a starting server reads. Its checkpoints have no fallback."""
+    NEWS = Reason.OWN_WRITES, True
+    """The context looks complete, but others may have written (`ReadNeeds.news_s`)."""
 
     def __new__(cls, reason: Reason | None, is_doubt: bool) -> Self:  # noqa: FBT001 - a row
         """Numbers the causes in their order."""
@@ -58,6 +64,9 @@ class CheckpointCause(IntEnum):
         cause._value_ = number  # tidy: allow private-names: `enum` documents it
         cause.reason, cause.is_doubt = reason, is_doubt
         return cause
+
+
+_MERE_DOUBTS = CheckpointCause.NO_CONTEXT, CheckpointCause.NEWS
 
 
 class RequiredCheckpoint(NamedTuple):
@@ -99,23 +108,32 @@ class CheckpointChoice(Enum):
 
 
 def required_checkpoint(
-    session: Session, rule: RuleSettings, found: Iterable[RequiredCheckpoint] = ()
+    session: Session,
+    rule: RuleSettings,
+    found: Iterable[RequiredCheckpoint] = (),
+    *,
+    in_snapshot: bool = False,
 ) -> RequiredCheckpoint | None:
-    """Returns the strictest cause with the latest moment, or None if the context is complete.
+    """Returns the strictest cause with the latest moment, or None if the read needs no checkpoint.
 
     `found` has the requirements that only the read itself can find out, such as a silent node.
+    A read `in_snapshot` ignores news and fallbacks, because it has chosen to see no later commits.
     """
     needs, wanted = session.needs, list(found)
     if session.fresh_block is not None:
         wanted.append(RequiredCheckpoint(CheckpointCause.FRESH, session.fresh_block.began_s))
     elif rule.fresh and rule.is_fresh_for(session):
         wanted.append(RequiredCheckpoint(CheckpointCause.FRESH, session.handling.began_s))
-    # A script's reads have their own moments in `found`, as long as their budget lasts.
+    # A script's reads have their own moments in `found`.
     is_script = session.is_lasting and session.handling.quiet_s == 0 and not session.fresh_block
-    if needs.since_s is not None and not is_script:
+    since_s = needs.unknown_s if in_snapshot else needs.since_s
+    if since_s is not None and not is_script:
         is_cut = needs.earlier and needs.earlier.is_cut
         cause = CheckpointCause.COOKIE if is_cut else CheckpointCause.NO_CONTEXT
-        wanted.append(RequiredCheckpoint(cause, needs.since_s))
+        wanted.append(RequiredCheckpoint(cause, since_s))
+    if needs.news_s is not None:
+        news_s = session.handling.began_s if in_snapshot else needs.news_s
+        wanted.append(RequiredCheckpoint(CheckpointCause.NEWS, news_s))
     if not wanted:
         return None
     strictest = wanted[0]
@@ -129,7 +147,7 @@ def stand_ins(
 ) -> set[str]:
     """Returns the request's committed markers that can stand for a checkpoint, being later."""
     writes, prefix = session.writes, branch_prefix(rule.service)
-    is_mere_doubt = requirement and requirement.cause is CheckpointCause.NO_CONTEXT
+    is_mere_doubt = requirement and requirement.cause in _MERE_DOUBTS
     if not (is_mere_doubt and writes.later) or writes.others_open:
         return set()
     committed = (writes.markers.keys() & writes.later) - writes.open.keys()

@@ -22,13 +22,14 @@ from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.proofs.lost_writes import MissingWrite
 from rendezvous_raft.system import tracing
 from rendezvous_raft.system.tracing import Cause
+from rendezvous_raft.tracking.checkpoints.ticket import FREE_S
 from rendezvous_raft.tracking.gaps import EvidenceGap
 from rendezvous_raft.tracking.read_source import AbsenceReason, MissingTable
 from rendezvous_raft.tracking.reads.decision import RECENT_S
 from rendezvous_raft.tracking.reads.lost_writes import OVERDUE_S_MAX, OVERDUE_S_MIN, PATIENCE_S
 from rendezvous_raft.tracking.reads.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.reads.missed_markers import Lag
-from rendezvous_raft.tracking.reads.read_limits import FREE_S, ReadLimits, age_s
+from rendezvous_raft.tracking.reads.read_limits import ReadLimits, age_s
 from rendezvous_raft.tracking.reads.required_writes import RequiredWrites
 from rendezvous_raft.tracking.reads.stuck_replicas import ReplicaProgress, is_hopeless
 from rendezvous_raft.tracking.writes.write import recent_writes
@@ -195,7 +196,7 @@ class MissingWrites:
             return required.error
         first = next(iter(lacking), "of a request that the cluster no longer holds")
         server, has_time = self._checks.source.server, self._limits.left_s(required) > 0
-        if gap is EvidenceGap.OWN_LOCKS:
+        if gap in {EvidenceGap.OWN_LOCKS, EvidenceGap.BUDGET}:
             return gap.error(f"{server} lacks the write {first}")
         is_unchecked = set(lacking.values()) == {AbsenceReason.UNCHECKED}
         check_failed_in_time = self._checks.failure and has_time

@@ -7,9 +7,12 @@ from __future__ import annotations
 
 from rendezvous_raft.system.tracing import Cause
 from rendezvous_raft.tracking.checkpoints.checkpoint_queue import GRACE_S
-from rendezvous_raft.tracking.checkpoints.required_checkpoints import required_checkpoint
+from rendezvous_raft.tracking.checkpoints.required_checkpoints import (
+    CheckpointCause,
+    required_checkpoint,
+)
+from rendezvous_raft.tracking.checkpoints.ticket import FREE_S
 from rendezvous_raft.tracking.reads import unprotected
-from rendezvous_raft.tracking.reads.read_limits import FREE_S
 from rendezvous_raft.tracking.reads.required_writes import CheckpointWrites
 from rendezvous_raft.tracking.reads.requirements import Requirements
 from rendezvous_raft.tracking.reads.verdicts import Problem, Verdict, cause_of
@@ -27,8 +30,11 @@ async def wait_for_monitors(needs: Requirements) -> Verdict:
         if key not in given_up and (error := await required.wait_for_monitors(left_s)):
             problems.append(Problem.of(required, required.gap_of(error), error, limits))
             given_up.add(key)
-    # This read cannot check for a checkpoint. A request reports each of its moments once.
-    requirement = required_checkpoint(session, rule, needs.start.required(rule))
+    # This read cannot check for a checkpoint. A request reports each of its moments once. Its
+    # datastore has no fresh reads at all, so a complete context has nothing to report.
+    requirement = required_checkpoint(session, rule, needs.start.required(rule), in_snapshot=True)
+    if requirement and requirement.cause is CheckpointCause.NEWS:
+        requirement = None
     if requirement and (session.fresh_block or needs.shared.reported_s < requirement.since_s):
         needs.shared.reported_s, cause = requirement.since_s, requirement.cause
         if not cause.is_doubt:

@@ -50,7 +50,7 @@ class Finding(StrEnum):
     UNPROTECTED = "unprotected"
     """A replica was read outside of a request, and the read would get no checkpoint."""
     CHECKPOINT = "checkpoint"
-    """A read would take a checkpoint, because no context names all the writes that it needs."""
+    """A read would take a checkpoint, to see the writes that no context names."""
     SAME_CHECKPOINT = "same_checkpoint"
     """A read would use the checkpoint of an earlier read of its request."""
     REFUSED = "refused"
@@ -75,8 +75,8 @@ _TITLES = {
 }
 _PRICE = (
     "Without --observe, {reads} reads would need {checkpoints} checkpoints, each a round trip to"
-    " the primary. These reads may have been stale. To save checkpoints, let API clients return the"
-    " rendezvous-token header, or opt out with suppress() or `fresh = false`."
+    " the primary. These reads may have been stale. In trouble, a budget bounds their price, and"
+    " most reads see only their caller's own writes. To opt out, use suppress() or `fresh = false`."
 )
 _UNLOGGED = Finding.FRESH, Finding.CHECKPOINT, Finding.SAME_CHECKPOINT, Finding.UNCOVERED
 _ID_IN_PATH = re.compile(r"(?<=/)(?!v\d(?:/|$))(?:[^/]*[\d@][^/]*|[^/]{32,})")

@@ -81,7 +81,7 @@ async def _note_checkpoint(
 ) -> None:
     """Records whether the read would take a checkpoint, or use that of an earlier read."""
     if (required := required_checkpoint(session, rule, start.required(rule))) is None:
-        if start.refusal:
+        if start.is_too_late:
             cause = "it runs outside of any request, and would get no checkpoint"
             observations.note(Finding.UNPROTECTED, rule.service, place_in_application(), cause)
         return

@@ -20,6 +20,7 @@ from rendezvous_raft.context import Session
 from rendezvous_raft.system import EventCounts, clock, once, tracing
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.system.tracing import Outcome
+from rendezvous_raft.tracking.gaps import EvidenceGap
 from rendezvous_raft.tracking.read_source import RuleSettings, Source
 from rendezvous_raft.tracking.reads import unprotected
 from rendezvous_raft.tracking.reads.monitor_wait import wait_for_monitors
@@ -57,7 +58,7 @@ class Read:
     ) -> None:
         self._session, self._rules, self._source = session, rules, source
         self._cluster, self._memory, self._is_async = cluster, memory, is_async
-        self._start = ReadStart(session, source, memory)
+        self._start = ReadStart(session, source)
 
     async def run(self) -> bool:
         """Returns whether the primary has answered. Otherwise the caller sends the query."""
@@ -67,8 +68,10 @@ class Read:
             if source is not None and source.second_connection is not None:
                 await source.second_connection(self._wait_on)
             verdicts = await self._wait_on(source)
-            if self._on_primary is None and source is not None and (loss := source.loss()):
-                raise loss
+            if self._on_primary is None:
+                self._session.needs.is_away = False
+                if source is not None and (loss := source.loss()):
+                    raise loss
             self._conclude(verdicts)
         return self._on_primary is not None
 
@@ -76,6 +79,7 @@ class Read:
         """Waits for a query that the application has yet to send. It neither fails nor counts."""
         with self._traced():
             await self._wait_on(self._source)
+            self._session.needs.is_away = False
 
     async def _seek(self, wait: ReadWait) -> None:
         """Waits until the server has the writes, the primary has answered, or the read gives up."""
@@ -111,13 +115,15 @@ class Read:
             self._raise_if_fatal(verdicts)
             query_began_s = clock.monotonic()
 
+        # Before the attempt, so that what it learns about the primary stays valid for later reads.
+        self._session.needs.leave_replicas()
         if not await wait.fall_back(awaited, wait_on_primary):
             return False
         self._on_primary = verdicts
+        self._session.needs.note_fallback()
         fallbacks.add(wait.rule.service)
         self._delay.note(Outcome.FALLBACK)
         if query_began_s:  # The application's own query is no delay.
-            self._start.note_end(query_began_s)
             self._delay.leave_out(clock.monotonic() - query_began_s)
         return True
 
@@ -168,12 +174,12 @@ class Read:
             self._note_cause(unproven[0])
             # An unasked checkpoint is the reason only if there is no other.
             problems = (problem for one in unproven for problem in one.problems)
-            self._count(min(problems, key=lambda one: one.is_unasked))
+            self._count(min(problems, key=lambda one: one.mildness))
         # A connection to the primary is outside of the request's open transaction too.
         elif missed := [one for one in on_own_server if one.misses_own_transaction]:
             unprotected.count(Reason.OWN_TRANSACTION, missed[0].service, unprotected.UNCOMMITTED)
-        elif not has_fallen_back and self._start.refusal:
-            self._start.count_refusal(self._rules[0].service)
+        elif not has_fallen_back and self._start.is_too_late:
+            self._count_without_checkpoint()
         elif not has_fallen_back:
             self._start.note_evidence()
             if has_needs:
@@ -191,6 +197,12 @@ class Read:
     def _count(self, problem: Problem) -> None:
         """Counts the read. It logs a gap with a remedy once an hour, and others once a request."""
         shared, gap = read_state_of(self._session), problem.gap
+        if problem.reason is Reason.OWN_WRITES and not gap.remedy:
+            gap = EvidenceGap.BUDGET  # A crowd must not fill the log.
+        is_expected = gap is EvidenceGap.BUDGET and self._start.is_during_start
+        if is_expected or gap is EvidenceGap.DISTANT:
+            evidence.count_silently(problem.reason)
+            return
         warning = str(problem.error).removeprefix("nothing was read: ")
         is_first, shared.has_warned = not shared.has_warned, True
         if gap.remedy:
@@ -198,6 +210,13 @@ class Read:
             is_first = once.is_first(gap, problem.service, hourly=True)
         warning = f"at {place_in_application()}, {warning}" if is_first else ""
         evidence.count(problem.reason, warning)
+
+    def _count_without_checkpoint(self) -> None:
+        """Counts a read outside of requests whose snapshot is older than any checkpoint."""
+        if self._start.is_during_start:  # such as a migration on Galera, which reads after a write
+            evidence.count_silently(Reason.NO_REQUEST)
+        else:
+            unprotected.count(Reason.NO_REQUEST, self._rules[0].service)
 
     # The span
 

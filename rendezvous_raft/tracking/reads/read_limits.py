@@ -9,7 +9,8 @@ that sum leaves of the limit.
 | the cookie's writes, or an unasked checkpoint | `cookie_timeout` | `cookie_budget`, or `budget` |
 | a script's checkpoint, which is *optional* | `PATIENCE_S`, at most the `timeout` | none |
 
-No read fails for the last two kinds. A caller's deadline can shorten each (`call_deadlines.py`).
+No read fails for the last two kinds. A caller's deadline can shorten each (`call_deadlines.py`),
+and so can the budget of the process for unasked checkpoints (`freshness_budget.py`).
 """
 
 from __future__ import annotations
@@ -24,14 +25,12 @@ from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.checkpoints.checkpoint_queue import GRACE_S
 from rendezvous_raft.tracking.checkpoints.required_checkpoints import CheckpointCause
+from rendezvous_raft.tracking.checkpoints.ticket import FREE_S
 from rendezvous_raft.tracking.read_source import RuleSettings
 from rendezvous_raft.tracking.reads.decision import Policy, Timing
 from rendezvous_raft.tracking.reads.required_writes import CheckpointWrites, RequiredWrites
 from rendezvous_raft.tracking.reads.wait_budget import SharedReadState, WaitBudget
 
-FREE_S = 0.1
-"""Lag up to this time is ordinary. A read that can fail does not charge such a wait to its request,
-because the many short waits of a long request would add up to an error."""
 PATIENCE_S = 2.0
 """How long a script's read waits for its checkpoint, so that a stuck replica cannot stall it."""
 
@@ -104,7 +103,7 @@ class ReadLimits:
         An unasked checkpoint waits out ordinary lag. Otherwise a little lag would send all reads of
         API clients to the primary. A loop of reads gets that time only once.
         """
-        if required.cause is CheckpointCause.FRESH or is_optional(required):
+        if required.cause is CheckpointCause.FRESH:
             return GRACE_S
         # A fallback takes at least two round trips, so it would not relieve a slow primary.
         ordinary_s = max(FREE_S, 2 * (required.checkpoint.ended_s - required.checkpoint.began_s))
@@ -148,11 +147,13 @@ class ReadLimits:
                 budget.charge(self.began_s, now_s)
 
     def _left_of_limit_s(self, required: RequiredWrites) -> float:
+        now_s = clock.monotonic()
+        allowed_s = required.ticket.wait_end_s - now_s if required.ticket else math.inf
         # Without a request, each read is a piece of work, whose limit counts from its checkpoint.
         if isinstance(required, CheckpointWrites) and required.cause.reason is Reason.NO_REQUEST:
-            return required.checkpoint.ended_s + self.limit_s(required) - clock.monotonic()
+            return min(required.checkpoint.ended_s + self.limit_s(required) - now_s, allowed_s)
         spent_s = self._budget(required).spent_s(self.began_s) + self.waited_s()
-        return self.limit_s(required) - spent_s
+        return min(self.limit_s(required) - spent_s, allowed_s)
 
     def _budget(self, required: RequiredWrites) -> WaitBudget:
         """Returns the budget that a wait for these writes uses up."""

@@ -23,13 +23,14 @@ from rendezvous_raft.system import clock
 from rendezvous_raft.system.tracing import Cause
 from rendezvous_raft.tracking.checkpoints.checkpoint_queue import GRACE_S
 from rendezvous_raft.tracking.checkpoints.required_checkpoints import CheckpointCause
+from rendezvous_raft.tracking.checkpoints.ticket import FREE_S
 from rendezvous_raft.tracking.gaps import EvidenceGap
 from rendezvous_raft.tracking.read_source import AbsenceReason, Source, WaitOn
 from rendezvous_raft.tracking.reads.decision import Action, Evidence, decide
 from rendezvous_raft.tracking.reads.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.reads.missing_writes import UNWATCHED, Lacking, MissingWrites
-from rendezvous_raft.tracking.reads.read_limits import FREE_S, age_s, is_optional
-from rendezvous_raft.tracking.reads.required_writes import RequiredWrites
+from rendezvous_raft.tracking.reads.read_limits import age_s, is_optional
+from rendezvous_raft.tracking.reads.required_writes import CheckpointWrites, RequiredWrites
 from rendezvous_raft.tracking.reads.requirements import Requirements
 from rendezvous_raft.tracking.reads.server_memory import ServerMemory
 from rendezvous_raft.tracking.reads.verdicts import Problem, Verdict, cause_of
@@ -79,6 +80,8 @@ class ReadWait:
     """Whether the read pauses only to ask the monitors once."""
     _has_been_away = _has_checked_again = False
     """The replica may catch up during a slow fallback that fails, which earns it one more check."""
+    _paused_s = 0.0
+    """When the last pause ended in which the read lacked an unasked checkpoint."""
     _left_s = 0.0
     """When the read has last moved on to a connection to the primary."""
 
@@ -93,6 +96,8 @@ class ReadWait:
         self._blocked: dict[RequiredWrites, Lacking] = {}
         """The writes for which the next pause waits."""
         self._problems: list[Problem] = []
+        self._given_up: dict[RequiredWrites, Lacking] = {}
+        """The markers for which the read has stopped waiting, for its span."""
         self._elsewhere: list[str] = []
         """The missing markers that probably belong to other data than this server holds."""
 
@@ -114,9 +119,11 @@ class ReadWait:
         was_lagging = clock.monotonic() < until_s and self.rule.when_late == "primary"
         awaited = self._pending
         if plan and plan.is_futile:
-            return [plan.writes]
+            ticket = plan.writes.ticket
+            return [plan.writes] if ticket is None or ticket.pay() else ()
         is_unknown = was_lagging and any(map(self._checks.unknown, map(self._wanted, awaited)))
-        return awaited if is_unknown and not all(map(is_optional, awaited)) else ()
+        must_stay = all(is_optional(one) or _must_return(one) for one in awaited)
+        return awaited if is_unknown and not must_stay else ()
 
     async def check(self) -> list[Obstacle]:
         """Checks for the markers, and returns what the read has to decide on."""
@@ -142,6 +149,11 @@ class ReadWait:
     def prefers_primary(self, obstacle: Obstacle) -> bool:
         """Decides what the read does about an obstacle. Returns whether it tries the primary."""
         required, lacking, limits = obstacle.required, obstacle.lacking, self._limits
+        ticket, is_late = required.ticket, self._checks.failure is None
+        if ticket and is_late and not (ticket.pay() or ticket.is_binding):
+            self._obstacle, obstacle.action = obstacle, Action.PROCEED
+            obstacle.gap = obstacle.gap if obstacle.error else EvidenceGap.BUDGET
+            return False
         has_monitors = obstacle.error is None and required.monitors_can_confirm(lacking)
         known = Evidence(
             gap=obstacle.gap, is_cookie=limits.is_cookie(required), has_monitors=has_monitors
@@ -154,9 +166,14 @@ class ReadWait:
         self._is_last_chance = obstacle.action is not after_pause
         if not (self._can_fall_back and obstacle.may_fall_back) or is_optional(required):
             return False
-        if obstacle.action is Action.WAIT and not self._source.prefers_primary:
+        # A later statement may have to run on the replica, and the snapshot would span two servers.
+        if self._source.snapshot and required.cause and required.cause.is_doubt:
             return False
-        return decide(replace(known, can_fall_back=True), policy, timing) is Action.FALL_BACK
+        must_wait = _must_return(required) or not self._source.prefers_primary
+        if obstacle.action is Action.WAIT and must_wait:
+            return False
+        is_due = decide(replace(known, can_fall_back=True), policy, timing) is Action.FALL_BACK
+        return is_due and (ticket is None or ticket.pay() or ticket.is_binding)
 
     async def examine(self, obstacle: Obstacle) -> bool:
         """Finds out whether lag is worse than ordinary. Returns whether the gap has changed."""
@@ -172,7 +189,7 @@ class ReadWait:
         required, gap, lacking = obstacle.required, obstacle.gap, obstacle.lacking
         if obstacle.error is not None:
             if not (gap is EvidenceGap.NO_CHECKPOINT and await self._wait_for_claims(required)):
-                self._note_problem(required, gap, obstacle.error)
+                await self._do_without(required, gap, obstacle.error)
             return
         gives_up = obstacle.action is not Action.WAIT
         if gives_up and self._has_been_away and not self._has_checked_again:
@@ -189,13 +206,15 @@ class ReadWait:
         ):
             required.grace_until_s = clock.monotonic() + grace_s
         elif gives_up:
-            self._give_up(required, gap, lacking)
+            await self._give_up(required, gap, lacking)
 
     async def pause(self) -> None:
         """Lets time pass, if the read keeps waiting for any write."""
         self._has_been_away = False
         if self._blocked:
             await self._pause(self._blocked)
+            if any(one.ticket for one in self._blocked):
+                self._paused_s = clock.monotonic()
 
     # The primary
 
@@ -205,7 +224,11 @@ class ReadWait:
         seen, began_s = self._checks.seen, clock.monotonic()
         self._has_tried_fallback, self._left_s = True, 0.0
         left_s = max(map(self._limits.left_s, awaited))
-        if has_answered := await self._source.fall_back(self.rule, left_s, wait_on):
+        has_answered = await self._source.fall_back(self.rule, left_s, wait_on)
+        # Even if no budget bounds this read, its slow fallback leaves fewer threads for others.
+        budget = self._memory.budget_of(self._source)
+        budget.waiting.charge(began_s + FREE_S, self._left_s or clock.monotonic())
+        if has_answered:
             self._has_fallen_back = True
             if began_s >= seen.lagging_until_s:
                 seen.lagging_until_s = (self._left_s or clock.monotonic()) + LAGGING_S
@@ -229,10 +252,18 @@ class ReadWait:
             self._limits.charge(self._needs.writes, has_evidence=not self._problems)
         if self._known_missing is not None:
             self._known_missing.end()
+        self._charge_budget(self._needs.checkpoint)
+
+    def _charge_budget(self, unasked: RequiredWrites | None) -> None:
+        """Pays for the pauses that the read has spent on an unasked checkpoint."""
+        if self._paused_s and isinstance(unasked, CheckpointWrites) and unasked.ticket:
+            began_s = max(self._began_s, unasked.checkpoint.ended_s)
+            unasked.ticket.charge_waiting(began_s, self._paused_s)
 
     async def verdict(self, *, is_traced: bool) -> Verdict:
         """Returns how the wait has ended, and tells later reads what they can skip."""
         needs, seen = self._needs, self._checks.seen
+        self._note_end_of_checkpoint()
         if self._keeps_evidence():
             seen.settle(self._session, self.rule.service, (), self._changes)
         self._note_use_of_checkpoint()
@@ -272,6 +303,19 @@ class ReadWait:
         # skips some writes. In both cases, this read's evidence does not hold for later reads.
         is_tied = self._checks.seen.is_pooled or self._checks.in_snapshot
         return self.rule.trust_connection and not is_tied
+
+    def _note_end_of_checkpoint(self) -> None:
+        """Tells the budget and the request's later reads how the checkpoint has fared."""
+        needs, added = self._needs, self._needs.checkpoint
+        if needs.given_up is not None:
+            self._problems.append(needs.given_up)
+        unasked = added if needs.given_up is None else needs.given_up.required
+        if self._has_fallen_back or not isinstance(unasked, CheckpointWrites):
+            return
+        if unasked.queue is not None:
+            needs.shared.returned_s[unasked.queue] = unasked.checkpoint.began_s
+        if unasked.ticket and unasked.ticket.is_paid is None and not self._problems:
+            unasked.ticket.budget.note_arrival()
 
     def _note_use_of_checkpoint(self) -> None:
         """Tells the queue whether the request's first read with a checkpoint has fallen back."""
@@ -329,7 +373,8 @@ class ReadWait:
             return [Obstacle(one, EvidenceGap.OWN_LOCKS, x) for one, x in self._blocked.items()]
         if (added := self._needs.checkpoint) and added.grace_until_s == -math.inf:
             may_leave = self._can_fall_back and self._source.prefers_primary
-            is_patient = may_leave and self.rule.when_late == "primary"
+            # The budget must not pay for ordinary lag either.
+            is_patient = added.ticket or (may_leave and self.rule.when_late == "primary")
             grace_s = self._limits.lag_allowance_s(added) if is_patient else GRACE_S
             added.grace_until_s = added.checkpoint.ended_s + grace_s
         return [
@@ -392,7 +437,7 @@ class ReadWait:
 
     # Writes that stay without evidence
 
-    def _give_up(self, required: RequiredWrites, gap: EvidenceGap, lacking: Lacking) -> None:
+    async def _give_up(self, required: RequiredWrites, gap: EvidenceGap, lacking: Lacking) -> None:
         """Notes the problem of a request for whose writes the read does not wait any longer."""
         error = self._missing.error(required, gap, lacking)
         if gap in {EvidenceGap.LAGGING, EvidenceGap.OVERDUE}:
@@ -402,8 +447,19 @@ class ReadWait:
             if limits.is_cookie(required) and age_s(lacking) >= limits.limit_s(required):
                 gap = EvidenceGap.OVERDUE
         self._pending.remove(required)
-        del self._blocked[required]
-        self._note_problem(required, gap, error)
+        self._given_up[required] = self._blocked.pop(required)
+        await self._do_without(required, gap, error)
+
+    async def _do_without(
+        self, required: RequiredWrites, gap: EvidenceGap, error: RendezvousError
+    ) -> None:
+        """Notes a problem. In place of an unasked checkpoint, the read still needs own writes."""
+        if required.ticket is None:
+            self._note_problem(required, gap, error)
+            return
+        self._charge_budget(required)
+        if records := await self._needs.give_way(required, gap, error):
+            self._pending.append(records)
 
     def _note_old_snapshot(self, required: RequiredWrites, branch_id: str) -> None:
         error = EvidenceGap.OLD_SNAPSHOT.error(
@@ -446,7 +502,7 @@ class ReadWait:
         last = self._obstacle
         if self._problems:
             first = self._problems[0]
-            lacking = last.lacking if last and last.required is first.required else {}
+            lacking = self._given_up.get(first.required, {})
             required, gap, cause = first.required, first.gap, cause_of(first.gap, first.error)
         elif last is not None:
             required, gap, lacking = last.required, last.gap, last.lacking
@@ -464,6 +520,11 @@ class ReadWait:
             return Cause.CHECKPOINT
         has_asked_node = any(one.has_asked for one in self._needs.writes)
         return Cause.CLUSTER if has_asked_node else Cause.MARKER_CHECK
+
+
+def _must_return(required: RequiredWrites) -> bool:
+    """Returns whether the budget has refused a read that cannot give way, so that it waits."""
+    return required.ticket is not None and required.ticket.is_paid is False
 
 
 def _grace_s(required: RequiredWrites) -> float:

@@ -13,8 +13,8 @@ server has the writes. It has four steps:
 
 `read.py` runs these steps. This module skips them wherever a read needs nothing.
 
-Unless its context is known to be complete, a read first gets a *checkpoint*: an empty write on the
-primary, whose marker stands for all earlier commits (`required_checkpoints.py`).
+The first read of a replica in a call or task also gets a *checkpoint*: a marker or a position of
+the primary, which stands for all earlier commits (`required_checkpoints.py`).
 
 The invariant: a read has evidence, raises an error, or is *counted*, which means that it increments
 `rendezvous_reads_without_evidence_total`.
@@ -88,7 +88,8 @@ class Reader:
         needs = session.needs
         if needs.earlier is not None or session.fresh_block is not None or session.writes.claims:
             return False
-        is_unsure = needs.since_s is not None or session.handling.quiet_s is not None
+        has_moment = needs.since_s is not None or needs.news_s is not None
+        is_unsure = has_moment or session.handling.quiet_s is not None
         if is_unsure and (session.is_lasting or not self._has_opted_out):
             return False
         for rule in self._fresh_rules:
@@ -119,8 +120,11 @@ class Reader:
         """
         session = current_session()
         if session is not None and not self.is_idle(session):
+            if source is not None:
+                seen = source.seen_markers
+                session.needs.note_read(is_on_primary=seen is not None and seen.may_lag is False)
             if self.observes:
-                start = ReadStart(session, source, self._memory)
+                start = ReadStart(session, source)
                 await observe(session, tuple(rules), source, start, self._clusters[False])
             elif _is_settled(session, rules, source):
                 return False

@@ -53,6 +53,7 @@ from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import end_of_wait_s, within_deadline
 from rendezvous_raft.tracking.checkpoints.checkpoint_queue import Checkpoint, CheckpointQueue
 from rendezvous_raft.tracking.checkpoints.required_checkpoints import CheckpointCause
+from rendezvous_raft.tracking.checkpoints.ticket import Ticket
 from rendezvous_raft.tracking.cluster_outages import ANSWER_S, NO_ANSWER, ClusterOutages
 from rendezvous_raft.tracking.gaps import EvidenceGap
 from rendezvous_raft.tracking.primary_liveness import run_until
@@ -136,6 +137,8 @@ class RequiredWrites:
 
     cause: CheckpointCause | None = None
     """Why the read needs a checkpoint, if that stands for these writes."""
+    ticket: Ticket | None = None
+    """Set if the budget may make the read do without these writes."""
     grace_until_s = -math.inf
     """Until then, the read waits for a marker that it has just committed, whatever its limit."""
     error: RendezvousError | None = None
@@ -522,6 +525,12 @@ class CheckpointWrites(RequiredWrites):
         """Sets the checkpoint, which may have failed, and the queue that it came from."""
         self.checkpoint, self.queue = checkpoint, queue
         self._named = {checkpoint.branch_id: ""} if checkpoint.branch_id else {}
+
+    def use_records(self, records: Sequence[str]) -> None:
+        """Requires the records of a caller's writes in place of a checkpoint."""
+        self.grace_until_s = now_s = clock.monotonic()
+        self.checkpoint = Checkpoint(now_s, now_s, records[0])
+        self._named = dict.fromkeys(records, "")
 
     def failure_on(self, server: str) -> tuple[EvidenceGap, RendezvousError]:
         """Returns the gap and the error of a read whose checkpoint has failed."""

@@ -6,7 +6,7 @@ import os
 from functools import lru_cache
 
 from rendezvous_raft.tracking.checkpoints.checkpoint_queue import CheckpointQueue
-from rendezvous_raft.tracking.checkpoints.script_budget import ScriptBudget
+from rendezvous_raft.tracking.checkpoints.freshness_budget import FreshnessBudget
 from rendezvous_raft.tracking.read_source import CheckpointWriter, RuleSettings, Source
 from rendezvous_raft.tracking.reads.stuck_replicas import ReplicaProgress
 
@@ -23,16 +23,16 @@ class ServerMemory:
 
     def __init__(self) -> None:
         self._queues = lru_cache(SERVERS_MAX)(lambda *_key: CheckpointQueue())
-        self._budgets = lru_cache(SERVERS_MAX)(lambda *_key: ScriptBudget())
+        self._budgets = lru_cache(SERVERS_MAX)(lambda *_key: FreshnessBudget())
         self._progress = lru_cache(SERVERS_MAX)(lambda _pid, _rule, *own: ReplicaProgress(*own))
 
     def queue_of(self, writer: CheckpointWriter, rule: RuleSettings) -> CheckpointQueue:
         """Returns the queue for the checkpoints of a writer."""
         return self._queues(os.getpid(), writer.key, id(rule))
 
-    def budget_of(self, source: Source) -> ScriptBudget:
-        """Returns what scripts may still spend on the checkpoints for a read's server."""
-        return self._budgets(os.getpid(), source.server)
+    def budget_of(self, source: Source) -> FreshnessBudget:
+        """Returns the budget for unasked checkpoints, which all databases of a host share."""
+        return self._budgets(os.getpid(), source.server.rpartition("/")[0] or source.server)
 
     def progress_of(self, source: Source, rule: RuleSettings) -> ReplicaProgress:
         """Returns what is known about the lag of a read's server."""

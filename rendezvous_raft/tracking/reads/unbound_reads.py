@@ -10,54 +10,46 @@ follow news from anywhere (`Handling.quiet_s`):
 Each takes a new checkpoint, because the next job of a loop may be newer than the last checkpoint.
 Within a transaction's snapshot, only the first read needs one.
 
-A script, and a server that is still starting, have a *budget* for that (`script_budget.py`). They
-wait only briefly, and stay on their replica: a nightly report must not end up on the primary.
+A script, and a server that is still starting, wait only briefly, and stay on their replica: a
+nightly report must not end up on the primary. `freshness_budget.py` bounds the price for all.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rendezvous_raft.client import evidence
-from rendezvous_raft.client.evidence import Reason
-from rendezvous_raft.context import Session
-from rendezvous_raft.system import Logger, clock, once
+from rendezvous_raft.context import Session, workload
+from rendezvous_raft.context.handling import Priority
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.checkpoints.required_checkpoints import (
     CheckpointCause,
     RequiredCheckpoint,
 )
-from rendezvous_raft.tracking.checkpoints.script_budget import PERIOD_S, ScriptBudget
 from rendezvous_raft.tracking.read_source import RuleSettings, Source
-from rendezvous_raft.tracking.reads import unprotected
-from rendezvous_raft.tracking.reads.server_memory import ServerMemory
-from rendezvous_raft.tracking.reads.wait_budget import read_state_of
 from rendezvous_raft.tracking.script_session import ScriptSession
 from rendezvous_raft.tracking.sync_async import resolved
 
-_BUSY = (
-    "code outside of any request has used up its budget of checkpoints for %s, so its reads may be"
-    " stale. Check the replica's lag, or put each job or report into a `fresh()` block; see"
-    " docs/outside-requests.md"
-)
-
-_log = Logger(__name__)
+START_S = 60.0
+"""For this long, a starting server logs no warning about its budget, however much it reads."""
 
 
 class ReadStart:
     """The start of one read, and whether the read needs all commits before that moment."""
 
     _cause: CheckpointCause | None = None
-    _budget: ScriptBudget | None = None
-    """Only a script and a starting server have one."""
-    refusal: Reason | None = None
-    """Why the read gets no checkpoint although it needs one, as a label for the metric."""
-    _is_needed = False
-    """Whether the read has asked for a checkpoint after its own start."""
-    _ended_s: float | None = None
+    is_too_late = False
+    """Whether the read needs a checkpoint, but its transaction has a snapshot already."""
 
-    def __init__(self, session: Session, source: Source | None, memory: ServerMemory) -> None:
+    def __init__(self, session: Session, source: Source | None) -> None:
         self._session, self._source, self.began_s = session, source, clock.monotonic()
-        self._server, self._memory = source.server if source else "", memory
+
+    @property
+    def is_during_start(self) -> bool:
+        """Whether a server reads while it starts."""
+        session = self._session
+        is_starting = isinstance(session, ScriptSession) and session.is_starting
+        is_recent = self.began_s < session.handling.began_s + START_S
+        return is_starting and is_recent and not session.is_script
 
     @property
     def needs_checkpoint(self) -> bool:
@@ -79,69 +71,42 @@ class ReadStart:
             return
         if quiet_s:
             if self.began_s >= session.handling.active_s + quiet_s:
-                session.needs.note_unknown_writes(are_own=False)
+                session.needs.note_unknown_writes(are_own=False, priority=Priority.READ)
         elif isinstance(session, ScriptSession) and session.is_starting:
-            self._budget = budget = self._memory.budget_of(source)
-            if await resolved(source.is_replica()):
-                self.refusal = Reason.NO_REQUEST if is_too_late else budget.refusal(self.began_s)
-                self._cause = None if self.refusal else CheckpointCause.STARTUP
-        elif any(one.fresh is not False for one in rules) and await resolved(
-            source.may_lag(rules[0])
-        ):
-            is_known = is_too_late and await resolved(source.is_replica())
-            self.refusal = Reason.NO_REQUEST if is_known else None
-            self._cause = None if is_too_late else CheckpointCause.NO_REQUEST
+            is_replica = await resolved(source.is_replica())
+            self._note_server(may_lag=is_replica)
+            self.is_too_late = is_replica and is_too_late
+            self._cause = CheckpointCause.STARTUP if is_replica and not is_too_late else None
+        elif any(one.fresh is not False for one in rules):
+            may_lag = await resolved(source.may_lag(rules[0]))
+            self._note_server(may_lag=may_lag)
+            self.is_too_late = may_lag and is_too_late and await resolved(source.is_replica())
+            self._cause = CheckpointCause.NO_REQUEST if may_lag and not is_too_late else None
 
-    def moment_s(self) -> float:
-        """Returns when the read began, for a checkpoint that has to follow that moment."""
-        self._is_needed = True
-        return self.began_s
+    def _note_server(self, *, may_lag: bool) -> None:
+        """Lets a relay look up on a replica what it has just read on the primary, at any lag.
+
+        That must not keep callers waiting: not those of a server that starts, or has no requests.
+        """
+        needs = self._session.needs
+        if self._session.is_lasting and not (workload.hides_calls() or self.is_during_start):
+            if may_lag and needs.has_read_primary:
+                needs.firm_s = self.began_s
+            needs.has_read_primary = not may_lag
 
     def required(self, rule: RuleSettings) -> list[RequiredCheckpoint]:
         """Returns the checkpoint that the read needs because of its start, if any."""
-        found = [RequiredCheckpoint(self._cause, self.moment_s())] if self._cause else []
         is_always_fresh = rule.fresh and rule.fresh_paths is None and rule.fresh_tasks is None
-        if is_always_fresh and self._budget:  # Even a read beyond the budget is fresh then.
-            found.append(RequiredCheckpoint(CheckpointCause.FRESH, self._session.handling.began_s))
-        return found
-
-    def note_end(self, ended_s: float) -> None:
-        """Notes when the wait has ended, for a read whose query has run since."""
-        self._ended_s = ended_s
+        if is_always_fresh and self._cause is CheckpointCause.STARTUP:
+            return [RequiredCheckpoint(CheckpointCause.FRESH, self.began_s)]
+        return [RequiredCheckpoint(self._cause, self.began_s)] if self._cause else []
 
     def end(self) -> None:
-        """Charges a script's budget for the wait."""
-        session, began_s = self._session, self.began_s
-        if self._source is None or not (self._is_needed or session.handling.quiet_s is not None):
-            return
-        now_s = session.handling.active_s = clock.monotonic()
-        if self._budget and self._is_needed:
-            latest = list(read_state_of(session).checkpoints.values())
-            failed = any(one.failure and one.ended_s >= began_s for one in latest)
-            ended_s = self._ended_s or now_s
-            self._budget.charge(began_s, ended_s, is_script=session.is_script, has_failed=failed)
+        """Notes that the wait is over. It was no pause, because the application has not run."""
+        if self._source is not None:
+            self._session.handling.active_s = clock.monotonic()
 
     def note_evidence(self) -> None:
         """Notes that the read has its checkpoint, which also covers the rest of its snapshot."""
         if self._cause and self._source and self._source.snapshot:
             self._source.snapshot.is_current = True
-
-    def count_refusal(self, service: str) -> None:
-        """Counts a read that has got no checkpoint. Each `refusal` logs differently."""
-        reason = self.refusal or Reason.NO_REQUEST
-        session, server, budget = self._session, self._server, self._budget
-        if budget and budget.has_failed:  # That checkpoint has logged the cause.
-            evidence.count(Reason.NO_REQUEST)
-        elif (
-            budget and not session.is_script and self.began_s < session.handling.began_s + PERIOD_S
-        ):
-            # A healthy server must start without a warning, however much it reads. That includes
-            # a migration on Galera, whose reads follow a write and so may have an old snapshot.
-            evidence.count_silently(reason)
-            if once.is_first("startup", server, hourly=True):
-                _log.info("some startup reads of %s get no checkpoint, and may be stale", server)
-        elif reason is Reason.NO_REQUEST:
-            unprotected.count(reason, service)  # Warns once for each line of the application.
-        else:
-            is_first = once.is_first(reason, server, hourly=True)
-            evidence.count(reason, _BUSY % server if is_first else "")

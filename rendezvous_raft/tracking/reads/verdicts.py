@@ -18,7 +18,10 @@ from rendezvous_raft.tracking.checkpoints.required_checkpoints import Checkpoint
 from rendezvous_raft.tracking.gaps import EvidenceGap
 from rendezvous_raft.tracking.reads.decision import Evidence, is_accepted
 from rendezvous_raft.tracking.reads.read_limits import ReadLimits
-from rendezvous_raft.tracking.reads.required_writes import RequiredWrites
+from rendezvous_raft.tracking.reads.required_writes import CheckpointWrites, RequiredWrites
+
+_TELLING = CheckpointCause.COOKIE, CheckpointCause.NO_NODE
+"""The causes that say more to an operator than the fate of their checkpoint does."""
 
 
 class Problem(NamedTuple):
@@ -45,17 +48,21 @@ class Problem(NamedTuple):
             reason = gap.reason
         elif is_hurried or cause is CheckpointCause.CLAIM:
             reason = Reason.CONTEXT_LOST
-        elif cause and cause.reason:
+        elif cause and cause.reason and (cause in _TELLING or not _has_tried(required)):
             reason = cause.reason
+        elif cause and cause.reason:  # The alert must see what has gone wrong, for every caller.
+            reason = gap.reason
         else:
             reason = Reason.COOKIE if is_cookie else reason_of(error) or gap.reason
         is_fatal = not is_accepted(Evidence(gap=gap, is_cookie=is_cookie), limits.policy(required))
         return cls(limits.rule.service, required, gap, error, reason, is_fatal)
 
     @property
-    def is_unasked(self) -> bool:
-        """Whether the problem concerns only a checkpoint for which no read ever fails."""
-        return bool(self.required.cause and self.required.cause.reason)
+    def mildness(self) -> int:
+        """0 for a known write, 1 for an unasked checkpoint, and 2 if own writes are visible."""
+        if self.reason.sees_own_writes:
+            return 2
+        return int(bool(self.required.cause and self.required.cause.reason))
 
 
 @dataclass(slots=True)
@@ -82,6 +89,11 @@ class Verdict:
     def is_fatal(self) -> bool:
         """Whether the read must not run on this server."""
         return any(one.is_fatal for one in self.problems)
+
+
+def _has_tried(required: RequiredWrites) -> bool:
+    """Returns False for a checkpoint that the read's datastore or rule cannot offer at all."""
+    return isinstance(required, CheckpointWrites) and required.queue is not None
 
 
 def cause_of(gap: EvidenceGap, error: RendezvousError | None) -> Cause:

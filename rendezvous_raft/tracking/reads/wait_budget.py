@@ -15,6 +15,7 @@ from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import allowance_s, within_deadline
 from rendezvous_raft.tracking.checkpoints.checkpoint_queue import Checkpoint, CheckpointQueue
+from rendezvous_raft.tracking.checkpoints.ticket import Ticket
 from rendezvous_raft.tracking.read_source import SeenMarkers
 from rendezvous_raft.tracking.reads.required_writes import NodeAnswers
 
@@ -82,6 +83,10 @@ class SharedReadState:
         self.checkpoints: dict[CheckpointQueue, Checkpoint] = {}
         """The request's last checkpoint from each queue. A checkpoint is a marker that stands for
         all earlier commits. A failed one is kept too, so that the request does not try again."""
+        self.tickets: dict[CheckpointQueue, Ticket] = {}
+        """The request's last account with the budget, for the checkpoints of each queue."""
+        self.returned_s: dict[CheckpointQueue, float] = {}
+        """When the last checkpoint began with which a read has stayed on the queue's replica."""
         self.primary_backoff = Backoff()
         """Active after a fallback has failed slowly. Asking again would only add delay."""
         self.observed_s: dict[str, float] = {}

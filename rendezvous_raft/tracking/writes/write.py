@@ -90,6 +90,7 @@ class UnwrittenMarkers(NamedTuple):
     """What a retry keeps of a `Write`. The write itself would keep its request alive."""
 
     markers: list[tuple[Any, str]]
+    caller: str
 
 
 class State(Enum):
@@ -234,6 +235,11 @@ class Write:
         """Notes that the outcome is unknown, as after a connection was lost during the commit."""
         self._replaces = []
         self._end(State.IN_DOUBT, _NOWHERE)
+
+    @property
+    def caller(self) -> str:
+        """The key of the API client for which the write leaves a record, or ""."""
+        return self.session.handling.caller
 
     def marker_failed(
         self,

@@ -193,6 +193,7 @@ class FreshReader:
         app = rig.enter_context(Application(rig, monkeypatch))
         self._unused, self._reader = app.add(self.primary), app.add(replica)
         self._reader(READ)
+        rig.servers.unseen(BUMP)
         fix_backoffs(monkeypatch, 0)
 
     def read(self):
@@ -231,7 +232,7 @@ def test_no_read_takes_the_connection_that_a_refused_login_waits_for(
     others, reads = account.connect(LIMIT), []
     reader = FreshReader(rig, account, monkeypatch)
     monkeypatch.setattr(refused_logins, "time", SimpleNamespace(sleep=read_during_the_pause))
-    assert rig.connect(url=reader.primary).execute(READ) == ROWS
+    assert rig.connect(url=reader.primary).execute(READ) == [(1, 1)]
     assert reads == [({"guessed": 1}, 0)]
 
 

@@ -743,4 +743,6 @@ def test_django_needs_no_change(rig, tmp_path):
         "get_or_create again": "DeadlineExceeded",
     }
     assert rig.sql(READ) == [(1, 2)]
-    assert_tracked(rig, 4)
+    # The other markers are checkpoints.
+    assert set(rig.node.open_branches()) <= rig.servers.markers()
+    assert len(rig.node.open_branches()) == 4

@@ -590,11 +590,12 @@ def test_concurrent_reads_all_fall_back(rig, application, timeless, monkeypatch,
     waiting = "SELECT 1 FROM pg_locks WHERE NOT granted"
     with request() as counts, ThreadPoolExecutor(6) as pool:
         writer(BUMP), readers[0](READ)
+        writer(BUMP)  # This marker saves the reads a checkpoint, and the connection for it.
         with psycopg.connect(writes) as holder:
             Context().run(holder.execute, "LOCK TABLE items")  # It is not the request's own lock.
             results = [pool.submit(copy_context().run, one, READ) for one in readers]
             until_sync(lambda: len(rig.sql(waiting)) == (6 if share else 2))
-        assert [one.result()[0] for one in results] == [[(1, 1)]] * 6
+        assert [one.result()[0] for one in results] == [[(1, 2)]] * 6
     assert counts == {"moved": 7}
 
 
@@ -750,6 +751,7 @@ def test_a_read_tries_no_other_server_while_it_knows_the_primary(rig, applicatio
     monkeypatch.setattr(fallback_attempt, "QUEUE_S", 0.0)
     with request() as counts:
         writer(BUMP), reader(READ)
+        writer(BUMP)  # This marker saves the next read a checkpoint.
         take, port = primary_pool.shared_pool().take, urlsplit(other.url).port
         monkeypatch.setattr(  # a stand-in for other requests that use all primary connections
             primary_pool.shared_pool(),

@@ -230,7 +230,8 @@ def test_calls_stop_waiting_for_a_stuck_replica_but_not_after_a_lost_write(rig, 
 
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
     keep_on_replica(monkeypatch)
-    rig.instrument(standalone=True, **generated() | {"timeout": 1})
+    # The budget bounds the pauses for checkpoints. This test counts those for markers.
+    rig.instrument(standalone=True, **generated() | {"timeout": 1, "fresh": False})
     reader = rig.connect("us")
     pauses(lose_write(rig)[1])
     _, message = post(rig.connect())

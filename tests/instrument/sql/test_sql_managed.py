@@ -377,9 +377,10 @@ def test_primary_connections_get_a_new_token(rig, start, monkeypatch, reading_us
             engine, "do_connect", lambda *given: given[3].update(password=tokens.current)
         )
     writer(READ), reader(READ), tokens.renew()
+    rig.servers.unseen(BUMP)
     with request() as counts, fresh():
         reader(READ)
-    assert len(rig.servers.markers()) == 1
+    assert len(rig.servers.markers()) == rig.servers.rows_per_checkpoint
     assert counts == visit(writer, reader) == FELL_BACK
 
 
@@ -468,7 +469,7 @@ def test_a_connector_that_was_never_used_serves_checkpoints_and_fallback_reads(r
     rig.servers.unseen(BUMP)
     with request() as counts, fresh():
         assert rig.done(reader.exec_driver_sql(READ)).all() == [(1, 1)]
-    assert (counts, len(rig.servers.markers())) == (FELL_BACK, 1)
+    assert (counts, len(rig.servers.markers())) == (FELL_BACK, rig.servers.rows_per_checkpoint)
 
 
 @pytest.mark.parametrize("was_used", [False, True])

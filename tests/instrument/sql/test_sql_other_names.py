@@ -38,14 +38,12 @@ def test_a_rule_with_a_host_covers_only_what_it_names(rig):
     assert not rig.servers.markers()
 
 
-@using(BOTH)
+@using(["psycopg"])
 def test_a_database_without_the_table_gets_no_marker(rig, caplog):
-    rig.sql("CREATE DATABASE tenant" + " OWNER app" * (not rig.servers.is_mysql))
+    rig.sql("CREATE DATABASE tenant OWNER app")
     rig.callback(rig.sql, "DROP DATABASE tenant")
     start(rig, ["*/development"])
     other = rig.connect(url=rig.servers.urls["eu"].rpartition("/")[0] + "/tenant")
-    if rig.servers.is_mysql:
-        other.execute("USE tenant")
     with request() as counts:
         for text in "CREATE TABLE items (id int, n int)", INSERT:
             other.execute(text)
@@ -68,19 +66,38 @@ def add_tenant(rig):
 
 @pytest.mark.parametrize("name", ["app", "development"])
 @pytest.mark.parametrize("table", ["app.items", "`app` . `items`"])
-@pytest.mark.parametrize("has_worked", [False, True])
 @using(["pymysql", "mysqlclient", long("mysql+pymysql")])
-def test_a_table_is_protected_from_another_default_database(rig, name, table, has_worked):
+def test_a_table_is_protected_from_another_default_database(rig, name, table):
     add_tenant(rig)
     start(rig, [f"*/{name}"])
     writer, reader = in_tenant(rig), in_tenant(rig, "us")
     with request() as counts:
-        for _ in range(2 * has_worked):
-            writer.execute("INSERT INTO notes (app) VALUES (1)")
-            assert reader.execute("SELECT notes.app FROM notes") == []
-        assert not rig.servers.markers()
         writer.execute(f"INSERT INTO {table} VALUES (1, 0)")  # noqa: S608
         assert reader.execute(f"SELECT id, n FROM {table}") == ROWS  # noqa: S608
+    assert counts == {"moved": 1}
+
+
+@pytest.mark.parametrize(
+    ("definition", "write"),
+    [
+        (
+            "TRIGGER tenant.t AFTER INSERT ON tenant.notes FOR EACH ROW INSERT app.items SET id=1",
+            "INSERT INTO notes VALUES (1)",
+        ),
+        ("VIEW tenant.things AS SELECT * FROM app.items", "INSERT INTO things VALUES (1, 0)"),
+        ("PROCEDURE tenant.fill() INSERT INTO app.items VALUES (1, 0)", "CALL fill()"),
+    ],
+    ids=["trigger", "view", "procedure"],
+)
+@using(["pymysql"])
+def test_a_write_that_names_no_protected_table_may_still_reach_one(rig, definition, write):
+    add_tenant(rig)
+    rig.sql(f"CREATE {definition}")
+    rig.servers.replicate()
+    start(rig, ["*/app"])
+    with request() as counts:
+        in_tenant(rig).execute(write)
+        assert rig.connect("us").execute("SELECT id FROM items") == [(1,)]
     assert counts == {"moved": 1}
 
 

@@ -325,6 +325,6 @@ def test_django_reads_the_primary_and_never_loads_grpc(rig, tmp_path):
     assert json.loads(done.stdout) == {
         "writer": {"router": 1, "using": 1, "iterator": 1, "cursor": 1},
         "after the redirect": {"router": 1, "using": 1, "iterator": 1, "cursor": 1},
-        "visitor": {"router": 0, "using": 0, "iterator": 0, "cursor": 0},
+        "visitor": {"router": 1, "using": 1, "iterator": 1, "cursor": 1},
         "has gRPC": False,
     }

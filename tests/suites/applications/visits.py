@@ -146,6 +146,7 @@ class Pretix(Application):
 
 class FitTrackee(Application):
     name = "fittrackee"
+    checkpoints = 1
     set_up = (
         "ftcli db upgrade",
         f"ftcli users create ada --email ada@example.com --password {PASSWORD}",
@@ -194,6 +195,7 @@ class FitTrackee(Application):
 
 class IHateMoney(Application):
     name = "ihatemoney"
+    checkpoints = 1
     headers = PAGE_HEADERS
     set_up = ("python -m ihatemoney.wsgi",)  # It migrates when it is loaded.
     commands = (f"{GUNICORN} replica_routing:ihatemoney()",)

@@ -266,7 +266,7 @@ def test_python_writes_and_calls_a_reader(python, other, item):
 def test_python_calls_a_writer_and_reads(python, other, item):
     path = item.replace("items", "call-and-read")
     assert python.get(f"{path}?service={other.url}").status_code == 200
-    assert python.get(item).status_code == 404
+    assert other.get(f"/unprotected{item}").status_code == 404
 
 
 def test_the_middleware_learns_what_python_has_written(other, item):
@@ -279,7 +279,7 @@ def test_the_middleware_learns_what_python_has_written(other, item):
 @pytest.mark.parametrize("is_from_python", [True, False])
 def test_a_browser_sees_its_writes_in_both_services(python, other, item, is_from_python):
     response = (python if is_from_python else other).post(item)
-    assert [one.get(item).status_code for one in (python, other)] == [404, 404]
+    assert other.get(item).status_code == 404
     for reader, path in ((python, item), (other, item), (other, f"/next{item}")):
         assert reader.get(path, cookie_of(response)).status_code == 200
     assert other.get(item, {"rendezvous-token": token_of(response)}).status_code == 200

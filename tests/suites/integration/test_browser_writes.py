@@ -1,4 +1,4 @@
-"""Chromium writes in parallel to Django with the rules of `init`, while the replica is stuck."""
+"""Chromium writes in parallel to Django, while the replica is stuck."""
 
 from __future__ import annotations
 
@@ -81,6 +81,8 @@ async def shop(tmp_path):
         (tmp_path / "shop.py").write_text(SITE.replace("URLS", repr(urls)))
         init = [*program, "init", "--standalone", "--service", "shop", "--apply-schema", urls[0]]
         await asyncio.to_thread(subprocess.run, init, cwd=tmp_path, check=True)
+        rules = tmp_path / "rendezvous-rules.toml"  # Checkpoints would hide a fault of the cookie.
+        rules.write_text(rules.read_text().replace("[[postgres]]", "[[postgres]]\nfresh = false"))
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         server = await asyncio.create_subprocess_exec(
             *(*program, "run", sys.executable, "-m", "gunicorn", "shop:app", "--no-control-socket"),

@@ -6,6 +6,7 @@ import math
 from typing import NamedTuple
 
 from outcome_application import SetUp
+from outcome_crowds import CROWD_WORK
 from outcome_servers import ANSWER_S, Incident
 from outcome_work import RARE_WORK, UNNAMED_WORK, WORK
 
@@ -245,7 +246,20 @@ RARE_INCIDENTS = [
 ]
 """Each has the set-ups and the kinds of work that show its rule."""
 
+CAN_FALL_BACK = SetUp("generated rules, fallback", can_fall_back=True)
+CROWD_INCIDENTS = [
+    (Incident("the replica lags by 0.3 s", lag(0.3)), [GENERATED, CAN_FALL_BACK]),
+    (STUCK, [GENERATED, CAN_FALL_BACK]),
+    (Incident("the primary is 80 ms away", primary_s=answers_in(0.08)), [CAN_FALL_BACK]),
+    (Incident("the primary takes 0.4 s for an answer", primary_s=answers_in(0.4)), [CAN_FALL_BACK]),
+    (Incident("the primary does not answer", primary_s=answers_in(math.inf)), [CAN_FALL_BACK]),
+    (Incident("the primary is down", is_primary_down=True), [CAN_FALL_BACK]),
+    (Incident("the primary takes no writes", refuses_checkpoints=True), [CAN_FALL_BACK]),
+]
+WITHOUT_US = SetUp("without Rendezvous", rule=(("servers", ("nowhere:1",)),))
+
 TABLES = {
+    "crowds": [row for one in CROWD_INCIDENTS for row in rows(*one, CROWD_WORK)],
     **{
         name: rows(one, [FALLBACK, RAISE] if one is NO_CLUSTER else SET_UPS, WORK)
         for name, one in INCIDENTS.items()

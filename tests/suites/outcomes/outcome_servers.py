@@ -21,7 +21,7 @@ from rendezvous_raft.proofs.lost_writes import Relation
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking.read_source import AbsenceReason
+from rendezvous_raft.tracking.read_source import AbsenceReason, NoCheckpoint
 from rendezvous_raft.types import Verdict
 
 ORIGIN = "servers/shop"
@@ -70,6 +70,8 @@ class Incident:
     login_s: float = 0
     """Until when checkpoints hang in a login, whatever their timeout."""
     refuses_checkpoints: bool = False
+    is_primary_down: bool = False
+    """Whether the primary refuses connections at once."""
     node_error: Exception | None = None
     """What a node answers to a wait."""
     refuses_connections: bool = False
@@ -83,6 +85,8 @@ class Database:
         self.incident, self.name = incident, f"replica-{next(_numbers)}:5432/shop"
         self.arrivals_s = {}
         """The keys on the primary, each with the time at which the replica gets it."""
+        self.records = defaultdict(list)
+        """The markers of each API client's writes."""
         self.abandoned = set()
         """The markers of writers whose sessions are gone."""
         self.elsewhere, self.released = set(), set()
@@ -102,6 +106,9 @@ class Database:
         """Takes the time of one of Rendezvous's statements, or raises `TimeoutError`."""
         self.primary_statements += 1
         answer_s = self.incident.primary_s(elapsed_s())
+        if self.incident.is_primary_down:
+            await advance(ANSWER_S)
+            raise NoCheckpoint("the connection was refused")
         await advance(min(answer_s, timeout_s))
         if answer_s > timeout_s:
             raise TimeoutError("the primary has not answered in time")

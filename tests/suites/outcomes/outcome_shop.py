@@ -57,11 +57,11 @@ def write(key):
 
 @web.get("/visit/{key}")
 def read(key: str):
-    _current.key, _current.is_counted, outcome = key, False, "failed"
+    _current.key, _current.counted, outcome = key, "", "failed"
     try:
         with closing(pool.connect()) as connection:
             row = connection.execute("SELECT 1 FROM posts WHERE id = %s", [key]).fetchone()
-        outcome = "counted" if _current.is_counted else "fresh" if row else "silent"
+        outcome = _current.counted or ("fresh" if row else "silent")
     finally:
         (draft := Path(f"{key}.draft")).write_text(outcome, encoding="utf-8")
         draft.rename(f"{key}.outcome")
@@ -113,7 +113,8 @@ def _report_to_the_test():
         return pause(*arguments)
 
     def note_count(reason):
-        _current.is_counted = True  # The metric does not say which of several reads it means.
+        # The metric does not say which of several reads it means.
+        _current.counted = "own" if reason is evidence.Reason.OWN_WRITES else "counted"
         increment(reason)
 
     read_wait.ReadWait._pause, evidence.count_silently = note_pause, note_count

@@ -8,7 +8,7 @@ from __future__ import annotations
 from contextvars import ContextVar
 from types import SimpleNamespace
 
-from rendezvous_raft.tracking.reads.read_limits import FREE_S
+from rendezvous_raft.tracking.checkpoints.ticket import FREE_S
 
 spans_of_read = ContextVar("spans_of_read")
 
@@ -46,7 +46,7 @@ def check(spans, outcome, delay_s, server):
             found,
         )
         assert (span.status == "ERROR") == (outcome == "error") == ("error.type" in attributes)
-        assert ("rendezvous.reason" in attributes) == (outcome == "unproven"), found
+        assert ("rendezvous.reason" in attributes) == (outcome in {"own_writes", "unproven"}), found
         assert delay_s - FREE_S < span.seconds < delay_s + 1e-3, (delay_s, found)
         assert "rendezvous.cause" in attributes or delay_s < FREE_S, found
         if server is not None:

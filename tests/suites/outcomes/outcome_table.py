@@ -8,17 +8,19 @@ from types import SimpleNamespace
 
 import pytest
 from outcome_application import Application
+from outcome_crowds import CROWD_WORK
 from outcome_rows import Row
 from outcome_spans import API
 from outcome_work import RARE_WORK, UNNAMED_WORK, WORK
 
 from chaos.benches.virtual_time import advance, run_virtual
-from rendezvous_raft.context import late
+from rendezvous_raft.context import late, workload
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.checkpoints.checkpoint_queue import CheckpointQueue
 from rendezvous_raft.tracking.reads import read_wait
 
-OUTCOMES = ("fresh", "counted", "silent", "failed")
-COSTS = ("delay", "primary", "replica", "node")
+OUTCOMES = ("fresh", "own", "counted", "silent", "failed")
+COSTS = ("delay", "moved", "primary", "replica", "node")
 
 
 def run(row):
@@ -29,8 +31,9 @@ def run(row):
             _follow(asyncio.get_running_loop(), patch)
             patch.setitem(sys.modules, "opentelemetry.trace", API)
             late.forget()
+            workload.forget()
             application = Application(row.incident, row.set_up)
-            await (WORK | UNNAMED_WORK | RARE_WORK)[row.work](application)
+            await (WORK | UNNAMED_WORK | RARE_WORK | CROWD_WORK)[row.work](application)
             return application
 
     return run_virtual(steps())
@@ -48,6 +51,9 @@ def _follow(loop, patch):
     # As on a real clock, even the shortest pause takes time.
     patch.setattr(clock, "sleep_async", lambda seconds: advance(max(seconds, 1e-6)))
     patch.setattr(read_wait, "time", SimpleNamespace(sleep=clock.sleep_async))
+    # A synchronous read that waits for another one's checkpoint would block the loop.
+    take = CheckpointQueue.take
+    patch.setattr(CheckpointQueue, "take", lambda *x, **y: take(*x, **y | {"is_async": True}))
     patch.setattr(read_wait, "PAUSE_S_MIN", 0.05)
     patch.setattr(read_wait, "PAUSE_SHARE", 1.0)
     patch.setattr(read_wait, "STEADY_PAUSE_S", 0.25)
@@ -63,7 +69,12 @@ def table(results):
             lines += ["", _line(row.set_up.description, [*OUTCOMES, *COSTS], ["causes"])]
         figures = [application.outcomes[one] for one in OUTCOMES]
         database, delay = application.database, f"{application.longest_s:.1f} s"
-        figures += [delay, database.primary_statements, database.replica_statements]
+        figures += [
+            delay,
+            application.moved_reads,
+            database.primary_statements,
+            database.replica_statements,
+        ]
         figures += [application.node.calls if application.node else ""]
         lines += [_line(f"  {row.work}", figures, sorted(application.causes))]
         last = row

@@ -18,7 +18,7 @@ from support.browsers import PAGE_HEADERS
 from support.generated_rules import generated_file
 
 from chaos.benches.virtual_time import advance
-from rendezvous_raft.context import CONTEXT_HEADER, Session, current_session, use_session
+from rendezvous_raft.context import CONTEXT_HEADER, Session, current_session, use_session, workload
 from rendezvous_raft.context.deadline import timeout_headers
 from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.request.incoming import new_request, new_request_id
@@ -60,7 +60,7 @@ async def in_turn(piece, times_s=TIMES_S, workers=1):
 
 
 def worst(outcomes):
-    return max(outcomes, key=["fresh", "counted", "silent", "failed"].index)
+    return max(outcomes, key=["fresh", "own", "counted", "silent", "failed"].index)
 
 
 # Pages
@@ -85,7 +85,8 @@ async def save(app):
 def write_of_another(app):
     """Returns a new row, which the context of the current request does not name."""
     with use_session(new_request()):
-        return app.write()
+        app.rows_of_others.add(row := app.write())
+    return row
 
 
 async def write_and_read(app):
@@ -195,14 +196,46 @@ async def after_lost_response(app):
     return await read_unnamed_write(app, queries=3)
 
 
-async def form_after_another_write(app):
-    """A form reads a row that another user has just changed, and would save what it has read."""
+async def after_another_write(app, method="GET"):
+    """A page reads a row that another user has just changed, and would save what it has read.
+
+    That is also the page of a user whose browser has not sent the cookie, as on another host name.
+    """
 
     async def piece():
         due_s, row = elapsed_s(), write_of_another(app)
-        app.note((await page(app, partial(app.read, row), method="POST"))[0], due_s)
+        app.note((await page(app, partial(app.read, row), method=method))[0], due_s)
 
     await stream(piece)
+
+
+async def read_after_news(app, hear):
+    """A page reads, and then hears of a newer row. Only the second read counts."""
+    await app.read(OLD_ROW)
+    row = write_of_another(app)
+    await hear(app)
+    return await app.read(row)
+
+
+async def newest_row_twice(app):
+    """A page finds the newest row, and keeps fetching it. A row that vanishes fails the page."""
+
+    async def steps():
+        outcomes = [await app.read(OLD_ROW)]
+        row = write_of_another(app)
+        await app.read(row)  # The row is newer than the request, so this read may miss it.
+        for _ in range(5):
+            had_row = app.found
+            await advance(0.2)
+            await app.read(row)
+            outcomes += ["failed"] * bool(had_row and not app.found)
+        return worst(outcomes)
+
+    async def piece():
+        due_s = elapsed_s() + 1
+        app.note((await page(app, steps))[0], due_s)
+
+    await stream(piece, range(0, 140, 7))
 
 
 async def read_under_lock(app):
@@ -329,6 +362,20 @@ async def api_client(app, **options):
     await stream(piece)
 
 
+async def api_client_with_jars(app):
+    """Two workers have one key and their own cookies. The reader has written once."""
+    writer, reader = {}, {}
+    await page(app, partial(save, app), reader, API_HEADERS, "POST")
+
+    async def piece():
+        row, _ = await page(app, partial(save, app), writer, API_HEADERS, "POST")
+        await advance(0.005)
+        due_s = elapsed_s()
+        app.note((await page(app, partial(app.read, row), reader, API_HEADERS))[0], due_s)
+
+    await stream(piece)
+
+
 async def bystander_of_api_clients(app):
     """Browsers that have written nothing share the pool with API clients that only read."""
 
@@ -421,6 +468,8 @@ async def parallel_write(app):
             headers = context_headers()
         with use_session(Session(caller.context)):
             row = app.write()
+        if app.node is None:  # Only a cluster connects the call to that write.
+            app.rows_of_others.add(row)
         app.note((await page(app, partial(app.read, row), headers=headers))[0], due_s)
 
     await stream(piece)
@@ -431,6 +480,7 @@ async def call_without_context(app):
 
     async def piece():
         due_s, (row, _) = elapsed_s(), call_after_write(app, timeout_s=5)
+        app.rows_of_others.add(row)  # Nothing connects the call to that write.
         app.note((await page(app, partial(app.read, row), headers={"accept": "*/*"}))[0], due_s)
 
     await stream(piece)
@@ -519,6 +569,23 @@ async def queue(app, *, attempts=1, forks=False, is_fresh=False, transaction_s=0
     await in_turn(send, **queueing)
 
 
+async def tasks_in_turn(app):
+    """A user presses "pay" twice. The second task must see what the first one has saved."""
+
+    async def run(first, second, due_s):
+        with jobs.running(app.incoming, first, name="pay"):
+            row = app.write()
+        await advance(ANSWER_S)
+        with jobs.running(app.incoming, second, name="pay"):
+            app.note(await app.read(row), due_s)
+
+    def press():
+        with use_session(new_request()):
+            return jobs.fields_to_send()
+
+    await in_turn(lambda: run(press(), press(), elapsed_s()))
+
+
 async def task_without_context(app):
     """A scheduler, or a program without Rendezvous, sends a task about a new row."""
 
@@ -564,6 +631,7 @@ async def bystander_of_tasks(app):
 
 async def unknown_worker(app):
     """A process that is known to serve others takes jobs from a queue that has no hook."""
+    workload.note_worker()
     with use_session(ScriptSession(new_request_id, {}, lambda: True, lambda: True)):
         await read_news(app)
 
@@ -606,7 +674,13 @@ WORK = {
 
 UNNAMED_WORK = {
     "API client with the token": partial(api_client, returns_token=True),
-    "form after another's write": form_after_another_write,
+    "form after another's write": partial(after_another_write, method="POST"),
+    "page after another's write": after_another_write,
+    "long poll": _page(read_after_news, hear=lambda _: advance(0.3)),
+    "page after a primary's row": _page(read_after_news, hear=lambda app: app.read_primary()),
+    "page that reads a row again": newest_row_twice,
+    "task after another task": tasks_in_turn,
+    "API client with cookie jars": api_client_with_jars,
     "read under a lock": read_under_lock,
     "page after a stream's write": partial(
         after_late_write, is_complete=False, content_type="text/event-stream"

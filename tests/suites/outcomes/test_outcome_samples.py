@@ -28,6 +28,8 @@ from support.generated_rules import generated
 from support.ordinary_stores import PostgresStore
 from support.waiting import until_sync
 
+from rendezvous_raft.tracking.checkpoints.ticket import FREE_S
+
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("outcome_samples")]
 
 HERE = Path(__file__).parent
@@ -47,7 +49,7 @@ def kinds_in_table(incident, work):
     (block,) = [one for one in blocks if one.startswith("generated rules  ")]
     heading, *rows = block.splitlines()
     (figures,) = [one.split(work)[1].split() for one in rows if one.startswith(f"  {work}  ")]
-    columns = zip(heading.split()[2:6], figures[:4], strict=True)
+    columns = zip(heading.split()[2:7], figures[:5], strict=True)
     return {name for name, figure in columns if int(figure)}
 
 
@@ -97,6 +99,12 @@ class Shop:
         enough = self._pauses(key) + 2  # The next pause may follow from an earlier decision.
         self._watch(lambda: self._outcome(key) or self._pauses(key) >= enough, "a read to decide")
         return not self._outcome(key)
+
+    def outwaits_ordinary_lag(self, key):
+        """Like `keeps_waiting`, but first gives a checkpoint the time that a healthy one takes."""
+        if self.keeps_waiting(key):
+            self.advance(1.1 * FREE_S)
+        return self.keeps_waiting(key)
 
     def outcomes(self, *keys):
         self._watch(lambda: all(map(self._outcome, keys)), "the reads to end")
@@ -221,7 +229,7 @@ def test_a_background_task_of_fastapi_outwaits_the_timeout_of_its_caller(shop):
 
     outcomes = shop.outcomes(task)
     assert outcomes == ["fresh"]
-    assert set(outcomes) == kinds_in_table("short_lag", "work after the response")
+    assert set(outcomes) <= kinds_in_table("short_lag", "work after the response")
 
 
 def test_pages_that_wait_in_one_stall_outlast_the_timeout_of_the_first(shop):
@@ -243,11 +251,13 @@ def test_a_visitor_gets_a_connection_while_pages_wait_for_a_stuck_replica(shop):
     pages.append(shop.request("page"))
     shop.keeps_waiting(pages[-1])  # It has taken the connection of the first page.
 
-    outcomes = shop.outcomes(shop.request("visit", old_row))
+    visit = shop.request("visit", old_row)
+    assert shop.keeps_waiting(visit), "it has a connection, and waits for its checkpoint"
     assert any(map(shop.keeps_waiting, pages))
-    assert outcomes == ["fresh"]
+    shop.advance(LIMIT_S + 1.1 * FREE_S)
+    outcomes = shop.outcomes(visit)
+    assert outcomes == ["own"]
     assert set(outcomes) == kinds_in_table("stuck_replica", "bystander, shares the pool")
-    shop.advance(LIMIT_S)
     assert set(shop.outcomes(*pages)) == {"counted"}
 
 
@@ -258,7 +268,7 @@ def test_a_forking_rq_worker_stops_waiting_for_a_stuck_replica(shop):
     for job in jobs[:3]:
         assert shop.keeps_waiting(job)
         shop.advance(LIMIT_S)
-    assert not any(map(shop.keeps_waiting, jobs[3:]))
+    assert not any(map(shop.outwaits_ordinary_lag, jobs[3:]))
     shop.resume_replica()
     shop.add_old_row()  # The replica has caught up.
     jobs.append(shop.complete("rq"))

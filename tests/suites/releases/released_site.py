@@ -78,18 +78,23 @@ def serve():
     return {"notes": sorted(notes), "context": rv.current_context().encode()}
 
 
+def counted():
+    """Returns how many reads may have missed the writes that their call names."""
+    return sum(n for reason, n in reads_without_evidence().items() if reason != "own_writes")
+
+
 if __name__ == "__main__":
     assert Path(rv.__file__).parent.parent.samefile(Path.cwd()), "another SDK runs"
     for line in sys.stdin:
         method, headers = json.loads(line)
-        before = sum(reads_without_evidence().values())
+        before = counted()
         response = site.test_client(use_cookies=False).open(method=method, headers=headers)
         result = {
             **response.json,
             "cookie": response.headers.get("Set-Cookie", "").partition(";")[0],
             "cookies": [one.partition(";")[0] for one in response.headers.getlist("Set-Cookie")],
             "token": response.headers.get("rendezvous-token"),
-            "counted": sum(reads_without_evidence().values()) > before,
+            "counted": counted() > before,
         }
         sys.stdout.write(json.dumps(result) + "\n")
         sys.stdout.flush()

@@ -113,7 +113,8 @@ def test_a_rollback_closes_a_branch_that_was_registered_during_its_transaction(s
 
 def test_a_reader_that_cannot_check_gets_evidence_for_the_cookie_from_a_monitor(story):
     async def browse(world, form):
-        shard, blind = world.shards[0], replace(SHOP, trust_connection=False)
+        # Such a reader sees no checkpoint either, which would count each page as `own_writes`.
+        shard, blind = world.shards[0], replace(SHOP, trust_connection=False, fresh=False)
         await write(world, form)
         page = world.visit(form.process, world.cookie_of(form))
         page.session.needs.earlier.patience_s = 5

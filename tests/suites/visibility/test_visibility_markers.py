@@ -43,6 +43,7 @@ from visibility_deployment import CHECKPOINT_S, RULES, Deployment, Work, release
 
 from chaos.benches.virtual_time import VirtualLoop, advance, run_virtual
 from rendezvous_raft.context import RendezvousContext, Session
+from rendezvous_raft.context.session import ReadNeeds
 from rendezvous_raft.instrument import server_clock
 from rendezvous_raft.protocol.limits import CONTEXT_BRANCHES_MAX
 from rendezvous_raft.tracking import database_identity
@@ -112,6 +113,8 @@ class Markers(RuleBasedStateMachine):
     """
 
     deployments = (STANDALONE, STANDALONE, MIXED, CLUSTER)
+    is_fresh_by_default = False
+    """Whether every call takes a checkpoint, which would hide most faults of markers."""
 
     def __init__(self):
         super().__init__()
@@ -142,6 +145,8 @@ class Markers(RuleBasedStateMachine):
     def deploy(self, data, has_names, skews_s):
         kinds = data.draw(st.sampled_from(self.deployments))
         self.world = Deployment(self.patch, has_names=has_names)
+        if not self.is_fresh_by_default:
+            self.patch.setattr(ReadNeeds, "make_fresh", lambda *_: None)
         self.processes = self.run(self.world.start, kinds, skews_s)
         self.open_page(0)
 
@@ -310,6 +315,9 @@ class Markers(RuleBasedStateMachine):
             if not (one.state == "open" and one in step.own)
         ]
         expected = self.expected(step, needed, on_primary=how in {"primary", "fall back"})
+        needs = step.work.session.needs
+        if expected and how != "primary" and (needs.news_s or needs.since_s):
+            expected.add("counted")  # A checkpoint may be late, but it fails no read.
         options = {"when_late": "primary"} if how == "fall back" else {}
         options |= {"on_timeout": "proceed"} if how == "proceed" else {}
         chosen = replace(RULES[service], timeout=LONG_S if expected else SHORT_S, **options)
@@ -468,12 +476,17 @@ def _quiet():
     logging.disable(logging.NOTSET)
 
 
-def test_no_read_precedes_its_data_and_visible_data_is_read(checks_coverage):
+class FreshByDefault(WithLosses):
+    is_fresh_by_default = True
+
+
+@pytest.mark.parametrize("machine", [WithLosses, FreshByDefault])
+def test_no_read_precedes_its_data_and_visible_data_is_read(checks_coverage, machine):
     # semantics: E1, E2
     JUDGED.clear()
     examples = max(50, settings().max_examples // 4)
     search = settings(max_examples=examples, stateful_step_count=30, phases=[Phase.generate])
-    run_state_machine_as_test(WithLosses, settings=search)
+    run_state_machine_as_test(machine, settings=search)
     kinds = "guarded", "fresh", "repaired", "released", "read", "DeadlineExceeded"
     if checks_coverage:
         assert min(JUDGED[one] for one in kinds) > 0
@@ -496,7 +509,7 @@ FAULTS = {
     "the ids from a released SDK are ignored": (
         STALE, required_writes.RequiredWrites, "wanted", "elif self._has_unnamed", "elif False"),
     "a read that gives up is not counted": (
-        STALE, read_wait.ReadWait, "_give_up", "self._note_problem(", "slice("),
+        STALE, read_wait.ReadWait, "_give_up", "await self._do_without(", "slice("),
     "an open transaction is released": (
         STALE, required_writes.RequiredWrites, "has_ended", "return self", "return True or self"),
     "a response is ignored": (
@@ -504,7 +517,7 @@ FAULTS = {
     "a request shares a checkpoint that began before it": (
         STALE, checkpoints.Checkpoint, "serves", "self.began_s >", "self.ended_s >"),
     "a fresh read without a checkpoint is not counted": (
-        STALE, read_wait.ReadWait, "keep_waiting_or_give_up", "self._note_problem(", "slice("),
+        STALE, read_wait.ReadWait, "keep_waiting_or_give_up", "await self._do_without(", "slice("),
     "a request keeps its checkpoint after it has lost a context": (
         STALE, requirements, "choose", " and known.serves(requirement.since_s)", ""),
     "a checkpoint serves only the earliest of its causes": (

@@ -8,7 +8,7 @@ rule with `servers = ["*/shop"]`, it finds these cases:
 | a pooler's alias, such as `shop_readonly` | PostgreSQL says that the database is `shop` |
 | no database, as MySQL allows | the user can see a marker table in `shop` |
 | another database, such as `shop_production` | it has a marker table. See `may_adopt` |
-| a MySQL database without one | a statement names a table of `shop`. See `note_qualifiers` |
+| a MySQL database without one | the user can see only that of `shop`. See `_join` |
 
 Only a server that matches no rule is asked, and only if a rule could cover its host and port.
 """
@@ -22,14 +22,10 @@ from rendezvous_raft.instrument.sql.connection.tracked_connection import (
     OwningInstrumentor,
     TrackedConnection,
 )
-from rendezvous_raft.instrument.sql.language.statements import Statement
 
 
 async def resolve(
-    owner: OwningInstrumentor,
-    tracked: TrackedConnection,
-    internal: InternalStatements,
-    statement: Statement | None,
+    owner: OwningInstrumentor, tracked: TrackedConnection, internal: InternalStatements
 ) -> None:
     """Tells `owner`, which matches servers to rules, what a connection's database holds."""
     server = tracked.address.server
@@ -48,26 +44,18 @@ async def resolve(
             await _find_marker_table(owner, tracked, internal)
     # The next call looks the rules up again, with what this or another connection has found.
     tracked.rules, tracked.may_be_alias = None, False
-    if statement is not None:
-        note_qualifiers(owner, tracked, statement)
 
 
-def note_qualifiers(
-    owner: OwningInstrumentor, tracked: TrackedConnection, statement: Statement
-) -> None:
-    """Gives a MySQL database the rules of its neighbour, once a statement reaches into that one.
+def _join(owner: OwningInstrumentor, server: str, neighbour: str) -> None:
+    """Gives a MySQL database without a marker table the rules of the database that has one.
 
-    From then on, the rules cover all statements there, as on a connection without a database.
+    Any statement there may reach that neighbour: by its name, or through a trigger, a view or a
+    procedure. So the rules cover all statements, as on a connection without a database.
     """
-    server = tracked.address.server
-    neighbour = owner.neighbours.get(server)
-    if neighbour is None or tracked.rules or neighbour.lower() not in statement.qualifiers:
-        return
     if server not in owner.real_names:
         owner.note_real_name(server, f"{server.rpartition('/')[0]}/{neighbour}")
         if not owner.rules_of(server):
             owner.adopt(server, has_table=True)
-    tracked.rules = None
 
 
 async def _find_marker_table(
@@ -85,6 +73,7 @@ async def _find_marker_table(
                 break
         # With several marker tables, nothing would say which of them gets a statement's marker.
         if address.database and not has_table and len(schemas) == 1:
-            owner.note_neighbour(address.server, schemas[0])
+            _join(owner, address.server, schemas[0])
+            return
     if internal.fatal is None:
         owner.adopt(address.server, has_table=has_table)

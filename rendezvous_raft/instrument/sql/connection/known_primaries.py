@@ -68,6 +68,10 @@ class KnownPrimaries:
     """Returns the databases and engines of the application, the most likely primary first."""
     chosen: dict[tuple[Address, str], tuple[Target, float]] = field(default_factory=dict)
     """For each replica and service: the server that gets the checkpoints, and until when."""
+    proven: dict[tuple[Address, str], Target] = field(default_factory=dict)
+    """With the same keys: that server, if the last search has shown that the replica follows it."""
+    has_positions: dict[Address, bool] = field(default_factory=dict)
+    """For each MySQL replica: whether it can reach the positions of its primary."""
     independent_until_s: dict[str, float] = field(default_factory=dict)
     """For the identity of each MySQL server: until when the server is known to follow no other.
     That knowledge halves the round trips of a fresh read on a primary."""
@@ -118,7 +122,8 @@ class KnownPrimaries:
 
     def limit_memory(self) -> None:
         """Forgets the findings of a process that has examined very many servers."""
-        for known in (self.chosen, self.independent_until_s, self.uncontested_until_s):
+        until_s = self.independent_until_s, self.uncontested_until_s
+        for known in (self.chosen, self.proven, self.has_positions, *until_s):
             if len(known) >= SERVERS_MAX:
                 known.clear()
 

@@ -304,9 +304,18 @@ def is_named(rule: Rule, *, primary: Address, replica: Address) -> bool:
 
 def is_named_as_replica(rule: Rule, server: Address) -> bool:
     """Returns whether a rule names a server as a replica, and never as a primary."""
+    return _places_in_pairs(rule, server) == {1}
+
+
+def is_named_as_primary(rule: Rule, server: Address) -> bool:
+    """Returns whether a rule names a server as a primary, and never as a replica."""
+    return _places_in_pairs(rule, server) == {0}
+
+
+def _places_in_pairs(rule: Rule, server: Address) -> set[int]:
+    """Returns the server's indexes in the pairs, each of which is (primary, replica)."""
     (place,) = _plain(f"{server.host}:{server.port}")
-    # A pair is (primary, replica), so the server must appear only at index 1.
-    return {pair.index(place) for pair in _pairs_of(rule) if place in pair} == {1}
+    return {pair.index(place) for pair in _pairs_of(rule) if place in pair}
 
 
 def relatives(rule: Rule, server: Address) -> list[tuple[str, int]]:

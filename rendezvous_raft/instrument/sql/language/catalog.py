@@ -30,6 +30,7 @@ from rendezvous_raft.instrument.sql.language.dialects import (
     is_plain,
     literals,
 )
+from rendezvous_raft.instrument.sql.language.gtids import MARIADB, MYSQL, Gtids
 from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
 from rendezvous_raft.system import clock
 
@@ -83,6 +84,8 @@ class DatabaseFacts:
     """Whether the role that has asked may write markers."""
     has_triggers: bool = True
     """Whether a marker table has triggers, rules or partitions, which may refuse a new row."""
+    gtids: Gtids | None = None
+    """The server's kind of GTIDs. None: it has none, or they do not show what it has applied."""
     clock: ServerClock = field(default_factory=ServerClock)
     may_lag: bool = field(init=False)
     """Whether it applies the writes of other servers, even if it also takes writes itself."""
@@ -118,7 +121,9 @@ class DataAccess(NamedTuple):
 class Catalog:
     """The answers of one database to one user. Threads can share it."""
 
-    def __init__(self, dialect: Dialect, database: str) -> None:
+    def __init__(self, dialect: Dialect, database: str, *, is_named_primary: bool = False) -> None:
+        self._is_named_primary = is_named_primary
+        """Whether a rule's `pairs` name the server as a primary, and never as a replica."""
         self.expires_s = clock.monotonic() + FRESH_S
         self.known_facts: DatabaseFacts | None = None
         self._dialect = dialect
@@ -165,7 +170,11 @@ class Catalog:
                 if variables is None:
                     break
                 values = {row[0]: row[1] for row in variables}
-                origin, identity, isolation, is_read_only, now_s, is_subscriber, *_ = rows[0]
+                origin, identity, isolation, is_read_only, now_s, *_ = rows[0]
+                # A primary may get some other tables from elsewhere, and still has its replicas.
+                subscribed = max(row[5] for row in rows)
+                has_source = subscribed == "1" and not (self._is_named_primary and rows[0][-1])
+                is_subscriber = subscribed == "2" or has_source
                 self.known_facts = DatabaseFacts(
                     origin,
                     identity,
@@ -173,12 +182,13 @@ class Catalog:
                     is_read_only == "1",
                     schemas=tuple(row[-1] for row in rows if row[-1]),
                     with_horizon=tuple(row[-1] for row in rows if row[-2] == "1"),
-                    is_subscriber=is_subscriber == "1",
+                    is_subscriber=is_subscriber,
                     is_galera=_is_galera(values),
                     is_unordered_group=_is_unordered_group(values),
-                    is_ordered=is_subscriber != "1" and COMMIT_ORDER not in values,
+                    is_ordered=not is_subscriber and COMMIT_ORDER not in values,
                     may_mark=any(row[-3] == "1" for row in rows),
                     has_triggers=any(row[-4] == "1" for row in rows),
+                    gtids=_gtids(values),
                     clock=ServerClock(int(float(now_s) * 1_000)),
                 )
                 break
@@ -277,6 +287,16 @@ def _is_galera(variables: Mapping[str, str]) -> bool:
     """Returns whether Galera is on. The provider decides if the server lists no `wsrep_on`."""
     has_provider = variables.get("wsrep_provider", "").lower() not in {"", "none"}
     return has_provider and variables.get("wsrep_on") != "OFF"
+
+
+def _gtids(variables: Mapping[str, str]) -> Gtids | None:
+    """Returns None for Aurora, Galera and groups, whose members do not follow a binary log."""
+    shares_storage = "aurora_version" in variables or variables.get("innodb_read_only") == "ON"
+    if shares_storage or _is_galera(variables) or variables.get("group_replication_group_name"):
+        return None
+    if "gtid_strict_mode" in variables:
+        return MARIADB
+    return MYSQL if variables.get("gtid_mode") == "ON" else None
 
 
 def _is_unordered_group(variables: Mapping[str, str]) -> bool:

@@ -20,7 +20,13 @@ from dataclasses import dataclass
 
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.call_limits import GENERATED_ID
-from rendezvous_raft.protocol.markers import HORIZON_COMMENT, MARKER_TABLE, MARKER_TTL_S
+from rendezvous_raft.protocol.markers import (
+    HORIZON_COMMENT,
+    MARKER_TABLE,
+    MARKER_TTL_S,
+    RECORDS_MAX,
+    record_prefix,
+)
 
 BATCH_CHARACTERS_MAX = 4_000
 """The length of a list of literals. A statement has the list up to three times, and must stay below
@@ -70,9 +76,9 @@ class Dialect:
     facts: tuple[str, ...]
     """Alternative queries for `DatabaseFacts`, of which the first that works is used. They return a
     row for each marker table, or one row if there is none. The columns are the origin, the server's
-    identity, the default isolation level, whether the server is read-only, its time, whether it is
-    a logical replica, whether the table has triggers, whether the user may insert markers, whether
-    the table allows a horizon, and the table's schema."""
+    identity, the default isolation level, whether the server is read-only, its time, its logical
+    subscriptions (1 for any table, 2 for this one), whether the table has triggers, whether the
+    user may insert markers, whether the table allows a horizon, and the table's schema."""
     variables: str
     """Returns the names and values of settings that only some servers have. PostgreSQL needs no
     such query."""
@@ -136,6 +142,15 @@ class Dialect:
             wanted += f" AND {self.is_complete}"
         return f"SELECT branch_id, {self.backend} FROM {self.table(schema)} WHERE {wanted}"
 
+    def records(self, schema: str, caller: str) -> str:
+        """Returns the query for the newest records of a caller's writes."""
+        # Every ULID begins with a digit below 8, and all collations order digits alike.
+        first, last = (literals([record_prefix(caller) + one]) for one in "08")
+        return (
+            f"SELECT branch_id FROM {self.table(schema)} WHERE branch_id > {first}"
+            f" AND branch_id < {last} ORDER BY branch_id DESC LIMIT {RECORDS_MAX}"
+        )
+
     def notes(self, schema: str) -> str:
         """Returns the query for the notes: the rows that store the horizon and the origin."""
         wanted = f"branch_id > '{horizon.NOTE}' AND branch_id < '{horizon.AFTER_NOTES}'"
@@ -170,7 +185,8 @@ _RELATIONS = "pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.
 _POSTGRES_FACTS = f"""
 SELECT {{origin}}, extract(epoch FROM pg_postmaster_start_time())::text, s.reset_val,
   pg_is_in_recovery()::int::text, extract(epoch FROM clock_timestamp())::text,
-  EXISTS (SELECT FROM pg_catalog.pg_subscription_rel)::int::text,
+  (EXISTS (SELECT FROM pg_catalog.pg_subscription_rel)::int
+    + EXISTS (SELECT FROM pg_catalog.pg_subscription_rel WHERE srrelid = c.oid)::int)::text,
   coalesce(c.relhastriggers OR c.relhasrules OR c.relkind <> 'r', false)::int::text,
   coalesce(has_table_privilege(c.oid, 'INSERT') AND has_schema_privilege(n.oid, 'USAGE')
     AND current_setting('default_transaction_read_only') = 'off', false)::int::text,
@@ -243,6 +259,11 @@ _MULTI_PRIMARY = (
     "group_replication_consistency",
 )
 """The variables that show whether other servers take writes for the same data."""
+_OF_GTIDS = (
+    *("gtid_mode", "gtid_strict_mode"),
+    *("aurora_version", "innodb_read_only", "group_replication_group_name"),
+)
+"""The variables that show which GTIDs a server has, and whether they prove what it has applied."""
 # Aurora's readers set only the second variable.
 _MYSQL_READ_ONLY = (
     "IF(CONCAT(@@global.read_only) IN ('0', 'OFF') AND NOT @@innodb_read_only, '0', '1')"
@@ -268,8 +289,8 @@ FROM (SELECT 1) one LEFT JOIN (
   WHERE table_name = '{MARKER_TABLE}' ORDER BY table_schema = DATABASE() DESC LIMIT 100
 ) t ON TRUE""",
     ),
-    variables="SHOW GLOBAL VARIABLES"
-    f" WHERE Variable_name IN ({literals([*ISOLATION, COMMIT_ORDER, *_MULTI_PRIMARY])})",
+    variables="SHOW GLOBAL VARIABLES WHERE Variable_name IN"
+    f" ({literals([*ISOLATION, COMMIT_ORDER, *_MULTI_PRIMARY, *_OF_GTIDS])})",
     isolation=f"SHOW SESSION VARIABLES WHERE Variable_name IN ({literals(ISOLATION)})",
     is_read_only="SELECT " + _MYSQL_READ_ONLY,
     backend="CONCAT(CONNECTION_ID())",

@@ -99,8 +99,6 @@ class Statement:
     """Whether it asks for a lock, whose previous holder's writes the request then has to see."""
     locks_table: bool = False
     """Whether it may lock a table against reads, beyond its own end. See `table_locks.py`."""
-    qualifiers: frozenset[str] = frozenset()
-    """In MySQL, the words that precede a dot, and so may be databases."""
     only_kind: Kind | None = field(init=False, repr=False, compare=False)
     """The kind of a single statement, or None for a script of several."""
     is_plain_change: bool = field(init=False, repr=False, compare=False)
@@ -388,7 +386,6 @@ def _classify(shape: str, *, is_mysql: bool, has_backslashes: bool) -> _Shape:
         has_source=not reads and any(_has_source(one, shape, is_mysql=is_mysql) for one in parts),
         takes_lock=not _LOCKS.isdisjoint(names) or any(map(_locks_data, parts)),
         locks_table=any(_locks_table(one, is_mysql=is_mysql) for one in parts),
-        qualifiers=_qualifiers(shape, has_backslashes=has_backslashes) if is_mysql else frozenset(),
     )
     has_variables = not (is_mysql or words.isdisjoint(_NAMES_VARIABLE))
     if not _TWO_PHASE.isdisjoint(kinds):
@@ -440,12 +437,6 @@ _USE = re.compile(r"(?<![\w$])use\b\s*+(`[^`]++`|[\w$]++)(?=\s*+(?:;|$|/\*|--|#)
 
 def _names(tokens: set[str]) -> frozenset[str]:
     return frozenset(token.removeprefix('"') for token in tokens - {"(", ")", "@"})
-
-
-def _qualifiers(shape: str, *, has_backslashes: bool) -> frozenset[str]:
-    name = _quoted_name(is_mysql=True, has_backslashes=has_backslashes)
-    tokens = re.findall(rf"[\w$]++|\.|{name}", shape.lower(), re.DOTALL)
-    return frozenset(word.strip('`"') for word, following in pairwise(tokens) if following == ".")
 
 
 def _has_mysql_state(shape: str, words: set[str]) -> bool:
