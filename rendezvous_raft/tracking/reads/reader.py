@@ -147,7 +147,10 @@ class Reader:
         A driver may send the marker check together with a read that it can repeat. If a marker is
         missing, the driver discards the result and calls `wait`. None: call `wait` at once.
         """
-        if required_checkpoint(session, rule) or session.handling.quiet_s is not None:
+        is_fresh_by_default = session.needs.news_s is not None and rule.fresh is not False
+        if is_fresh_by_default or session.handling.quiet_s is not None:
+            return None
+        if required_checkpoint(session, rule):
             return None
         # After one wait, the request probably has to wait again.
         if session.reads or claims_of(session) or self.observes or not rule.trust_connection:
