@@ -57,6 +57,7 @@ os._exit(0)
 """
 SUMMARY = """\
 Rendezvous observed 4 stale reads among 7 after a write.
+The levels of the reads, without protection: fresh 3, own writes 0, none 5.
 Without --observe, 2 reads would need 2 checkpoints, each a round trip to the primary. These reads \
 may have been stale. In trouble, a budget bounds their price, and most reads see only their \
 caller's own writes. To opt out, use suppress() or `fresh = false`.

@@ -25,14 +25,15 @@ from rendezvous_raft.tracking.reads.observations import Finding, note
 def sent(world, monkeypatch, tmp_path):
     """Returns what has reached `rendezvous run`. A file stands in for the pipe."""
 
-    def receive():
+    def receive(*, has_levels=False):
         (pipe := tmp_path / "pipe").write_bytes(b"")
         note(Finding.FRESH, "flush")  # each finding also sends the earlier ones
         counts = Counter()
         for line in [b"cut", b"1", *pipe.read_bytes().splitlines()]:
             observations.add_line(counts, line)
         pipe.unlink()
-        return Counter({key: count for key, count in counts.items() if key[1] != "flush"})
+        kept = (key for key in counts if key[1] != "flush" and (has_levels or key[0] != "level"))
+        return Counter({key: counts[key] for key in kept})
 
     monkeypatch.setenv(observations.VARIABLE, "1")
     monkeypatch.setenv(observations.PIPE_VARIABLE, str(tmp_path / "pipe"))
@@ -67,6 +68,13 @@ def test_an_observer_checks_once_and_never_waits(
     assert server.read(session) == ("read", 0)
     assert [key[0] for key in sent().elements()] == findings
     assert [cause in one for one in caplog.messages] == [True] * bool(cause)
+
+
+def test_the_summary_gives_each_read_its_lowest_level(server, sent):
+    server.read(request(server.write(0)))
+    for lag_s in (0, 0, inf, inf, inf):
+        server.read(request(server.write(lag_s)).fresh_from_now())
+    assert "fresh 1, own writes 2, none 3." in observations.summary(sent(has_levels=True))
 
 
 def test_a_request_takes_one_checkpoint_for_each_moment(world, server, sent):

@@ -61,8 +61,18 @@ class Finding(StrEnum):
     """A process has imported a driver that is not instrumented."""
 
 
+class Level(StrEnum):
+    """What a read is known to have seen. Without `--observe`, Rendezvous would raise its level."""
+
+    FRESH = "fresh"
+    OWN_WRITES = "own writes"
+    NONE = "none"
+
+
 Key = tuple[str, str, str]
-"""A finding, a service and a place."""
+"""A finding, a service and a place. A `Level` stands in the place, under `_LEVEL`."""
+
+_LEVEL = "level"
 
 _TITLES = {
     Finding.STALE: "Stale reads, whose server lacked a write of their request",
@@ -124,6 +134,13 @@ def note(finding: Finding, service: str, place: str = "", cause: str = "") -> No
         _log.warning("Rendezvous observes: a %s at %s (%d so far)%s", what, place, count, detail)
 
 
+def note_level(level: Level) -> None:
+    """Counts the level of a read, for the summary. Never blocks."""
+    with _lock():
+        _unsent()[_LEVEL, "", level.value] += 1
+        _send()
+
+
 def add_line(counts: Counter[Key], line: bytes) -> None:
     """Adds one line from the pipe to the counts. Ignores a damaged line."""
     with suppress(TypeError, ValueError):
@@ -140,6 +157,9 @@ def summary(counts: Mapping[Key, int]) -> str:
     lines = [
         f"Rendezvous observed {totals[Finding.STALE]} stale reads among {reads} after a write."
     ]
+    if totals[_LEVEL]:
+        levels = ", ".join(f"{one} {counts.get((_LEVEL, '', one.value), 0)}" for one in Level)
+        lines.append(f"The levels of the reads, without protection: {levels}.")
     if unjudged := totals[Finding.UNKNOWN] + totals[Finding.UNPROTECTED]:
         lines.append(f"It could not judge {unjudged} reads, which may have been stale too.")
     if checkpoints := totals[Finding.CHECKPOINT]:

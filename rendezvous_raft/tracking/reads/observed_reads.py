@@ -11,6 +11,7 @@ from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session
 from rendezvous_raft.context.claims import claimed_markers
+from rendezvous_raft.context.handling import Priority
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.system.callers import place_in_application
@@ -18,7 +19,7 @@ from rendezvous_raft.tracking.checkpoints.required_checkpoints import required_c
 from rendezvous_raft.tracking.read_source import AbsenceReason, RuleSettings, Source
 from rendezvous_raft.tracking.reads import observations, unprotected
 from rendezvous_raft.tracking.reads.marker_checks import MarkerChecks
-from rendezvous_raft.tracking.reads.observations import Finding
+from rendezvous_raft.tracking.reads.observations import Finding, Level
 from rendezvous_raft.tracking.reads.required_writes import (
     ClusterAccess,
     NodeAnswers,
@@ -43,15 +44,19 @@ async def observe(
     """
     await start.examine(rules)
     session.handling.active_s = clock.monotonic()
+    levels: set[Level] = set()
     for rule in rules:
         if source is not None:
-            await _check_markers(session, rule, source)
-            await _note_checkpoint(session, rule, source, start)
+            levels.add(await _check_markers(session, rule, source))
+            levels.add(await _note_checkpoint(session, rule, source, start))
         elif cluster is not None:
             _observe_at_node(cluster, requests_of(session), rule)
+    if levels:
+        observations.note_level(max(levels, key=list(Level).index))
 
 
-async def _check_markers(session: Session, rule: RuleSettings, source: Source) -> None:
+async def _check_markers(session: Session, rule: RuleSettings, source: Source) -> Level:
+    """Records whether a read has its own writes. Returns the highest level that this allows."""
     requests, answers = requests_of(session), read_state_of(session).node_answers
     # Collect the markers that the read needs for all its requests, and check for them once.
     all_required = [RequiredWrites(one, rule, None, answers) for one in requests]
@@ -72,27 +77,33 @@ async def _check_markers(session: Session, rule: RuleSettings, source: Source) -
     else:
         if wanted:  # A read that needs no write gives no finding.
             observations.note(Finding.FRESH, rule.service)
-        return
+        return Level.FRESH
     observations.note(finding, rule.service, place_in_application(), cause)
+    return Level.NONE
 
 
 async def _note_checkpoint(
     session: Session, rule: RuleSettings, source: Source, start: ReadStart
-) -> None:
-    """Records whether the read would take a checkpoint, or use that of an earlier read."""
+) -> Level:
+    """Records whether the read would take or reuse a checkpoint. Returns its level without one."""
     if (required := required_checkpoint(session, rule, start.required(rule))) is None:
         if start.is_too_late:
             cause = "it runs outside of any request, and would get no checkpoint"
             observations.note(Finding.UNPROTECTED, rule.service, place_in_application(), cause)
-        return
+            return Level.NONE
+        may_lack_others = rule.fresh is False and await resolved(source.may_lag(rule))
+        return Level.OWN_WRITES if may_lack_others else Level.FRESH
     if stand_ins(session, rule, required) or not await resolved(source.may_lag(rule)):
-        return
+        return Level.FRESH
     observed_s = read_state_of(session).observed_s
     if observed_s.get(rule.service) == required.since_s:
         observations.note(Finding.SAME_CHECKPOINT, rule.service)
     else:
         observed_s[rule.service] = required.since_s
         observations.note(Finding.CHECKPOINT, rule.service, place_in_application())
+    # Only the primary's records name the writes of an API client without the token.
+    has_unnamed = session.handling.caller and session.priority is not Priority.PAGE
+    return Level.NONE if has_unnamed else Level.OWN_WRITES
 
 
 def _observe_at_node(cluster: ClusterAccess, requests: list[Session], rule: RuleSettings) -> None:
