@@ -30,6 +30,7 @@ from rendezvous_raft.devcluster.topology import free_ports
 
 LAG_S = 0.05
 READING_EVERY_S = 0.25
+REQUESTS_PER_EDIT = 4
 THREADS = 4
 """Of each worker of gunicorn. SQLAlchemy's default pool keeps a connection for each of them."""
 SERVICE, REGION = "shop", "local"
@@ -82,8 +83,11 @@ class Crowd:
         """Runs nodes, a monitor, and the application with `register_all` during a block."""
         return self._serving("registered", options=["--service", SERVICE], nodes=nodes)
 
-    async def edit(self, *, edits, pause_s=0, padding_bytes=0):
-        """Lets all users make some edits, each after a random pause with the mean `pause_s`."""
+    async def edit(self, *, edits, pause_s=0, padding_bytes=0, readers=0):
+        """Lets all users make some edits, each after a random pause with the mean `pause_s`.
+
+        So many `readers` only open their page, as often as an edit sends requests.
+        """
         readings, loop = [], asyncio.get_running_loop()
         self.latencies_s.clear()
 
@@ -95,12 +99,17 @@ class Crowd:
                     assert self._counts_stale, f"{page.url} is stale"
                     self.stale_pages.append(page.url)
 
+        def read_once(browser):
+            for _ in range(REQUESTS_PER_EDIT):
+                accepted(browser.get(self._paths[browser]))
+
         async def use(number, browser):
             rng = random.Random(number)
             for _ in range(edits):
                 idle_s = rng.uniform(0, 2 * pause_s)
                 await asyncio.sleep(idle_s)  # tidy: allow sleeping-tests: only price.py pauses
-                await loop.run_in_executor(threads, edit_once, browser)
+                visit = read_once if number < readers else edit_once
+                await loop.run_in_executor(threads, visit, browser)
 
         threads = ThreadPoolExecutor(self._users)
         try:
@@ -115,6 +124,13 @@ class Crowd:
         # The buffers of requests in flight are the application's own, so only the ends count.
         kept_mb = Cost.of([readings[0], readings[-1]]).growth_mb
         return replace(Cost.of(readings), growth_mb=kept_mb)
+
+    def marker_rows(self):
+        """Returns the size of the marker table."""
+        database, ask = self.installation.directory.name, self._postgres.ask
+        if ask(PRIMARY, "SELECT to_regclass('rendezvous_branches')", database) == [None]:
+            return 0
+        return ask(PRIMARY, "SELECT count(*) FROM rendezvous_branches", database)[0]
 
     async def outage(self, **load):
         """Returns the cost of `edit` without any node, and that of registering its writes later."""
