@@ -79,10 +79,15 @@ class Primary:
     """Whether no replica is connected. Only MariaDB shows that to every user."""
     was_left: bool = False
     """Whether it has had replicas since it started, and feeds none any more."""
+    has_source: bool = False
+    """MySQL: whether it replicates other data from elsewhere."""
 
 
-async def require_primary(server: SqlServer, change: Change) -> Primary:
-    """Raises `NotPrimary` unless the server shows that this change is safe there."""
+async def require_primary(server: SqlServer, change: Change, *, is_named: bool = False) -> Primary:
+    """Raises `NotPrimary` unless the server shows that this change is safe there.
+
+    `is_named` says that the settings call it a primary. It may then get other data from a source.
+    """
     if not server.is_mysql:
         if (await server.run(_IN_POSTGRES.format(table=server.table.encode().hex())))[0][0] != "0":
             raise NotPrimary("it is a replica")
@@ -90,7 +95,11 @@ async def require_primary(server: SqlServer, change: Change) -> Primary:
     facts = await _facts(server.run)
     is_oracle, sources = "server_uuid" in facts, await _sources(server, facts)
     is_running = is_oracle and any(set(row[_THREADS]) != {"No"} for row in sources or ())
-    if is_running or _is_set(facts, "read_only", "innodb_read_only", "Slaves_running"):
+    is_read_only = _is_set(facts, "read_only", "innodb_read_only")
+    if is_read_only or is_running or _is_set(facts, "Slaves_running"):
+        may_be_primary = is_named and change is Change.CHECKPOINT and not is_read_only
+        if may_be_primary and await has_only_own_writes(server):
+            return Primary(Change.CHECKPOINT, has_source=True)
         raise NotPrimary("it is a replica")
     if _is_set(facts, *_OF_GROUPS):
         return Primary(has_peers=True)
@@ -128,6 +137,11 @@ async def has_all_recent_writes(server: SqlServer) -> bool:
     """
     recent = await server.recent_primaries()
     return len(recent) >= OWN_WRITES_MIN and set(recent) == {await server.name()}
+
+
+async def has_only_own_writes(server: SqlServer) -> bool:
+    """Returns whether none of the recent markers has come from another server."""
+    return set(await server.recent_primaries()) <= {await server.name()}
 
 
 def _refuse_idle_restart(facts: Mapping[str, str]) -> None:

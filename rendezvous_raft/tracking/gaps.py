@@ -36,8 +36,8 @@ class Trait(Flag):
 
 
 _NO_PRIMARY = (
-    "For a checkpoint, the process must reach the primary. Where checkpoints are rows, as in"
-    f" PostgreSQL, its user needs SELECT, INSERT and DELETE on {MARKER_TABLE}. If the application"
+    "For a checkpoint, the process must reach the primary. Where checkpoints are rows, its"
+    f" user needs SELECT, INSERT and DELETE on {MARKER_TABLE}. If the application"
     " does not name the primary, set `primary` in the rule"
 )
 _RELEASE = (

@@ -30,6 +30,17 @@ def rig(servers, request, tmp_path):
 
 
 @pytest.fixture
+def without_positions(monkeypatch):
+    """A stand-in for a server whose positions prove nothing, such as Aurora."""
+    from rendezvous_raft.instrument.sql.connection.replication_proof import StandbyProof
+    from rendezvous_raft.instrument.sql.language import catalog
+
+    monkeypatch.setattr(StandbyProof, "feed", None)
+    monkeypatch.setattr(catalog, "MARIADB", None)
+    monkeypatch.setattr(catalog, "MYSQL", None)
+
+
+@pytest.fixture
 def subscriber(rig, tmp_path):
     from sql_rig import Subscriber
 

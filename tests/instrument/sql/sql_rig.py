@@ -181,8 +181,6 @@ class Servers:
         self.pair = list(map(address_of, self.urls.values()))
         self.needed_pairs = [self.pair] * (kind == "oracle")
         """Oracle's MySQL shows an ordinary user nothing of its replication."""
-        self.rows_per_checkpoint = int(not is_mysql)
-        """In MySQL and MariaDB, a checkpoint is a position."""
         self._store, self._link, self._loop = store, store.link, loop
         self._admins = {
             region: stack.enter_context(

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
         *map(long, ("pymysql", "psycopg2", "asyncpg", "psycopg_async", "postgresql+psycopg")),
     ]
 )
-def test_only_a_read_of_a_replica_after_a_lock_takes_a_checkpoint(rig):
+def test_only_a_read_of_a_replica_after_a_lock_takes_a_checkpoint(rig, without_positions):
     rig.instrument(standalone=True)
     primary, replica = rig.connect(), rig.connect("us")
     named = "GET_LOCK('row', 1)" if rig.servers.is_mysql else "pg_try_advisory_lock(1)"

@@ -234,6 +234,7 @@ def test_a_read_that_cannot_fall_back_says_once_why(rig, start, caplog, setting,
     reader = start(fresh=True, primary=rig.servers.pair[0], servers=rig.servers.pair[1:])(
         rig.servers.urls["us"]
     )
+    rig.servers.unseen(BUMP)
     for _ in range(2):
         with request():
             reader(setting), reader(query), reader("ROLLBACK")
@@ -380,7 +381,7 @@ def test_primary_connections_get_a_new_token(rig, start, monkeypatch, reading_us
     rig.servers.unseen(BUMP)
     with request() as counts, fresh():
         reader(READ)
-    assert len(rig.servers.markers()) == rig.servers.rows_per_checkpoint
+    assert not rig.servers.markers()
     assert counts == visit(writer, reader) == FELL_BACK
 
 
@@ -469,7 +470,7 @@ def test_a_connector_that_was_never_used_serves_checkpoints_and_fallback_reads(r
     rig.servers.unseen(BUMP)
     with request() as counts, fresh():
         assert rig.done(reader.exec_driver_sql(READ)).all() == [(1, 1)]
-    assert (counts, len(rig.servers.markers())) == (FELL_BACK, rig.servers.rows_per_checkpoint)
+    assert (counts, rig.servers.markers()) == (FELL_BACK, set())
 
 
 @pytest.mark.parametrize("was_used", [False, True])
@@ -478,6 +479,7 @@ def test_a_creator_that_shares_one_connection_keeps_it(rig, start, was_used):
     reader, shared = start()(rig.servers.urls["us"]), psycopg.connect(rig.servers.urls["eu"])
     rig.callback(shared.close)
     _unused = (connected if was_used else engine_of)(rig, lambda: shared)
+    rig.servers.unseen("DELETE FROM posts")
     shared.execute(BUMP)
     with request() as counts, fresh():
         assert reader(READ)[0] == ROWS
@@ -550,7 +552,7 @@ def test_a_fallback_read_gains_nothing_from_the_factory_of_the_primary(rig, star
 @pytest.mark.parametrize(
     ("rig", "other"), [("psycopg", "asyncpg"), ("asyncpg", "psycopg2")], indirect=["rig"]
 )
-def test_a_checkpoint_uses_a_factory_with_or_without_asyncio(rig, start, other):
+def test_a_checkpoint_uses_a_factory_with_or_without_asyncio(rig, start, other, without_positions):
     start()
     create = create_async_engine if other == "asyncpg" else sqlalchemy.create_engine
     _unused = create(rig.servers.urls["eu"].replace(":", f"+{other}:", 1))

@@ -19,6 +19,7 @@ one address. The *replication proof* shows that a replica follows a certain prim
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -29,6 +30,7 @@ from rendezvous_raft.instrument.sql.connection import login_factories, server_lo
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link
 from rendezvous_raft.instrument.sql.connection.login_factories import Factory, RepeatedCall, Target
 from rendezvous_raft.instrument.sql.connection.replication_proof import StandbyProof
+from rendezvous_raft.instrument.sql.language.wal_positions import Feeds
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.read_source import SeenMarkers
@@ -71,7 +73,9 @@ class KnownPrimaries:
     proven: dict[tuple[Address, str], Target] = field(default_factory=dict)
     """With the same keys: that server, if the last search has shown that the replica follows it."""
     has_positions: dict[Address, bool] = field(default_factory=dict)
-    """For each MySQL replica: whether it can reach the positions of its primary."""
+    """For each replica: whether it can reach the positions of its primary."""
+    feeds: defaultdict[Address, Feeds] = field(default_factory=lambda: defaultdict(Feeds))
+    """For each standby of PostgreSQL: the connections on which those positions count."""
     independent_until_s: dict[str, float] = field(default_factory=dict)
     """For the identity of each MySQL server: until when the server is known to follow no other.
     That knowledge halves the round trips of a fresh read on a primary."""
@@ -123,7 +127,7 @@ class KnownPrimaries:
     def limit_memory(self) -> None:
         """Forgets the findings of a process that has examined very many servers."""
         until_s = self.independent_until_s, self.uncontested_until_s
-        for known in (self.chosen, self.proven, self.has_positions, *until_s):
+        for known in (self.chosen, self.proven, self.has_positions, self.feeds, *until_s):
             if len(known) >= SERVERS_MAX:
                 known.clear()
 

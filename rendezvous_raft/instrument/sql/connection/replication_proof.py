@@ -47,6 +47,7 @@ import re
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Hashable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import lru_cache
@@ -56,8 +57,10 @@ from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.rule_types.sql import SqlRule
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
+from rendezvous_raft.instrument.sql.connection.marker_table import as_server
 from rendezvous_raft.instrument.sql.language.catalog import Ask
 from rendezvous_raft.instrument.sql.language.dialects import batches, is_plain, literals
+from rendezvous_raft.proofs.sql_primary import has_only_own_writes
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import clock
 
@@ -137,6 +140,14 @@ class StandbyProof:
     shared_s: float = field(default_factory=lambda: SHARED_S)
     """How long requests may reuse the last success without asking the servers. This shrinks as the
     proof nears its end, so that the process gets more chances to renew the proof."""
+
+    @property
+    def feed(self) -> tuple[str, tuple[str, str]] | None:
+        """The primary's process, with the standby's and its receiver, if they share a position."""
+        standby = self._accepted
+        if standby is None or not (standby.receiver and self._recent[-1].has_standbys):
+            return None
+        return self._processes[1], (standby.process, standby.receiver)
 
     def has_seen(self, lsn: int) -> bool:
         """Returns whether the primary has recently reported this log position."""
@@ -295,6 +306,17 @@ async def as_replica(internal: InternalStatements, rule: Rule) -> Replica | None
     kind = _MysqlReplica if internal.dialect.is_mysql else _Standby
     # `facts` describes the database, and tells which schema has the rule's marker table.
     return await kind.on(internal, (await internal.facts()).schema(rule))
+
+
+async def is_follower(internal: InternalStatements, rule: Rule, address: Address) -> bool:
+    """Returns whether a writable MySQL server may get a rule's data from another server."""
+    if await as_replica(internal, rule) is None:
+        return False
+    # A primary may get some other tables from elsewhere.
+    if is_named_as_primary(rule, address):
+        with suppress(Exception):  # tidy: allow swallowing: in doubt, it is a replica
+            return not await has_only_own_writes(await as_server(internal, rule))
+    return True
 
 
 def is_named(rule: Rule, *, primary: Address, replica: Address) -> bool:
