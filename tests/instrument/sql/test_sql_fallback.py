@@ -34,7 +34,8 @@ from support.slow_primary import hurry
 from support.spans import SERVER, traced
 from support.waiting import until_sync
 
-from rendezvous_raft.context import use_session
+from rendezvous_raft.context import current_session, use_session
+from rendezvous_raft.context.handling import Priority
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sql.adapters import django_databases as django_adapter
 from rendezvous_raft.instrument.sql.connection import replication_proof
@@ -271,9 +272,11 @@ def test_a_request_falls_back_once(rig, application, timeless, monkeypatch, is_p
     writer, reader = app.add(to_primary.url), app.add(to_replica.url, autocommit=False)
     if is_pooled:
         as_if_pooled(monkeypatch)
+    monkeypatch.setattr("rendezvous_raft.context.session.PAUSE_S", 3_600.0)
 
     def added_round_trips(reads):
         with request() as counts:
+            current_session().needs.make_fresh(Priority.PAGE)  # as the hook of any server does
             writer(BUMP)
             to_primary.round_trips = to_replica.round_trips = 0
             for _ in range(reads):
