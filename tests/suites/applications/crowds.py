@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 import random
+import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -19,11 +21,12 @@ from installations import (
     redis,
     wait_until_listening,
 )
-from support.waiting import until
+from support.waiting import until, until_sync
 from visits import Addresses, accepted
 
 from chaos.metering.costs import Cost
 from chaos.metering.meter import RETURN_FREE_MEMORY, Meter, Site
+from chaos.metering.process_usage import family
 from chaos.running.nodes import Nodes
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, MonitorSettings
 from rendezvous_raft.devcluster.topology import free_ports
@@ -124,6 +127,13 @@ class Crowd:
         # The buffers of requests in flight are the application's own, so only the ends count.
         kept_mb = Cost.of([readings[0], readings[-1]]).growth_mb
         return replace(Cost.of(readings), growth_mb=kept_mb)
+
+    def restart_workers(self):
+        """Lets gunicorn replace its workers, which then know nothing of earlier conditions."""
+        (server,) = self._meter.site.pids
+        old = set(family(server)) - {server}
+        os.kill(server, signal.SIGHUP)
+        until_sync(lambda: old.isdisjoint(family(server)), timeout_s=PATIENCE_S)
 
     def marker_rows(self):
         """Returns the size of the marker table."""

@@ -114,8 +114,9 @@ class Lines:
                 async with serving:
                     link.one_way_s = DISTANCE_S / 2
                     await asyncio.to_thread(self.postgres.make_replica_late, DISTANCE_S / 2)
+                    await asyncio.to_thread(self.crowd.restart_workers)
                     # This opens the further connections, and lets each process see the distance.
-                    await self.crowd.edit(edits=2, readers=self.load["readers"])
+                    await self.crowd.edit(edits=3, readers=self.load["readers"])
                     await self.with_lags(f"far, {name}", [DISTANCE_S / 2])
                     link.one_way_s = 0
 
