@@ -32,10 +32,10 @@ def rig(servers, request, tmp_path):
 @pytest.fixture
 def without_positions(monkeypatch):
     """A stand-in for a server whose positions prove nothing, such as Aurora."""
-    from rendezvous_raft.instrument.sql.connection.replication_proof import StandbyProof
     from rendezvous_raft.instrument.sql.language import catalog
+    from rendezvous_raft.instrument.sql.language.wal_positions import Feeds
 
-    monkeypatch.setattr(StandbyProof, "feed", None)
+    monkeypatch.setattr(Feeds, "note_search", lambda *_: None)
     monkeypatch.setattr(catalog, "MARIADB", None)
     monkeypatch.setattr(catalog, "MYSQL", None)
 

@@ -15,6 +15,7 @@ from support.waiting import until_sync
 
 from rendezvous_raft.instrument import fresh, suppress
 from rendezvous_raft.instrument.sql import checkpoint_writer
+from rendezvous_raft.instrument.sql.connection.replication_proof import StandbyProof
 from rendezvous_raft.instrument.sql.language.wal_positions import LISTED_MAX
 from rendezvous_raft.tracking.checkpoints import checkpoint_queue
 
@@ -128,6 +129,20 @@ def test_a_standby_that_reconnects_keeps_its_positions(rig, costs):
         until_sync(lambda: rig.sql(READ, region="us"), timeout_s=None)
         assert read(READ) == ROWS
     assert (rig.servers.markers(), costs.counted) == (set(), {})
+
+
+@using(["psycopg"])
+def test_a_standby_that_is_always_behind_gets_rows_only_until_one_has_arrived(rig, monkeypatch):
+    # A stand-in for a distant standby of a busy server: no position is ever common to both.
+    monkeypatch.setattr(StandbyProof, "feed", None)
+    monkeypatch.setattr(checkpoint_writer, "CHOICE_S", 0.0)
+    reader = protect(rig)
+    for number in range(6):
+        if number == 3:
+            rig.servers.replicate()
+        rig.servers.unseen(f"INSERT INTO items VALUES ({number}, 0)")
+        assert fresh()(is_held)(reader)
+    assert len(rig.servers.markers()) == 3
 
 
 @pytest.mark.parametrize("has_noticed", [True, False])

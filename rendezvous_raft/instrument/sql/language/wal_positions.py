@@ -10,7 +10,8 @@ of two signs shows that:
 
 A former primary has positions too, which the standbys of its successor have passed. So a position
 counts only on a *feed*: the connection over which the standby receives that primary's log. The
-replication proof establishes a feed, and any change of the replication's processes ends it.
+replication proof establishes a feed, or else a row that arrives over it. Any change of the
+replication's processes ends it.
 """
 
 from __future__ import annotations
@@ -102,6 +103,25 @@ class Feeds:
     _senders: str | None = None
     _last: tuple[str, str] = ("", "")
     """The primary's last snapshot, and its id."""
+    _unproven: tuple[str, str] | None = None
+    """The standby that the last search has met."""
+    _rows: tuple[tuple[str, str], ...] = ()
+    """The first two rows since that standby was met, each with its primary's `process`."""
+
+    def note_row(self, primary: str, branch_id: str) -> None:
+        """Notes a checkpoint that is a row."""
+        self._rows = tuple(dict.fromkeys((*self._rows, (primary, branch_id))))[:2]
+
+    def witness(self, standby: tuple[str, str]) -> tuple[str, str] | None:
+        """Returns a primary and a row whose arrival would prove the feed of a standby.
+
+        A standby that receives a busy log late never shows a common position. The first row is no
+        witness, because processes reuse rows, so it may be older than the standby's connection.
+        """
+        if standby != self._unproven:
+            self._unproven, self._rows = standby, ()
+        rows = self._rows
+        return rows[1] if len(rows) > 1 and standby[1] and standby not in self.standbys else None
 
     def note_search(self, proven: tuple[str, tuple[str, str]] | None) -> None:
         """Notes a search for the primary, which may have proven the feed of a standby."""
@@ -112,6 +132,7 @@ class Feeds:
                 self.primary, self.standbys, self._senders = primary, {}, None
             self.standbys.setdefault(standby, None)
             self.backoff.note_success()
+            self._rows = ()
 
     def checkpoint(self, columns: Sequence[str]) -> str | None:
         """Returns the id for an answer to `OF_PRIMARY`. None: the server is not the proven one.
@@ -122,7 +143,7 @@ class Feeds:
         if process != self.primary:
             return None
         if self._senders not in {None, senders}:  # A standby may have left.
-            self.standbys, last = {}, ("", "")
+            self.standbys, self._rows, last = {}, (), ("", "")
         self._senders = senders
         if snapshot != last[0]:
             last = self._last = snapshot, positions.as_id("|".join(columns))
