@@ -212,7 +212,9 @@ class TestPostgres(EndpointContract, TlsContract):
         copy = bench.closed_later(PostgresServer(owner.rpartition("/")[0] + "/copy", timeout_s=60))
         await create_marker_table(copy)
         await copy.run("GRANT SELECT ON rendezvous_branches TO monitor")
-        await copy.run("CREATE TABLE posts (id text PRIMARY KEY, body bytea CHECK (false))")
+        await copy.run("CREATE TABLE posts (id text PRIMARY KEY, body bytea)")
+        # A constraint would not do: dropping it waits for the copy, whose slot waits for the DROP.
+        await copy.run("INSERT INTO posts VALUES ('stalls the copy', '')")
         await copy.run(
             f"CREATE SUBSCRIPTION s CONNECTION '{owner}' PUBLICATION p WITH (create_slot = false)"
         )
@@ -235,7 +237,7 @@ class TestPostgres(EndpointContract, TlsContract):
         with pytest.raises(ProbeError, match="has not copied posts"):
             await anext(probe.follow(probe.endpoints[0], SERVICE))
 
-        await copy.run("ALTER TABLE posts DROP CONSTRAINT posts_check")
+        await copy.run("DELETE FROM posts")
         await until(lambda: copy.run(copied), timeout_s=None)
         assert await find(probe, [branch_id]) == {branch_id}
         assert await copy.run("SELECT FROM posts WHERE id = 'logical'")
