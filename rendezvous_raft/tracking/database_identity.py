@@ -104,6 +104,12 @@ class DatabaseIdentity:
         return AbsenceReason.PROBABLY_FOREIGN if may_be_flushed else AbsenceReason.FOREIGN
 
 
+def without_server(origin: str) -> str:
+    """Returns an origin that only its stored id can tie to a server."""
+    kind, _, rest = origin.partition(".")
+    return f"{kind}..{rest.partition('.')[2]}"
+
+
 def _has_known_format(origin: str) -> bool:
     """Returns False for an origin in another format than `text`, such as `servers/database`."""
     return "/" not in origin and origin.count(".") == 3

@@ -198,7 +198,7 @@ def test_a_variable_turns_the_observer_on(monkeypatch, value, is_on):
 
 def test_an_observer_judges_each_service_of_a_read(server, sent, caplog):
     session = request(server.write(), first := new_id(service="mail"), new_id(service="mail"))
-    assert server.reader.sufficient_markers(session, STRICT) is None
+    assert server.reader.sufficient_markers(session, STRICT, "db:2") is None
     server.read(session, [STRICT, replace(STRICT, service="mail")])
     assert [key[:2] for key in sent()] == [("fresh", "shop"), ("stale", "mail")]
     assert caplog.messages[0].endswith(f"db:2 lacks the write {first}")

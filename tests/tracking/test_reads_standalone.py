@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 from math import inf
 
 import pytest
@@ -421,15 +422,15 @@ def test_a_fresh_request_that_falls_back_early_returns_to_its_replica(server, wo
 
 
 def test_a_driver_may_send_the_check_with_its_read_only_if_the_markers_are_all(server, node):
-    own, sufficient = server.write(), server.reader.sufficient_markers
-    assert sufficient(request(own, new_id(service="mail")), STRICT) == [own]
+    own, sufficient = server.write(), partial(server.reader.sufficient_markers, server=server.name)
+    assert sufficient(request(own, new_id(service="mail"), origin=""), STRICT) == [own]
     assert sufficient(page_after(own), STRICT) == [own]
     (cut := page_after(own)).needs.note_cut_cookie()
     server.read(has_waited := request(own))
     for session in cut, has_waited, request(own, unnamed=("+",)), request(own).fresh_from_now():
         assert sufficient(session, STRICT) is None
     assert sufficient(request(own), BLIND) is None
-    with_cluster = reads.Reader(node, None).sufficient_markers
+    with_cluster = partial(reads.Reader(node, None).sufficient_markers, server=server.name)
     assert (with_cluster(request(own), STRICT), with_cluster(page_after(own), STRICT)) == (
         None,
         [own],
@@ -446,9 +447,12 @@ def test_a_long_lived_connection_remembers_markers_for_the_next_page(
     server.seen = seen = SeenMarkers("replica", **options)
     seen.is_pooled, marker = is_pooled, server.write()
     run_now(MarkerChecks(request(), STRICT, server.source()).absent({marker: HERE}))
-    assert server.reader.has_shown_all(seen, page := page_after(marker), STRICT) == is_shown
+    assert (
+        server.reader.has_shown_all(seen, page := page_after(marker), STRICT, server.name)
+        == is_shown
+    )
     assert seen.is_settled(page, "shop") == is_shown
-    assert not server.reader.has_shown_all(seen, page_after(marker, new_id()), STRICT)
+    assert not server.reader.has_shown_all(seen, page_after(marker, new_id()), STRICT, server.name)
 
 
 @pytest.mark.parametrize(

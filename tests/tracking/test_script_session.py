@@ -230,7 +230,7 @@ def test_a_command_takes_a_checkpoint_only_for_a_replica(
     server, has_written, is_replica, fresh, checkpoints
 ):
     session, rule = starting(*[server.write()] * has_written), replace(STRICT, fresh=fresh)
-    assert server.reader.sufficient_markers(session, rule) is None
+    assert server.reader.sufficient_markers(session, rule, "db:2") is None
     assert server.read(session, rule, is_replica=lambda: is_replica) == ("read", 0)
     assert len(server.checkpoints) == checkpoints
 

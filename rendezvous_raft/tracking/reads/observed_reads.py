@@ -26,6 +26,7 @@ from rendezvous_raft.tracking.reads.required_writes import (
     RequiredWrites,
     requests_of,
 )
+from rendezvous_raft.tracking.reads.server_memory import ServerMemory
 from rendezvous_raft.tracking.reads.unbound_reads import ReadStart
 from rendezvous_raft.tracking.reads.wait_budget import read_state_of
 from rendezvous_raft.tracking.sync_async import resolved, run_now
@@ -37,6 +38,7 @@ async def observe(
     source: Source | None,
     start: ReadStart,
     cluster: ClusterAccess | None,
+    memory: ServerMemory,
 ) -> None:
     """Records whether a read is stale, and whether it would take a checkpoint.
 
@@ -47,7 +49,7 @@ async def observe(
     levels: set[Level] = set()
     for rule in rules:
         if source is not None:
-            levels.add(await _check_markers(session, rule, source))
+            levels.add(await _check_markers(session, rule, source, memory))
             levels.add(await _note_checkpoint(session, rule, source, start))
         elif cluster is not None:
             _observe_at_node(cluster, requests_of(session), rule)
@@ -55,11 +57,15 @@ async def observe(
         observations.note_level(max(levels, key=list(Level).index))
 
 
-async def _check_markers(session: Session, rule: RuleSettings, source: Source) -> Level:
+async def _check_markers(
+    session: Session, rule: RuleSettings, source: Source, memory: ServerMemory
+) -> Level:
     """Records whether a read has its own writes. Returns the highest level that this allows."""
     requests, answers = requests_of(session), read_state_of(session).node_answers
     # Collect the markers that the read needs for all its requests, and check for them once.
     all_required = [RequiredWrites(one, rule, None, answers) for one in requests]
+    for required in all_required:
+        await required.add_other_names(source, memory.origins_of(source.server, rule))
     wanted = {k: v for one in all_required for k, v in one.wanted(in_snapshot=False).items()}
     wanted |= dict.fromkeys(claimed_markers(session, branch_prefix(rule.service)) or (), "")
     checks = MarkerChecks(session, rule, source)

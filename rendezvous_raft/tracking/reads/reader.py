@@ -125,7 +125,9 @@ class Reader:
                 session.needs.note_read(is_on_primary=seen is not None and seen.may_lag is False)
             if self.observes:
                 start = ReadStart(session, source)
-                await observe(session, tuple(rules), source, start, self._clusters[False])
+                await observe(
+                    session, tuple(rules), source, start, self._clusters[False], self._memory
+                )
             elif _is_settled(session, rules, source):
                 return False
             elif await self._read(session, rules, source, is_async=is_async).run():
@@ -141,7 +143,9 @@ class Reader:
         if (session := current_session()) is not None and not self.observes:
             await self._read(session, rules, source, is_async=is_async).prepare()
 
-    def sufficient_markers(self, session: Session, rule: RuleSettings) -> list[str] | None:
+    def sufficient_markers(
+        self, session: Session, rule: RuleSettings, server: str
+    ) -> list[str] | None:
         """Returns the markers whose presence on the server is enough evidence for a read.
 
         A driver may send the marker check together with a read that it can repeat. If a marker is
@@ -161,13 +165,21 @@ class Reader:
             # Unless nobody else knows its id (`is_private`), others may have written for a request.
             if one.writes.unnamed or not (self.is_standalone or one.writes.is_private):
                 return None
-            markers += one.writes.markers
-        return [branch_id for branch_id in markers if branch_id.startswith(prefix)]
+            for branch_id, origin in one.writes.markers.items():
+                is_own: bool | None = branch_id.startswith(prefix)
+                if origin and branch_id[: branch_id.rfind("-") + 1] != prefix:
+                    is_own = self._memory.origins_of(server, rule).is_own(origin)
+                if is_own is None:
+                    return None
+                markers += [branch_id] * is_own
+        return markers
 
-    def has_shown_all(self, seen: SeenMarkers, session: Session, rule: RuleSettings) -> bool:
+    def has_shown_all(
+        self, seen: SeenMarkers, session: Session, rule: RuleSettings, server: str
+    ) -> bool:
         """Returns whether earlier requests have found all that a read needs on its connection."""
         changes = session.writes.changes
-        if seen.is_pooled or (markers := self.sufficient_markers(session, rule)) is None:
+        if seen.is_pooled or (markers := self.sufficient_markers(session, rule, server)) is None:
             return False
         seen.serve(session)
         if is_shown := seen.found.issuperset(markers):

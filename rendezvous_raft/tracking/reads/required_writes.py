@@ -61,7 +61,9 @@ from rendezvous_raft.tracking.read_source import (
     AbsenceReason,
     NoCheckpoint,
     RuleSettings,
+    Source,
 )
+from rendezvous_raft.tracking.reads.known_origins import KnownOrigins
 from rendezvous_raft.tracking.reads.waits import WaitBeforeRead, accepting_absence
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.tracking.writes.write import recent_writes
@@ -169,6 +171,13 @@ class RequiredWrites:
         """The context's unacknowledged branches, other than its markers."""
         self.is_complete = not self._has_unnamed or self._lists_all_writes(unnamed)
         """Whether the context names all writes that it knows of."""
+
+    async def add_other_names(self, source: Source, origins: KnownOrigins) -> None:
+        """Adds the markers of the read's database whose writers call it by another name."""
+        markers = self.session.writes.markers
+        others = {one: markers[one] for one in markers.keys() - self._named.keys() if markers[one]}
+        if others:
+            self._named |= await origins.select(others, source, self._rule)
 
     def _lists_all_writes(self, unnamed: Sequence[str]) -> bool:
         """Returns whether the context has the id of each write, although some have no marker."""

@@ -119,6 +119,9 @@ class Requirements:
     async def find(self, checks: MarkerChecks, memory: ServerMemory) -> None:
         """Finds out which writes the read needs besides those that the context names."""
         self._checks, self._memory, found = checks, memory, self._unnamed_writes()
+        for one in self.writes:
+            source = checks.source
+            await one.add_other_names(source, memory.origins_of(source.server, self.rule))
         if self.may_ask_nodes:
             await self._ask_nodes(one for one in self.writes if one not in self._repairs)
             self._without_node = [one for one in self.writes if one.lacks_only_node]
