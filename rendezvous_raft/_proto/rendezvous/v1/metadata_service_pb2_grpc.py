@@ -132,6 +132,16 @@ class MetadataServiceStub(object):
                 request_serializer=rendezvous_dot_v1_dot_metadata__service__pb2.SubscribeRequest.SerializeToString,
                 response_deserializer=rendezvous_dot_v1_dot_metadata__service__pb2.SubscribeResponse.FromString,
                 _registered_method=True)
+        self.OfferCheckpoints = channel.unary_stream(
+                '/rendezvous.v1.MetadataService/OfferCheckpoints',
+                request_serializer=rendezvous_dot_v1_dot_metadata__service__pb2.OfferCheckpointsRequest.SerializeToString,
+                response_deserializer=rendezvous_dot_v1_dot_metadata__service__pb2.OfferCheckpointsResponse.FromString,
+                _registered_method=True)
+        self.ReportCheckpoints = channel.unary_unary(
+                '/rendezvous.v1.MetadataService/ReportCheckpoints',
+                request_serializer=rendezvous_dot_v1_dot_metadata__service__pb2.ReportCheckpointsRequest.SerializeToString,
+                response_deserializer=rendezvous_dot_v1_dot_metadata__service__pb2.ReportCheckpointsResponse.FromString,
+                _registered_method=True)
 
 
 class MetadataServiceServicer(object):
@@ -209,7 +219,8 @@ class MetadataServiceServicer(object):
 
     def WaitRequest(self, request, context):
         """Blocks until no branch in the scope is open. A timeout is a result, not an error. If the
-        cluster cannot know, the call fails with NOT_FOUND (`visibility_unknown`).
+        cluster cannot know, the call fails with NOT_FOUND (`visibility_unknown`). With `context` or
+        `freshness`, it also waits for a checkpoint, and the answer has a `level`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -264,6 +275,21 @@ class MetadataServiceServicer(object):
         open now, then a SYNCED event, then new branches and closes as they happen.
         A node that is cut off from its cluster ends the stream with the code `no_leader`. It still
         lists what it knows to be open, but sends SYNCED only with `observe_only`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def OfferCheckpoints(self, request, context):
+        """For monitors: streams the checkpoints that the waits of this node need. A checkpoint shows that
+        the replicas of a region have all that their primary had committed when it began.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReportCheckpoints(self, request, context):
+        """For monitors: tells the same node how those checkpoints have ended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -341,6 +367,16 @@ def add_MetadataServiceServicer_to_server(servicer, server):
                     servicer.Subscribe,
                     request_deserializer=rendezvous_dot_v1_dot_metadata__service__pb2.SubscribeRequest.FromString,
                     response_serializer=rendezvous_dot_v1_dot_metadata__service__pb2.SubscribeResponse.SerializeToString,
+            ),
+            'OfferCheckpoints': grpc.unary_stream_rpc_method_handler(
+                    servicer.OfferCheckpoints,
+                    request_deserializer=rendezvous_dot_v1_dot_metadata__service__pb2.OfferCheckpointsRequest.FromString,
+                    response_serializer=rendezvous_dot_v1_dot_metadata__service__pb2.OfferCheckpointsResponse.SerializeToString,
+            ),
+            'ReportCheckpoints': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportCheckpoints,
+                    request_deserializer=rendezvous_dot_v1_dot_metadata__service__pb2.ReportCheckpointsRequest.FromString,
+                    response_serializer=rendezvous_dot_v1_dot_metadata__service__pb2.ReportCheckpointsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -748,6 +784,60 @@ class MetadataService(object):
             '/rendezvous.v1.MetadataService/Subscribe',
             rendezvous_dot_v1_dot_metadata__service__pb2.SubscribeRequest.SerializeToString,
             rendezvous_dot_v1_dot_metadata__service__pb2.SubscribeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def OfferCheckpoints(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/rendezvous.v1.MetadataService/OfferCheckpoints',
+            rendezvous_dot_v1_dot_metadata__service__pb2.OfferCheckpointsRequest.SerializeToString,
+            rendezvous_dot_v1_dot_metadata__service__pb2.OfferCheckpointsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportCheckpoints(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/rendezvous.v1.MetadataService/ReportCheckpoints',
+            rendezvous_dot_v1_dot_metadata__service__pb2.ReportCheckpointsRequest.SerializeToString,
+            rendezvous_dot_v1_dot_metadata__service__pb2.ReportCheckpointsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -77,7 +77,8 @@ class MetadataServiceStub:
     """
     WaitRequest: _grpc.UnaryUnaryMultiCallable[_metadata_service_pb2.WaitRequestRequest, _metadata_service_pb2.WaitRequestResponse]
     """Blocks until no branch in the scope is open. A timeout is a result, not an error. If the
-    cluster cannot know, the call fails with NOT_FOUND (`visibility_unknown`).
+    cluster cannot know, the call fails with NOT_FOUND (`visibility_unknown`). With `context` or
+    `freshness`, it also waits for a checkpoint, and the answer has a `level`.
     """
     CheckRequest: _grpc.UnaryUnaryMultiCallable[_metadata_service_pb2.CheckRequestRequest, _metadata_service_pb2.CheckRequestResponse]
     """Returns whether a branch in the scope is open, without waiting until it is closed."""
@@ -100,6 +101,12 @@ class MetadataServiceStub:
     A node that is cut off from its cluster ends the stream with the code `no_leader`. It still
     lists what it knows to be open, but sends SYNCED only with `observe_only`.
     """
+    OfferCheckpoints: _grpc.UnaryStreamMultiCallable[_metadata_service_pb2.OfferCheckpointsRequest, _metadata_service_pb2.OfferCheckpointsResponse]
+    """For monitors: streams the checkpoints that the waits of this node need. A checkpoint shows that
+    the replicas of a region have all that their primary had committed when it began.
+    """
+    ReportCheckpoints: _grpc.UnaryUnaryMultiCallable[_metadata_service_pb2.ReportCheckpointsRequest, _metadata_service_pb2.ReportCheckpointsResponse]
+    """For monitors: tells the same node how those checkpoints have ended."""
 
 @_typing.type_check_only
 class MetadataServiceAsyncStub(MetadataServiceStub):
@@ -149,7 +156,8 @@ class MetadataServiceAsyncStub(MetadataServiceStub):
     """
     WaitRequest: _aio.UnaryUnaryMultiCallable[_metadata_service_pb2.WaitRequestRequest, _metadata_service_pb2.WaitRequestResponse]  # type: ignore[assignment]
     """Blocks until no branch in the scope is open. A timeout is a result, not an error. If the
-    cluster cannot know, the call fails with NOT_FOUND (`visibility_unknown`).
+    cluster cannot know, the call fails with NOT_FOUND (`visibility_unknown`). With `context` or
+    `freshness`, it also waits for a checkpoint, and the answer has a `level`.
     """
     CheckRequest: _aio.UnaryUnaryMultiCallable[_metadata_service_pb2.CheckRequestRequest, _metadata_service_pb2.CheckRequestResponse]  # type: ignore[assignment]
     """Returns whether a branch in the scope is open, without waiting until it is closed."""
@@ -172,6 +180,12 @@ class MetadataServiceAsyncStub(MetadataServiceStub):
     A node that is cut off from its cluster ends the stream with the code `no_leader`. It still
     lists what it knows to be open, but sends SYNCED only with `observe_only`.
     """
+    OfferCheckpoints: _aio.UnaryStreamMultiCallable[_metadata_service_pb2.OfferCheckpointsRequest, _metadata_service_pb2.OfferCheckpointsResponse]  # type: ignore[assignment]
+    """For monitors: streams the checkpoints that the waits of this node need. A checkpoint shows that
+    the replicas of a region have all that their primary had committed when it began.
+    """
+    ReportCheckpoints: _aio.UnaryUnaryMultiCallable[_metadata_service_pb2.ReportCheckpointsRequest, _metadata_service_pb2.ReportCheckpointsResponse]  # type: ignore[assignment]
+    """For monitors: tells the same node how those checkpoints have ended."""
 
 class MetadataServiceServicer(metaclass=_abc_1.ABCMeta):
     """Registers the writes of a request, and waits until they are visible.
@@ -260,7 +274,8 @@ class MetadataServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_metadata_service_pb2.WaitRequestResponse, _abc.Awaitable[_metadata_service_pb2.WaitRequestResponse]]:
         """Blocks until no branch in the scope is open. A timeout is a result, not an error. If the
-        cluster cannot know, the call fails with NOT_FOUND (`visibility_unknown`).
+        cluster cannot know, the call fails with NOT_FOUND (`visibility_unknown`). With `context` or
+        `freshness`, it also waits for a checkpoint, and the answer has a `level`.
         """
 
     @_abc_1.abstractmethod
@@ -325,5 +340,23 @@ class MetadataServiceServicer(metaclass=_abc_1.ABCMeta):
         A node that is cut off from its cluster ends the stream with the code `no_leader`. It still
         lists what it knows to be open, but sends SYNCED only with `observe_only`.
         """
+
+    @_abc_1.abstractmethod
+    def OfferCheckpoints(
+        self,
+        request: _metadata_service_pb2.OfferCheckpointsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_metadata_service_pb2.OfferCheckpointsResponse], _abc.AsyncIterator[_metadata_service_pb2.OfferCheckpointsResponse]]:
+        """For monitors: streams the checkpoints that the waits of this node need. A checkpoint shows that
+        the replicas of a region have all that their primary had committed when it began.
+        """
+
+    @_abc_1.abstractmethod
+    def ReportCheckpoints(
+        self,
+        request: _metadata_service_pb2.ReportCheckpointsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_metadata_service_pb2.ReportCheckpointsResponse, _abc.Awaitable[_metadata_service_pb2.ReportCheckpointsResponse]]:
+        """For monitors: tells the same node how those checkpoints have ended."""
 
 def add_MetadataServiceServicer_to_server(servicer: MetadataServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
