@@ -14,16 +14,19 @@ from dataclasses import dataclass, field
 from functools import wraps
 from typing import Any, Protocol, TypeAlias
 
-from rendezvous_raft.client import Client, background, evidence
+from rendezvous_raft.client import Client, background, evidence, levels
 from rendezvous_raft.client.checks import wait_margin_s
 from rendezvous_raft.context import RendezvousContext, entered_session, use_session
-from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.errors import RendezvousError, RequestExpired, RequestNotFound
 from rendezvous_raft.propagation import lambda_events
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.messages import find_context, parse_json
-from rendezvous_raft.protocol.policies import OnMissing, OnTimeout
+from rendezvous_raft.protocol.levels import NoCheckpoint
+from rendezvous_raft.protocol.policies import Fresh, OnMissing, OnTimeout
 from rendezvous_raft.system import tracing
+from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.reads.waits import WaitBeforeRead, accepting_absence
+from rendezvous_raft.types import ReadLevel
 
 WAIT_S_MIN = 0.1
 """Shortest wait, however little time is left."""
@@ -33,6 +36,8 @@ FINISH_S_MAX = 3.0
 """How long an invocation waits for them, which is what an outage adds to its duration."""
 IDLE_S_MAX = 60.0
 """Between two events, Lambda freezes the process. After this time, its connections may be lost."""
+UNKNOWN_CALLER_S_MAX = 3.0
+"""How long a new request waits for its checkpoint, which is all that it needs of the cluster."""
 
 Event: TypeAlias = Any
 """The first argument of a handler: usually a `dict`, for direct calls any JSON value."""
@@ -68,6 +73,9 @@ def rendezvous_handler(
     each as an event with one record, because each may belong to another request. Lambda gets all
     `batchItemFailures` that it returns. The response to an HTTP call gets the context, so that the
     next waits of the caller cover what the handler has written.
+
+    The wait also takes a checkpoint, so the handler sees all earlier commits. A missing one fails
+    nothing, and increments `rendezvous_reads_without_evidence_total`.
 
     Args:
         client: The client that waits, and whose region counts. None: a new one, with the settings
@@ -121,6 +129,9 @@ class _Waits:
     gate: WaitBeforeRead
     invocation: Invocation
     reserve_s: float
+    fresh: Fresh
+    outage: Backoff
+    """The pause in which new requests do without the cluster, because it has not answered."""
     total_s: float = 0.0
     failure: RendezvousError | None = None
     """The last error that has taken time."""
@@ -143,14 +154,41 @@ class _Waits:
             # Even the shortest waits add up, and Lambda repeats a batch that runs out of time.
             self.gate.without_evidence(self.failure)
             return
-        wait_s = left_s - kept_s
+        wait_s = max(left_s - kept_s - wait_margin_s(left_s - kept_s), WAIT_S_MIN)
+        if (session := entered_session()) is not None and session.writes.is_blank:
+            self._take_checkpoint(min(wait_s, UNKNOWN_CALLER_S_MAX))
+            return
+        absence = None
         try:
             with accepting_absence():
-                self.gate.ask(self.client, max(wait_s - wait_margin_s(wait_s), WAIT_S_MIN))
+                try:
+                    self.gate.ask(self.client, wait_s, fresh=session is not None and self.fresh)
+                except (RequestNotFound, RequestExpired) as error:
+                    absence = error.details.get("checkpoint_reason", NoCheckpoint.OLD_NODE)
+                    raise
+            if absence is not None:  # The request has no writes, but the wait got no checkpoint.
+                is_complete = session and session.needs.since_s is None
+                level = ReadLevel.OWN_WRITES if is_complete else ReadLevel.NONE
+                levels.count_missing(absence, session, level)
         except RendezvousError as error:
             if error.retryable:
                 self.failure = error
             self.gate.without_evidence(error)
+
+    def _take_checkpoint(self, wait_s: float) -> None:
+        """Covers the earlier writes of a caller that has sent no context. Never raises."""
+        if self.outage.is_active:
+            evidence.count(evidence.Reason.UNAVAILABLE)
+            return
+        try:
+            with use_session(None):  # No node needs to learn of the request.
+                self.client.wait_request(
+                    services=self.gate.services, timeout=wait_s, fresh=self.fresh
+                )
+        except RendezvousError as error:
+            # Such a handler works without the cluster, so an outage must rarely stall it.
+            self.outage.note_refusal()
+            evidence.count(evidence.Reason.UNAVAILABLE, str(error))
 
 
 @dataclass(slots=True, kw_only=True)
@@ -163,6 +201,7 @@ class _Events:
     reserve_s: float
     report_failures: bool
     context_of: FindContext
+    outage: Backoff = field(default_factory=Backoff)
     used_at: float = field(default_factory=time.time)
     """When the last event ended, by the clock that continues while the process is frozen."""
 
@@ -170,7 +209,12 @@ class _Events:
         """Handles one invocation."""
         if time.time() - self.used_at > IDLE_S_MAX:
             self.client.renew_connections()
-        waits = _Waits(self.client, self.gate, invocation, self.reserve_s) if self.gate else None
+        # A caller waits for the answer to an HTTP call, so only such a call gives way.
+        is_call = isinstance(event, Mapping) and "requestContext" in event
+        fresh: Fresh = "cheap" if is_call else "firm"
+        waits = self.gate and _Waits(
+            self.client, self.gate, invocation, self.reserve_s, fresh, self.outage
+        )
 
         def run(part: Event, record: Event, records_left: int) -> Any:
             if lambda_events.is_about_marker(record):

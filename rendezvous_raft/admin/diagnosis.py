@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from rendezvous_raft import AsyncClient, BranchNotFound, Status
+from rendezvous_raft import AsyncClient, BranchNotFound, PermissionDenied, ReadLevel, Status
 from rendezvous_raft.admin.findings import Finding, explain, not_arrived
 from rendezvous_raft.admin.rehearsal.report import UNTRIED, rehearse
 from rendezvous_raft.admin.servers import is_multi_host
@@ -31,6 +31,7 @@ from rendezvous_raft.monitor.primaries import DATABASES
 from rendezvous_raft.monitor.runner import build_probe
 from rendezvous_raft.monitor.settings import WatchConfig
 from rendezvous_raft.protocol.ids import IdFactory
+from rendezvous_raft.protocol.levels import NoCheckpoint
 from rendezvous_raft.protocol.markers import DOCTOR_PREFIX
 from rendezvous_raft.settings.inputs import suggestion
 from rendezvous_raft.settings.servers import Server
@@ -43,6 +44,12 @@ AS_APPLICATION = (
 START_MONITOR = (
     "start one with `rendezvous dev --monitors FILE` or `rendezvous monitor run -c FILE`"
 )
+UPGRADE = "upgrade the nodes and monitors to this release"
+_WITHOUT_CHECKPOINT: dict[str, str] = {
+    NoCheckpoint.UNSUPPORTED: "set checkpoint_url in a [[watch]] without tags to the primary's URL",
+    NoCheckpoint.FAILED: "check checkpoint_url; its user needs a writer's privileges for markers",
+    NoCheckpoint.LAGGING: "check that checkpoint_url leads to the primary of these replicas",
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -193,7 +200,9 @@ class Diagnosis:
             detail = f"no monitor has subscribed to this {'region' if regions else 'service'}{hint}"
             findings.append(Finding("failed", subject, detail, f"check the name; {START_MONITOR}"))
         elif is_sent and self._monitored and all(one.result != "failed" for one in findings):
-            findings.append(await self._wait(region, subject))
+            findings.append(closed := await self._wait(region, subject))
+            if closed.result == "ok":
+                findings.append(await self._try_fresh_read(region, subject))
         return findings
 
     async def _follow(self, probe: Probe, region: str, subject: str) -> Finding:
@@ -224,6 +233,21 @@ class Diagnosis:
         return Finding(
             "failed", subject, detail, f"read its /readyz if one runs, or {START_MONITOR}"
         )
+
+    async def _try_fresh_read(self, region: str, subject: str) -> Finding:
+        """Makes the call of a service in another language. Instrumented reads do without it."""
+        try:
+            found = await self._client.wait_request(
+                service=self._route.service, region=region, timeout=self._timeout_s, fresh=True
+            )
+        except PermissionDenied as error:  # Upgrade from 0.11.0: it lets no monitor wait.
+            cause, advice = error.message, UPGRADE
+        else:
+            if found.level is ReadLevel.FRESH:
+                return Finding("ok", subject, "a node gave a fresh read")
+            cause = found.explanation or "the node is too old"
+            advice = _WITHOUT_CHECKPOINT.get(found.checkpoint_reason, UPGRADE)
+        return Finding("warning", subject, f"a node gives no fresh reads: {cause}", advice)
 
     async def _is_closed(self, region: str, within_s: float) -> bool:
         """Asks with checks, because waits would count as timed out or as prevented stale reads."""

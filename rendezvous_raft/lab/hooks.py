@@ -1,6 +1,6 @@
 """Measures the latency that `/v1/fresh` and `/v1/wait` add to a request, with an idle replica.
 
-The calls are those of a proxy: one at a time, on a connection that stays open.
+The calls are those of a proxy, on connections that stay open: one at a time, or from a crowd.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from rendezvous_raft.lab.local_cluster import SERVICE
 from rendezvous_raft.lab.report import Panel, Report
 from rendezvous_raft.lab.stores.sql import PostgresStore
 from rendezvous_raft.protocol.ids import IdFactory
+from rendezvous_raft.protocol.levels import REASON_HEADER, NoCheckpoint
 from rendezvous_raft.settings.toml import to_toml
 
 REGION = "us"
@@ -33,12 +34,16 @@ PAUSE_S = 0.01
 """Before each call, so that it finds all servers idle."""
 STANDALONE_CALLS_MAX = 20
 """The node has no branch for these writes, so each call is slow."""
+CROWD = 64
+STATISTICS_S = 11.0
+"""An idle connection of PostgreSQL reports its transactions after 10 s at most."""
 
 
 async def measure_hooks(directory: Path, announce: Announce, *, calls: int) -> Report:
     """Calls each hook `calls` times. `/livez` shows the cost of HTTP alone."""
     setup = "PostgreSQL with a standby, neither syncing to the disk, one node and one monitor."
-    report = Report("Latency of the hooks", setup, ("call", "count", "p50_ms", "p99_ms"))
+    columns = ("call", "callers", "count", "p50_ms", "p99_ms", "primary_statements_per_call")
+    report = Report("Latency of the hooks", setup, columns)
     ids = IdFactory()
     async with AsyncExitStack() as stack:
         announce("Starting the servers")
@@ -62,17 +67,25 @@ async def measure_hooks(directory: Path, announce: Announce, *, calls: int) -> R
         unused = [f"1;r={ids.request_id()}" for _ in range(calls + 1)]
         written = [await write(is_registered=True) for _ in unused]
         standalone = [await write(is_registered=False) for _ in unused[: STANDALONE_CALLS_MAX + 1]]
-        wait = f"http://{node}/v1/wait{QUERY}"
-        for name, url, contexts in (
-            ("/livez", f"http://{node}/livez", unused),
-            ("/v1/fresh", f"http://{monitor}/v1/fresh{QUERY}", unused),
-            ("/v1/wait, no write", wait, unused),
-            ("/v1/wait, a visible write", wait, written),
-            ("/v1/wait, a visible write, standalone writer", wait, standalone),
+        wait, fresh = f"http://{node}/v1/wait{QUERY}", f"http://{monitor}/v1/fresh{QUERY}"
+        statements = await _statements(store)
+        for name, url, contexts, callers in (
+            ("/livez", f"http://{node}/livez", unused, 1),
+            ("/v1/fresh", fresh, unused, 1),
+            ("/v1/wait, no write", wait, unused, 1),
+            ("/v1/wait, a visible write", wait, written, 1),
+            ("/v1/wait, a visible write, standalone writer", wait, standalone, 1),
+            ("/v1/wait?fresh=false, a visible write", f"{wait}&fresh=false", written, 1),
+            ("/v1/fresh, a crowd", fresh, unused, CROWD),
+            ("/v1/wait, no write, a crowd", wait, unused, CROWD),
         ):
             announce(name)
-            tally = await _call(http, url, contexts)
-            report.rows.append({"call": name, **tally.figures})
+            tally = Tally()
+            await asyncio.gather(*(_call(http, url, contexts, tally) for _ in range(callers)))
+            before, statements = statements, await _statements(store)
+            each = (statements - before) / (callers * len(contexts))
+            row = {"call": name, "callers": callers, "primary_statements_per_call": each}
+            report.rows.append({**row, **tally.figures})
             report.problems += (f"{name}: {problem}" for problem in tally.problems)
     report.panels.append(Panel("Median", report.rows, "p50_ms", "{call}"))
     return report
@@ -107,15 +120,22 @@ async def _start(stack: AsyncExitStack, directory: Path, store: PostgresStore) -
     return addresses
 
 
-async def _call(http: aiohttp.ClientSession, url: str, contexts: Sequence[str]) -> Tally:
+async def _call(
+    http: aiohttp.ClientSession, url: str, contexts: Sequence[str], tally: Tally
+) -> None:
     """Makes a call for each context. The latency of the first one, which connects, is left out."""
-    tally = Tally()
     for number, context in enumerate(contexts):
         await asyncio.sleep(PAUSE_S)
         with (tally if number else Tally()).timing():
             async with http.get(url, headers={CONTEXT_HEADER: context}) as response:
                 await response.read()
-        if not response.ok:
-            status = f"status {response.status}"
+        reason = response.headers.get(REASON_HEADER, NoCheckpoint.NOT_ASKED)
+        if not response.ok or reason != NoCheckpoint.NOT_ASKED:
+            status = f"no checkpoint ({reason})" if response.ok else f"status {response.status}"
             tally.errors[status] = tally.errors.get(status, 0) + 1
-    return tally
+
+
+async def _statements(store: PostgresStore) -> int:
+    """Returns the transactions of the primary so far. Each statement of a monitor is one."""
+    await asyncio.sleep(STATISTICS_S)
+    return await store.transactions()

@@ -111,6 +111,7 @@ class _Checkpoint:
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     callers: int = 0
     began_s: float = 0.0
+    write_s: float = 0.0
     failure: str = ""
     """Why it was not written."""
 
@@ -133,8 +134,10 @@ class Checkpoints:
         self._probe_failure = ""
         self._logged: dict[str, str] = {}
 
-    async def wait(self, timeout_s: float) -> None:
+    async def wait(self, timeout_s: float) -> float:
         """Blocks until all replicas have what the primary had committed before this call.
+
+        Returns the seconds that the primary has taken for the checkpoint.
 
         Raises:
             DeadlineExceeded: A replica lags or does not answer, or the primary is slow.
@@ -163,6 +166,7 @@ class Checkpoints:
             self._callers -= 1
         if checkpoint.failure:
             raise Unavailable(f"no checkpoint was written to checkpoint_url: {checkpoint.failure}")
+        return checkpoint.write_s
 
     async def run(self) -> None:
         """Serves the callers of `wait` until it is cancelled."""
@@ -204,7 +208,9 @@ class Checkpoints:
                 if _now() > self._role_known_s + ROLE_VALID_S:
                     await self.writer.check_role()
                     self._role_known_s = _now()
+                writing_s = _now()
                 await self.writer.write(marker)
+                checkpoint.write_s = _now() - writing_s
         except Exception as error:  # noqa: BLE001 - each driver has its own errors
             self._role_known_s = -math.inf
             return _explain(error)

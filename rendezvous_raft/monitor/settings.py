@@ -320,7 +320,7 @@ class WatchConfig(SettingsTable):
     primary_url: Annotated[str, AfterValidator(normalize_url), Field(repr=False)] = ""
     """Where `rendezvous doctor` writes its marker. Monitors never connect to it."""
     checkpoint_url: Annotated[str, AfterValidator(normalize_url), Field(repr=False)] = ""
-    """The primary, for lost writes and `/v1/fresh`. Empty: the monitor only reads."""
+    """The primary, for checkpoints and lost writes. Empty: the monitor only reads."""
 
     @model_validator(mode="after")
     def _check_checkpoints(self) -> Self:

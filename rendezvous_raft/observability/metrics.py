@@ -825,6 +825,11 @@ class ServerMetrics:
                 ["result"],
             )
         )
+        self._wait_levels = registry.counter(
+            "wait_levels",
+            "Waits with a context or a freshness, by their level and why they got no checkpoint.",
+            ["level", "reason"],
+        )
 
     def call_counters(self, *, service: str, method: str, wire: str = "") -> CallCounters:
         """Returns the metrics of one method. `wire` names a format of the original Rendezvous."""
@@ -841,6 +846,10 @@ class ServerMetrics:
     def wait_hook_answered(self, result: str) -> None:
         """A call of `/v1/wait` was answered."""
         self._wait_hook[result].inc()
+
+    def wait_got_level(self, level: str, reason: str) -> None:
+        """A wait has ended with a level. `reason` is empty if it got its checkpoint."""
+        self._wait_levels.labels(level, reason).inc()
 
     def http_connection_refused(self) -> None:
         """An HTTP connection was closed to make room for another one."""

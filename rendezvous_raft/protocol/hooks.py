@@ -44,6 +44,8 @@ class HookQuery:
     timeout_s: float
     allows_missing: bool
     """Whether a call without a context may proceed."""
+    fresh: str = ""
+    """`true`, `false` or `firm`. Empty: a checkpoint is taken while that is cheap."""
 
     @classmethod
     def parse(cls, text: str, *, more: Collection[str] = ()) -> HookQuery:
@@ -74,9 +76,12 @@ class HookQuery:
             raise InvalidArgument.for_field("timeout", f"must be at most {TIMEOUT_S_MAX:g} s")
         if given.get("on_missing", "raise") not in {"raise", "proceed"}:
             raise InvalidArgument.for_field("on_missing", "must be raise or proceed")
+        if given.get("fresh", "true") not in {"true", "false", "firm"}:
+            raise InvalidArgument.for_field("fresh", "must be true, false or firm")
         return cls(
             services=tuple(dict.fromkeys(filter(None, found.get("service", ())))),
             region=given.get("region", ""),
             timeout_s=timeout_s,
             allows_missing=given.get("on_missing") == "proceed",
+            fresh=given.get("fresh", ""),
         )

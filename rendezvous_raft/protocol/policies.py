@@ -17,6 +17,8 @@ OnTimeout: TypeAlias = Literal["raise", "proceed"]
 """What a wait does if the data is not visible in time; see `wait_request`."""
 OnMissing: TypeAlias = Literal["raise", "proceed"]
 """What a wait does without a context; see `wait_request`."""
+Fresh: TypeAlias = bool | Literal["firm", "cheap"]
+"""How much a wait pays for a checkpoint; see `wait_request`."""
 WhenLate: TypeAlias = Literal["wait", "primary"]
 """What a read does while its replica lacks a write."""
 Callers = Literal["anybody", "private", "nobody"]

@@ -9,23 +9,29 @@ import pwd
 import re
 import shutil
 import socket
+import ssl
 import subprocess
 import tempfile
+import tomllib
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from pkgutil import resolve_name
 
 import aiohttp
 import pytest
+from click.testing import CliRunner
 from support.cluster import start_server
 from support.waiting import until
 
 from rendezvous_raft import AsyncClient
+from rendezvous_raft.admin import creation
+from rendezvous_raft.cli.app import app
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.monitor.runner import MonitorProcess
 from rendezvous_raft.monitor.settings import MonitorConfig
 from rendezvous_raft.settings.node import NodeConfig
+from rendezvous_raft.settings.toml import to_toml
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
@@ -242,7 +248,6 @@ async def test_the_proxy_passes_the_context_to_a_node(site, proxy):
     branch = await client.register_branch("posts", regions=["us"], request_id="r")
     site.store.link.cut()
     await site.store.write("a", b"text", branch.branch_id)
-    assert await site.call(guarded, "/a") == (404, "service")  # no context
     headers = {"rendezvous-context": f"1;r=r;v={branch.revision}", "Origin": "http://shop.example"}
     read = asyncio.create_task(site.call(guarded, "/a", headers=headers))
 
@@ -275,6 +280,59 @@ async def test_each_datastore_has_checkpoints(site, kind, logs):
     mistaken = await site.start_monitor(primary="us")
     status, body = await site.call(mistaken, "/v1/fresh?service=posts&timeout=60")
     assert (status, "no checkpoint was written" in body) == (503, True)
+
+
+@pytest.mark.parametrize(
+    "kind",
+    ["redis", *(pytest.param(one, marks=pytest.mark.long) for one in STORES if one != "redis")],
+)
+async def test_a_created_cluster_gives_a_fresh_read_with_one_call(site, kind, monkeypatch):
+    """Its nodes have TLS and roles. The monitor knows only the node that the caller does not."""
+    await site.start(kind)
+    site.monitor.stop()
+    await site.running
+    store, home = site.store, site.directory / "shop"
+    watch = {"service": "posts", "region": "us", "probe": dict(store.probe_settings("us"))}
+    watch["checkpoint_url"] = store.url("eu", "writer")
+    (site.directory / "rendezvous-monitor.toml").write_text(to_toml({"watch": [watch]}))
+    monkeypatch.chdir(site.directory)
+    monkeypatch.setattr(creation, "installed_wheel", lambda: ("stand-in.whl", b""))
+    flags = "--member a=127.0.0.1@us --member b=127.0.0.1:7610@us --monitor m=127.0.0.1@us"
+    done = CliRunner().invoke(app, ["cluster", "create", "shop", *flags.split(), "--client=app"])
+    assert done.exit_code == 0, done.output
+    ports = dict(zip(("7600", "7601", "7602", "7610", "7611", "7612"), free_ports(6), strict=True))
+
+    def settings(name):
+        text = (home / name / "settings.toml").read_text()
+        text = re.sub(r"(?<=:)76[01][012]\b", lambda found: str(ports[found[0]]), text)
+        text = text.replace("/etc/rendezvous/tls", str(home / name))
+        return tomllib.loads(text.replace("/var/lib/rendezvous", str(home / f"{name}.data")))
+
+    for name in "ab":
+        await start_server(site.stack, NodeConfig(**settings(name), drain_timeout_s=0))
+    only_a = {"endpoints": [f"127.0.0.1:{ports['7600']}"], "http_address": None}
+    monitor = MonitorProcess(MonitorConfig(**settings("m") | only_a))
+    site.stack.push_async_callback(asyncio.wait, [asyncio.create_task(monitor.run())])
+    site.stack.callback(monitor.stop)
+    tls = ssl.create_default_context(cafile=home / "app/ca.pem")
+    tls.load_cert_chain(home / "app/app.pem", home / "app/app-key.pem")
+
+    async def level(timeout):
+        url = f"https://127.0.0.1:{ports['7611']}/v1/wait?service=posts&fresh=true"
+        async with site.http.get(f"{url}&timeout={timeout}", ssl=tls) as response:
+            return response.headers.get("rendezvous-level")
+
+    async def is_fresh():
+        return await level(60) == "fresh"
+
+    await until(is_fresh)
+    assert (await site.call(f"127.0.0.1:{ports['7611']}", "/livez"))[0] == 200
+    store.link.cut()
+    await store.write("post", b"text", None)
+    assert await level(0.3) == "none"
+    store.link.heal()
+    assert await level(60) == "fresh"
+    assert await store.read("us", "post") == b"text"
 
 
 async def test_fresh_names_the_mistakes_of_a_setup(site):

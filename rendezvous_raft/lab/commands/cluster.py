@@ -511,7 +511,8 @@ def markers(*, cases: Sequence[str], writes: int, output_dir: Path) -> None:
 def hooks(*, calls: int, output_dir: Path) -> None:
     """Measure the latency that /v1/fresh and /v1/wait add to a request.
 
-    Calls the hooks as a proxy does, while the replica is up to date. Needs PostgreSQL.
+    Calls the hooks as a proxy does, alone and with 64 callers, while the replica is up to date.
+    Also counts the statements of the primary. Needs PostgreSQL.
     """
     from rendezvous_raft.lab.hooks import measure_hooks  # noqa: PLC0415 - loads drivers
 

@@ -247,6 +247,14 @@ class PostgresStore(SqlStore):
         """See `GeoStore.make_probe`."""
         return postgres_probe([self.url(region)], primary=region == self.writer_region)
 
+    async def transactions(self) -> int:
+        """Returns the number of transactions that the primary's connections have reported."""
+        query = "SELECT sum(xact_commit + xact_rollback) FROM pg_stat_database"
+        try:
+            return int((await self._readers[self.writer_region].run(query))[0][0])
+        except ProbeError as error:
+            raise GeoStoreError(str(error)) from error
+
     async def fail_over(self) -> None:
         """Cuts the link, stops the primary and promotes the standby.
 

@@ -64,6 +64,16 @@ def _reads_for_doctor(caller: Caller, request: Any) -> bool:
     return bool(caller.services) and request.request_id.startswith(DOCTOR_PREFIX)
 
 
+def _waits_for_doctor(caller: Caller, request: Any) -> bool:
+    """Such a wait names no request, and only takes a checkpoint of the monitor's own replicas."""
+    scope = request.scope
+    return (
+        not (request.request_id or request.context or scope.wait_dependencies)
+        and len(scope.services) == 1
+        and caller.monitors(scope.services[0], scope.region)
+    )
+
+
 def _is_member(caller: Caller, _request: Any) -> bool:
     """A member's certificate has no role. A gateway's may forward too, but has one."""
     identity = caller.identity
@@ -100,7 +110,7 @@ RULES: dict[str, dict[str, Rule]] = {
         "CloseBranch": _CLOSE,
         "CloseBranches": replace(_CLOSE, items=lambda request: len(request.closes)),
         "Execute": _FREE,  # each item has the rule of its method
-        "WaitRequest": _WAIT,
+        "WaitRequest": replace(_WAIT, also=_waits_for_doctor),
         "CheckRequest": replace(_READ, also=_reads_for_doctor),
         "CheckRequestByRegions": _READ,
         "FetchDependencies": _READ,
@@ -112,6 +122,8 @@ RULES: dict[str, dict[str, Rule]] = {
             also=_monitors_or_observes,
             also_needs="monitor for this service and region, viewer (only to observe) or ",
         ),
+        "OfferCheckpoints": replace(_SUBSCRIBE, holds=None),
+        "ReportCheckpoints": replace(_SUBSCRIBE, holds=None, items=lambda _request: 0),
     },
     "rendezvous.v1.AdminService": {
         "GetClusterStatus": Rule(Permission.STATUS, _is_member),
@@ -127,6 +139,7 @@ RULES: dict[str, dict[str, Rule]] = {
         "GetShardMap": _FREE,
         "DescribeShard": _STATUS,
         "GetConsoleView": Rule(Permission.BROWSE, _is_member),
+        "TakeCheckpoint": Rule(Permission.WAIT, _is_member),
         "CountBranchUses": Rule(Permission.CLOSE),
         "PutShard": _ADMINISTER,
         "SetShardNote": _ADMINISTER,

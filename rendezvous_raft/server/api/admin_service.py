@@ -18,6 +18,7 @@ from rendezvous_raft.node.overview import lag_problems
 from rendezvous_raft.protocol.limits import PAGE_SIZE_MAX
 from rendezvous_raft.protocol.membership import AddMember, MemberConfig, RemoveMember
 from rendezvous_raft.server.api import answers, shard_service
+from rendezvous_raft.server.api.checkpoint_sources import NO_MONITOR
 from rendezvous_raft.server.api.fields import (
     check_address,
     check_count,
@@ -31,6 +32,7 @@ from rendezvous_raft.types import NodeName, Region, Revision, Service, Standing
 if TYPE_CHECKING:
     from rendezvous_raft.node.member import AnyMember
     from rendezvous_raft.node.node import Node
+    from rendezvous_raft.server.api.checkpoint_sources import CheckpointSources
     from rendezvous_raft.server.api.health import HealthChecks
     from rendezvous_raft.server.api.rpcs import Call
     from rendezvous_raft.server.console.views import OwnViews
@@ -55,6 +57,7 @@ def rpcs(
     *,
     version: str,
     views: OwnViews | None = None,
+    sources: CheckpointSources | None = None,
 ) -> dict[str, Rpc]:
     """Returns every method of the service by its name in the proto.
 
@@ -64,6 +67,7 @@ def rpcs(
         checks: the health checks of the node, for `GetClusterStatus`.
         version: version of the installed package, for `GetClusterStatus`.
         views: what the node gives to the consoles of others. None: it has no console.
+        sources: the monitors that give this node checkpoints. None: it has none.
     """
     service = AdminService(node, store, checks, version=version)
     call_s = node.limits.call_timeout_ms_max / 1000
@@ -82,8 +86,13 @@ def rpcs(
         "ListServices": Rpc(service.list_services, call_s),
         "ForgetService": Rpc(service.forget_service, call_s),
         "GetConsoleView": Rpc(partial(_console_view, views), call_s),
+        "TakeCheckpoint": Rpc(sources.take_for_node if sources else _no_checkpoints, math.inf),
         **shards,
     }
+
+
+async def _no_checkpoints(_request: object, _call: Call) -> pb.TakeCheckpointResponse:
+    return pb.TakeCheckpointResponse(report=NO_MONITOR)
 
 
 class AdminService:

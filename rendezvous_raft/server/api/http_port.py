@@ -55,6 +55,8 @@ class HttpPort:
         access: knows the roles and the revoked certificates.
         credentials: None: plain text.
         connection_refused: counts a connection that had to make room.
+        needs_tls: whether to refuse plain text. Otherwise each caller chooses, so that health
+            checks need no certificate, while the API does.
     """
 
     def __init__(
@@ -62,8 +64,11 @@ class HttpPort:
         access: Access,
         credentials: Credentials | None,
         connection_refused: Callable[[], None],
+        *,
+        needs_tls: bool,
     ) -> None:
         self.credentials = credentials
+        self.needs_tls = needs_tls
         self.access = access
         self._connection_refused = connection_refused
         self._runner: web.AppRunner | None = None
@@ -102,7 +107,12 @@ class HttpPort:
             self._server = await loop.create_server(accept, sock=listener, backlog=BACKLOG)
         else:
             self._tls = TlsListener(
-                listener, self.credentials, accept, self._connection_refused, self._handshakes_max
+                listener,
+                self.credentials,
+                accept,
+                self._connection_refused,
+                self._handshakes_max,
+                needs_tls=self.needs_tls,
             )
             self.access.after_review.append(self._end_revoked_connections)
 

@@ -39,6 +39,7 @@ class TlsListener:
         protocol: returns the protocol for a connection.
         refused: counts a connection that had to make room.
         handshakes_max: see `HANDSHAKES_MAX`.
+        needs_tls: whether to refuse a connection that begins with plain text.
     """
 
     def __init__(
@@ -48,7 +49,10 @@ class TlsListener:
         protocol: Callable[[], asyncio.Protocol],
         refused: Callable[[], None],
         handshakes_max: int,
+        *,
+        needs_tls: bool,
     ) -> None:
+        self._needs_tls = needs_tls
         self._handshakes_max = handshakes_max
         self._listener = listener
         self._credentials = credentials
@@ -103,11 +107,12 @@ class TlsListener:
         with suppress(OSError):  # also a timeout, and a certificate that TLS refuses
             async with asyncio.timeout(HANDSHAKE_S_MAX):
                 await self._readable(connection)
-                if connection.recv(1, socket.MSG_PEEK) != _TLS_HANDSHAKE:
+                is_tls = connection.recv(1, socket.MSG_PEEK) == _TLS_HANDSHAKE
+                if self._needs_tls and not is_tls:
                     connection.recv(65_536)  # unread bytes would reset the connection
                     connection.send(_USE_HTTPS)
                     return
-                context = self._credentials.current().serving_http
+                context = self._credentials.current().serving_http if is_tls else None
                 await self._loop.connect_accepted_socket(
                     self._protocol, socket.socket(fileno=connection.detach()), ssl=context
                 )

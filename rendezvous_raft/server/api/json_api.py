@@ -136,7 +136,7 @@ class JsonApi:
         """
         certificate = certificate_of(request)
         if self._needs_certificate and certificate is None:
-            advice = "show one" if self._port.credentials else "set http_tls = true, and show one"
+            advice = "show one" if self._port.needs_tls else "use https://, and show one"
             raise errors.Unauthenticated(
                 f"this call needs a client certificate, as on the gRPC port; {advice}"
             )

@@ -73,6 +73,8 @@ class WaitSteps:
     begin: Callable[[WaitQuery, float], WaitAnswer | Waiter]
     respond: Callable[[Any, WaitQuery, WaitAnswer], None]
     """Fills the response."""
+    needs_method: Callable[[Any], bool]
+    """Returns whether the steps cannot serve a request."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from rendezvous_raft.node.member import AnyMember
     from rendezvous_raft.server.access.control import Access
+    from rendezvous_raft.server.api.checkpoint_waits import CheckpointWaits
     from rendezvous_raft.server.api.drain import DrainSignal
     from rendezvous_raft.server.api.health import HealthChecks
     from rendezvous_raft.server.api.http import HttpServer
@@ -96,6 +97,8 @@ class Server:
     access: Access
     routing: Routing | None
     """Has the connections to other shards."""
+    checkpoints: CheckpointWaits | None
+    """Has the connections to the nodes whose monitors give checkpoints."""
     health_timer: HealthTimer
     disk_failed: asyncio.Event
     """Set when the process must end, because its disk failed and what is on it is unknown."""
@@ -213,6 +216,8 @@ class Server:
             stack.push_async_callback(self._close_node)
             if self.routing is not None:
                 stack.push_async_callback(self.routing.close)
+            if self.checkpoints is not None:
+                stack.push_async_callback(self.checkpoints.close)
             stack.callback(self.health_timer.stop)
             stack.push_async_callback(self._stop_serving, None)
 

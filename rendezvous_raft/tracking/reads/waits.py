@@ -22,7 +22,7 @@ from rendezvous_raft.errors import (
     RequestNotFound,
     VisibilityUnknown,
 )
-from rendezvous_raft.protocol.policies import OnMissing, OnTimeout, check_policy
+from rendezvous_raft.protocol.policies import Fresh, OnMissing, OnTimeout, check_policy
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client
@@ -55,12 +55,17 @@ class WaitBeforeRead:
         check_policy("on_missing", self.on_missing)
 
     def ask(
-        self, client: Client | AsyncClient, timeout_s: float, *, continues: bool = False
+        self,
+        client: Client | AsyncClient,
+        timeout_s: float,
+        *,
+        continues: bool = False,
+        fresh: Fresh = False,
     ) -> WaitResult | Awaitable[WaitResult] | None:
         """Waits until the writes are visible in `region`. Use it within `accepting_absence`.
 
         Returns None if the request cannot have writes. `continues` tells the node's metrics that
-        the caller keeps waiting if this call times out.
+        the caller keeps waiting if this call times out. For `fresh`, see `Client.wait_request`.
 
         Raises:
             RendezvousError: There is no evidence. Find some, or call `without_evidence`.
@@ -74,6 +79,7 @@ class WaitBeforeRead:
             on_timeout="raise",
             on_missing=self.on_missing,
             continues=continues,
+            fresh=fresh,
         )
 
     def without_evidence(self, error: RendezvousError) -> None:

@@ -143,6 +143,7 @@ class CloseWaiter:
                         timeout=min(left_s, pause_s, PAUSE_S_MAX),
                         on_timeout="raise",
                         continues=True,
+                        fresh=False,
                     )
                 )
                 required = required[len(missing) :]

@@ -34,7 +34,8 @@ ALLOWED = {
         " RegisterBranchesDatastores WaitRequest Wait": {"client"},
         "CloseBranch CloseBranches": {"monitor"},  # of a monitored branch of posts in eu
         "CountBranchUses": {"client", *MONITORS},
-        "Subscribe SubscribeBranches": {"monitor"},
+        "Subscribe SubscribeBranches OfferCheckpoints ReportCheckpoints": {"monitor"},
+        "TakeCheckpoint": {"client", "member"},
         "CheckRequest CheckRequestByRegions CheckStatus FetchDependencies DescribeRequest"
         " WatchRequest GetNumPreventedInconsistencies": {"client", "viewer"},
         "ListRequests GetDigest DescribeShard": {"viewer"},
@@ -75,7 +76,8 @@ async def all_rpcs(secured):
 
 
 def request_for(method):
-    fields = method.input_type.fields_by_name if method.name.startswith(("Close", "Sub")) else ()
+    has_fields = method.name.startswith(("Close", "Sub", "Offer", "Report"))
+    fields = method.input_type.fields_by_name if has_fields else ()
     values = {name: FIELDS[name] for name in fields if name in FIELDS}
     return ParseDict(values, GetMessageClass(method.input_type)())
 

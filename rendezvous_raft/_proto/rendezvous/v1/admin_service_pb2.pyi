@@ -6,6 +6,7 @@ The service for operators."""
 
 from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
@@ -1002,6 +1003,62 @@ class GetShardMapResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetShardMapResponse: _TypeAlias = GetShardMapResponse  # noqa: Y015
+
+@_typing.final
+class TakeCheckpointRequest(_message.Message):
+    """Request of TakeCheckpoint."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    REGION_FIELD_NUMBER: _builtins.int
+    TIMEOUT_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    """Service of the monitor; must not be empty."""
+    region: _builtins.str
+    """Region of the monitor; must not be empty."""
+    @_builtins.property
+    def timeout(self) -> _duration_pb2.Duration:
+        """How long the monitor should wait for the replicas; absent: as long as a wait may take."""
+
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        region: _builtins.str = ...,
+        timeout: _duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["timeout", b"timeout"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["region", b"region", "service", b"service", "timeout", b"timeout"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TakeCheckpointRequest: _TypeAlias = TakeCheckpointRequest  # noqa: Y015
+
+@_typing.final
+class TakeCheckpointResponse(_message.Message):
+    """Response of TakeCheckpoint."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPORT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def report(self) -> _metadata_service_pb2.CheckpointReport:
+        """How the checkpoint has ended. Its reason may also be `no_monitor` or `unsupported`."""
+
+    def __init__(
+        self,
+        *,
+        report: _metadata_service_pb2.CheckpointReport | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["report", b"report"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["report", b"report"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TakeCheckpointResponse: _TypeAlias = TakeCheckpointResponse  # noqa: Y015
 
 @_typing.final
 class GetConsoleViewRequest(_message.Message):

@@ -101,6 +101,11 @@ class AdminServiceStub(object):
                 request_serializer=rendezvous_dot_v1_dot_admin__service__pb2.GetConsoleViewRequest.SerializeToString,
                 response_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.GetConsoleViewResponse.FromString,
                 _registered_method=True)
+        self.TakeCheckpoint = channel.unary_unary(
+                '/rendezvous.v1.AdminService/TakeCheckpoint',
+                request_serializer=rendezvous_dot_v1_dot_admin__service__pb2.TakeCheckpointRequest.SerializeToString,
+                response_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.TakeCheckpointResponse.FromString,
+                _registered_method=True)
         self.CountBranchUses = channel.unary_unary(
                 '/rendezvous.v1.AdminService/CountBranchUses',
                 request_serializer=rendezvous_dot_v1_dot_admin__service__pb2.CountBranchUsesRequest.SerializeToString,
@@ -242,6 +247,13 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def TakeCheckpoint(self, request, context):
+        """Gets a checkpoint from a monitor that is connected to this node. Nodes call it on each other.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CountBranchUses(self, request, context):
         """Counts the requests of a shard that use some branch ids, with every acknowledged change.
 
@@ -361,6 +373,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.GetConsoleView,
                     request_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.GetConsoleViewRequest.FromString,
                     response_serializer=rendezvous_dot_v1_dot_admin__service__pb2.GetConsoleViewResponse.SerializeToString,
+            ),
+            'TakeCheckpoint': grpc.unary_unary_rpc_method_handler(
+                    servicer.TakeCheckpoint,
+                    request_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.TakeCheckpointRequest.FromString,
+                    response_serializer=rendezvous_dot_v1_dot_admin__service__pb2.TakeCheckpointResponse.SerializeToString,
             ),
             'CountBranchUses': grpc.unary_unary_rpc_method_handler(
                     servicer.CountBranchUses,
@@ -745,6 +762,33 @@ class AdminService(object):
             '/rendezvous.v1.AdminService/GetConsoleView',
             rendezvous_dot_v1_dot_admin__service__pb2.GetConsoleViewRequest.SerializeToString,
             rendezvous_dot_v1_dot_admin__service__pb2.GetConsoleViewResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def TakeCheckpoint(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/rendezvous.v1.AdminService/TakeCheckpoint',
+            rendezvous_dot_v1_dot_admin__service__pb2.TakeCheckpointRequest.SerializeToString,
+            rendezvous_dot_v1_dot_admin__service__pb2.TakeCheckpointResponse.FromString,
             options,
             channel_credentials,
             insecure,

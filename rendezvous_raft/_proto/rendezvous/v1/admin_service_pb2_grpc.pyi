@@ -79,6 +79,8 @@ class AdminServiceStub:
     """Returns what the cluster of this node knows as a shard, with every acknowledged change."""
     GetConsoleView: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.GetConsoleViewRequest, _admin_service_pb2.GetConsoleViewResponse]
     """Returns this node's part of what the console shows. Nodes call it on each other."""
+    TakeCheckpoint: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.TakeCheckpointRequest, _admin_service_pb2.TakeCheckpointResponse]
+    """Gets a checkpoint from a monitor that is connected to this node. Nodes call it on each other."""
     CountBranchUses: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.CountBranchUsesRequest, _admin_service_pb2.CountBranchUsesResponse]
     """Counts the requests of a shard that use some branch ids, with every acknowledged change.
 
@@ -157,6 +159,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Returns what the cluster of this node knows as a shard, with every acknowledged change."""
     GetConsoleView: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.GetConsoleViewRequest, _admin_service_pb2.GetConsoleViewResponse]  # type: ignore[assignment]
     """Returns this node's part of what the console shows. Nodes call it on each other."""
+    TakeCheckpoint: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.TakeCheckpointRequest, _admin_service_pb2.TakeCheckpointResponse]  # type: ignore[assignment]
+    """Gets a checkpoint from a monitor that is connected to this node. Nodes call it on each other."""
     CountBranchUses: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.CountBranchUsesRequest, _admin_service_pb2.CountBranchUsesResponse]  # type: ignore[assignment]
     """Counts the requests of a shard that use some branch ids, with every acknowledged change.
 
@@ -310,6 +314,14 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_service_pb2.GetConsoleViewResponse, _abc.Awaitable[_admin_service_pb2.GetConsoleViewResponse]]:
         """Returns this node's part of what the console shows. Nodes call it on each other."""
+
+    @_abc_1.abstractmethod
+    def TakeCheckpoint(
+        self,
+        request: _admin_service_pb2.TakeCheckpointRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.TakeCheckpointResponse, _abc.Awaitable[_admin_service_pb2.TakeCheckpointResponse]]:
+        """Gets a checkpoint from a monitor that is connected to this node. Nodes call it on each other."""
 
     @_abc_1.abstractmethod
     def CountBranchUses(
