@@ -21,12 +21,10 @@ from rendezvous_raft.errors import RendezvousError, RequestExpired, RequestNotFo
 from rendezvous_raft.propagation import lambda_events
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.messages import find_context, parse_json
-from rendezvous_raft.protocol.levels import NoCheckpoint
 from rendezvous_raft.protocol.policies import Fresh, OnMissing, OnTimeout
 from rendezvous_raft.system import tracing
-from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.reads.waits import WaitBeforeRead, accepting_absence
-from rendezvous_raft.types import ReadLevel
+from rendezvous_raft.types import NoCheckpoint, ReadLevel
 
 WAIT_S_MIN = 0.1
 """Shortest wait, however little time is left."""
@@ -38,6 +36,9 @@ IDLE_S_MAX = 60.0
 """Between two events, Lambda freezes the process. After this time, its connections may be lost."""
 UNKNOWN_CALLER_S_MAX = 3.0
 """How long a new request waits for its checkpoint, which is all that it needs of the cluster."""
+OUTAGE_S = 60.0
+"""The pause after such a wait has failed. Its handler works without the cluster, so an outage must
+rarely stall it."""
 
 Event: TypeAlias = Any
 """The first argument of a handler: usually a `dict`, for direct calls any JSON value."""
@@ -122,6 +123,13 @@ def rendezvous_handler(
 
 
 @dataclass(slots=True)
+class _Outage:
+    """Until when new requests do without a checkpoint, because the cluster has not answered."""
+
+    until: float = 0.0
+
+
+@dataclass(slots=True)
 class _Waits:
     """The waits of one invocation. Its writes replicate together, so they share one deadline."""
 
@@ -130,8 +138,7 @@ class _Waits:
     invocation: Invocation
     reserve_s: float
     fresh: Fresh
-    outage: Backoff
-    """The pause in which new requests do without the cluster, because it has not answered."""
+    outage: _Outage
     total_s: float = 0.0
     failure: RendezvousError | None = None
     """The last error that has taken time."""
@@ -177,7 +184,7 @@ class _Waits:
 
     def _take_checkpoint(self, wait_s: float) -> None:
         """Covers the earlier writes of a caller that has sent no context. Never raises."""
-        if self.outage.is_active:
+        if time.time() < self.outage.until:
             evidence.count(evidence.Reason.UNAVAILABLE)
             return
         try:
@@ -186,8 +193,7 @@ class _Waits:
                     services=self.gate.services, timeout=wait_s, fresh=self.fresh
                 )
         except RendezvousError as error:
-            # Such a handler works without the cluster, so an outage must rarely stall it.
-            self.outage.note_refusal()
+            self.outage.until = time.time() + OUTAGE_S
             evidence.count(evidence.Reason.UNAVAILABLE, str(error))
 
 
@@ -201,7 +207,7 @@ class _Events:
     reserve_s: float
     report_failures: bool
     context_of: FindContext
-    outage: Backoff = field(default_factory=Backoff)
+    outage: _Outage = field(default_factory=_Outage)
     used_at: float = field(default_factory=time.time)
     """When the last event ended, by the clock that continues while the process is frozen."""
 
@@ -212,9 +218,9 @@ class _Events:
         # A caller waits for the answer to an HTTP call, so only such a call gives way.
         is_call = isinstance(event, Mapping) and "requestContext" in event
         fresh: Fresh = "cheap" if is_call else "firm"
-        waits = self.gate and _Waits(
-            self.client, self.gate, invocation, self.reserve_s, fresh, self.outage
-        )
+        waits = None
+        if self.gate is not None:
+            waits = _Waits(self.client, self.gate, invocation, self.reserve_s, fresh, self.outage)
 
         def run(part: Event, record: Event, records_left: int) -> Any:
             if lambda_events.is_about_marker(record):

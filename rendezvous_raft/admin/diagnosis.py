@@ -31,10 +31,10 @@ from rendezvous_raft.monitor.primaries import DATABASES
 from rendezvous_raft.monitor.runner import build_probe
 from rendezvous_raft.monitor.settings import WatchConfig
 from rendezvous_raft.protocol.ids import IdFactory
-from rendezvous_raft.protocol.levels import NoCheckpoint
 from rendezvous_raft.protocol.markers import DOCTOR_PREFIX
 from rendezvous_raft.settings.inputs import suggestion
 from rendezvous_raft.settings.servers import Server
+from rendezvous_raft.types import NoCheckpoint
 
 ANSWER_TIMEOUT_S = 10.0
 AS_APPLICATION = (

@@ -16,8 +16,7 @@ from rendezvous_raft.context import LOST, Session
 from rendezvous_raft.context.handling import Priority
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.protocol.ids import branch_prefix
-from rendezvous_raft.protocol.levels import NoCheckpoint
-from rendezvous_raft.types import ReadLevel, WaitOutcome
+from rendezvous_raft.types import NoCheckpoint, ReadLevel, WaitOutcome
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

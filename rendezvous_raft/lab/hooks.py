@@ -23,9 +23,10 @@ from rendezvous_raft.lab.capacity import Announce
 from rendezvous_raft.lab.local_cluster import SERVICE
 from rendezvous_raft.lab.report import Panel, Report
 from rendezvous_raft.lab.stores.sql import PostgresStore
+from rendezvous_raft.protocol.hooks import REASON_HEADER
 from rendezvous_raft.protocol.ids import IdFactory
-from rendezvous_raft.protocol.levels import REASON_HEADER, NoCheckpoint
 from rendezvous_raft.settings.toml import to_toml
+from rendezvous_raft.types import NoCheckpoint
 
 REGION = "us"
 QUERY = f"?service={SERVICE}&region={REGION}&timeout=30s"

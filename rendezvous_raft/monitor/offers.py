@@ -16,7 +16,8 @@ import structlog
 from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, Unavailable
 from rendezvous_raft.monitor.pacing import Backoff, Wakeup, raise_if_cancelled
 from rendezvous_raft.monitor.subscriber import RESUBSCRIBE_FIRST_S, RESUBSCRIBE_MAX_S
-from rendezvous_raft.protocol.levels import EXPLANATION_CHARS_MAX, REPORTS_MAX, NoCheckpoint
+from rendezvous_raft.protocol.call_limits import EXPLANATION_CHARS_MAX, REPORTS_MAX
+from rendezvous_raft.types import NoCheckpoint
 
 if TYPE_CHECKING:
     from rendezvous_raft.client.checkpoint_offers import CheckpointOffer, Report

@@ -109,3 +109,9 @@ def branch_prefix(service: str) -> str:
     """
     allowed = re.sub(ID_ALPHABET.replace("[", "[^", 1), "_", service)
     return allowed[: ID_BYTES_MAX - ULID_LENGTH - 1] + "-"
+
+
+REPORTS_MAX = 1_000
+"""The checkpoints in one call of `ReportCheckpoints`."""
+EXPLANATION_CHARS_MAX = 500
+"""Of one report. A node cuts a longer explanation."""

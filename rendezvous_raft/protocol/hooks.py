@@ -29,6 +29,9 @@ QUERY_BYTES_MAX = 26_000
 PATHS = (b"/v1/wait", b"/v1/fresh")
 BACKLOG = 1_024
 """Of the listening socket. A proxy may open a connection for each request of a burst."""
+LEVEL_HEADER = "rendezvous-level"
+REASON_HEADER = "rendezvous-reason"
+"""The headers in which `/v1/wait` returns the level, and why there was no checkpoint."""
 END = "path"
 """The parameter that ends the query. Envoy appends its client's path and query to the URL."""
 

@@ -20,10 +20,11 @@ from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client.relay import OneRound, Relay, Router
-from rendezvous_raft.protocol.levels import EXPLANATION_CHARS_MAX, REPORTS_MAX, NoCheckpoint
+from rendezvous_raft.protocol.call_limits import EXPLANATION_CHARS_MAX, REPORTS_MAX
 from rendezvous_raft.protocol.shard_map import HOME
 from rendezvous_raft.server.api.fields import check_count, check_given_name, duration_s
 from rendezvous_raft.server.api.forwarding import cancel_all
+from rendezvous_raft.types import NoCheckpoint
 
 if TYPE_CHECKING:
     from rendezvous_raft.node.node import Node

@@ -23,10 +23,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.context.handling import Priority
-from rendezvous_raft.protocol.levels import NoCheckpoint
 from rendezvous_raft.server.api.checkpoint_sources import without
 from rendezvous_raft.server.api.forwarding import cancel_all
 from rendezvous_raft.tracking.checkpoints.freshness_budget import FreshnessBudget
+from rendezvous_raft.types import NoCheckpoint
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

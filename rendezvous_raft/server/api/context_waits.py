@@ -28,12 +28,11 @@ from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.context import LOST, RendezvousContext
 from rendezvous_raft.context.handling import Priority
 from rendezvous_raft.context.lineage import CUT_OFF, DAMAGED, UNREPORTED, Lineage
-from rendezvous_raft.protocol.levels import NoCheckpoint, NoOwnWrites
 from rendezvous_raft.server.api import convert
 from rendezvous_raft.server.api.checkpoint_sources import without
 from rendezvous_raft.server.api.forwarding import cancel_all
 from rendezvous_raft.server.api.named_writes import Gap, NamedWrites
-from rendezvous_raft.types import Region, Service
+from rendezvous_raft.types import NoCheckpoint, NoOwnWrites, Region, Service
 
 if TYPE_CHECKING:
     from collections.abc import Callable

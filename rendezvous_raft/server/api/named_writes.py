@@ -30,11 +30,10 @@ from rendezvous_raft.context.session import EARLIER_PATIENCE_S
 from rendezvous_raft.context.value import UNCONFIRMED
 from rendezvous_raft.core.past import prefix_of
 from rendezvous_raft.protocol.horizon import ULID_LENGTH
-from rendezvous_raft.protocol.levels import NoOwnWrites
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.shard_map import is_generated, request_id_in
 from rendezvous_raft.server.api import convert
-from rendezvous_raft.types import BranchId
+from rendezvous_raft.types import BranchId, NoOwnWrites
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -15,12 +15,12 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.context import RendezvousContext
 from rendezvous_raft.context.value import context_texts
-from rendezvous_raft.protocol.hooks import HookQuery
-from rendezvous_raft.protocol.levels import LEVEL_HEADER, REASON_HEADER, NoCheckpoint, NoOwnWrites
+from rendezvous_raft.protocol.hooks import LEVEL_HEADER, REASON_HEADER, HookQuery
 from rendezvous_raft.protocol.limits import SCOPE_SERVICES_MAX
 from rendezvous_raft.server.api.context_waits import LEVELS
 from rendezvous_raft.server.api.fields import check_name, check_names
 from rendezvous_raft.server.api.http_port import HEADERS
+from rendezvous_raft.types import NoCheckpoint, NoOwnWrites
 
 if TYPE_CHECKING:
     from collections.abc import Callable
