@@ -38,6 +38,10 @@ of an Execute stream."""
 REGIONS_PER_CALL_MAX = 16_384
 """Regions of all branches of one registration together. Every member applies a registration at
 once, and reading 100,000 names takes long enough to cause an election."""
+REPORTS_MAX = 1_000
+"""The checkpoints in one call of `ReportCheckpoints`."""
+EXPLANATION_CHARS_MAX = 500
+"""Of one report. A node cuts a longer explanation."""
 REQUIRED_BRANCHES_MAX = 64
 """Ids in `required_branches` of one wait."""
 SCOPE_SERVICES_MAX = 64
@@ -109,9 +113,3 @@ def branch_prefix(service: str) -> str:
     """
     allowed = re.sub(ID_ALPHABET.replace("[", "[^", 1), "_", service)
     return allowed[: ID_BYTES_MAX - ULID_LENGTH - 1] + "-"
-
-
-REPORTS_MAX = 1_000
-"""The checkpoints in one call of `ReportCheckpoints`."""
-EXPLANATION_CHARS_MAX = 500
-"""Of one report. A node cuts a longer explanation."""

@@ -105,7 +105,9 @@ class NamedWrites:
     def is_covered_by_checkpoint(self, gap: Gap) -> bool:
         """Returns whether the writes of a gap are taken to be committed before the call."""
         expects_more = self._request.HasField("await_registration") or self._lineage.uncommitted
-        return gap.reason is not NoOwnWrites.TIMEOUT and not (gap.error and expects_more)
+        if gap.reason is NoOwnWrites.TIMEOUT:  # Only that of a given wait's earlier requests.
+            return not self.response.timed_out and self._lineage.uncommitted is None
+        return not (gap.error and expects_more)
 
     async def wait(self, *, is_after_checkpoint: bool = False) -> Gap | None:
         """Blocks until the writes are visible. Returns why they may not be."""
