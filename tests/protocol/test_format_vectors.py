@@ -7,20 +7,29 @@ input of each vector to the Python SDK, and compares the result with the one in 
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
 
 from rendezvous_raft.context import CONTEXT_HEADER, RendezvousContext, Session
 from rendezvous_raft.context.claims import unverified_session
+from rendezvous_raft.context.handling import Priority
+from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import Rule
 from rendezvous_raft.propagation import cookie, signatures
+from rendezvous_raft.propagation.browsers import is_browser
+from rendezvous_raft.propagation.callers import caller_key
 from rendezvous_raft.propagation.calls import learn
+from rendezvous_raft.propagation.edge import ADDRESS_HEADERS
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
+from rendezvous_raft.tracking.read_source import AbsenceReason
 from rendezvous_raft.tracking.reads.required_writes import NodeAnswers, RequiredWrites
 
-VECTORS = json.loads((Path(__file__).parents[2] / "docs" / "format-vectors.json").read_bytes())
+ROOT = Path(__file__).parents[2]
+VECTORS = json.loads((ROOT / "docs" / "format-vectors.json").read_bytes())
+FORMAT = (ROOT / "proto" / "FORMAT.md").read_text()
 
 
 def each(kind):
@@ -41,20 +50,43 @@ def described(session):
     The keys are the letters of a context's fields in `proto/FORMAT.md`. Empty fields are left out.
     """
     context = session.context
-    uncommitted = context.lineage and context.lineage.uncommitted
+    lineage = context.lineage or Lineage()
+    uncommitted = lineage.uncommitted
     fields = {
         "r": context.request_id,
         "v": str(context.min_revision or ""),
         "c": context.cluster_identity,
         "q": sorted(context.unacknowledged),
         "m": session.writes.markers,
-        "e": context.lineage and dict(context.lineage.earlier),
+        "e": dict(lineage.earlier),
         "u": sorted(session.writes.unnamed),
-        "x": context.lineage and sorted(context.lineage.replaced),
+        "x": sorted(lineage.replaced),
         "o": uncommitted is not None and f"[{','.join(sorted(uncommitted))}]",
-        "d": context.lineage and sorted(context.lineage.claims),
+        "d": sorted(lineage.claims),
+        "b": sorted(lineage.earlier_requests),
+        "k": lineage.needs_checkpoint and "1",
+        "g": lineage.priority is not None and str(lineage.priority.value),
+        "w": lineage.caller,
+        "z": context.zone,
     }
     return {name: value for name, value in fields.items() if value}
+
+
+def names_in_table(heading):
+    """Returns the names in the first column of the table after a heading of the specification."""
+    table = re.search(r"(?m)(^\|.*\n)+", FORMAT.partition(f"\n## {heading}\n")[2])[0]
+    return set(re.findall(r"(?m)^\| `(\w+)` \|", table))
+
+
+def test_every_field_of_the_specification_has_a_vector():
+    """A reader passes such a vector only if it knows the field: it must describe its value."""
+    expected = {name for one in VECTORS["contexts"] for name in one["context"] or ()}
+    added = {one["value"].removeprefix(one["text"] + ";")[0] for one in VECTORS["signatures"]}
+    assert names_in_table("The context") == expected | added
+
+
+def test_the_specification_describes_every_kind_of_vector():
+    assert names_in_table("Test vectors") == VECTORS.keys()
 
 
 @each("contexts")
@@ -122,6 +154,28 @@ def test_an_origin_names_the_data(vector):
     assert origin.text == vector["origin"]
 
 
+@each("identities")
+def test_a_server_knows_whether_it_will_get_a_marker(vector):
+    server = DatabaseIdentity(
+        kind="p",
+        servers=[vector["server"]],
+        database=vector["database"],
+        ids=horizon.origin_ids(vector["rows"]),
+        is_copy=vector["copy"],
+    )
+    verdicts = {AbsenceReason.LAGGING: "lagging", AbsenceReason.FOREIGN: "foreign"}
+    reason = server.explain({"shop-1": vector["origin"]}, "").get("shop-1")
+    assert verdicts.get(reason, "unknown") == vector["verdict"]
+
+
+@each("callers")
+def test_a_caller_has_the_same_key_in_every_service(vector):
+    headers = vector["headers"]
+    addresses = [vector["address"], *(headers.get(name, "") for name in ADDRESS_HEADERS)]
+    assert caller_key(vector["secret"], headers.items(), addresses) == vector["key"]
+    assert is_browser(lambda name: headers.get(name, "")) == vector["browser"]
+
+
 @each("baggage")
 def test_baggage_has_the_context(vector):
     context = RendezvousContext.from_headers({"baggage": vector["header"]})
@@ -138,5 +192,8 @@ def test_a_token_names_earlier_requests(vector, monkeypatch):
     # Each line is one earlier request. Its second word is the context, and `;s=1` ends the line of
     # a private request.
     assert [(one.writes.is_private, described(one)) for one in found] == [
-        (line.endswith(";s=1"), described(received(line.split()[1]))) for line in vector["lines"]
+        (line.endswith(";s=1"), described(received(line.split()[1])))
+        for line in vector["lines"]
+        if not line.endswith(" cut")
     ]
+    assert (session.priority is Priority.FIRM) == vector["firm"]

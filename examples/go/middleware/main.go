@@ -3,7 +3,9 @@ package main
 
 import (
 	"cmp"
+	"context"
 	"database/sql"
+	"encoding/json"
 	"errors"
 	"expvar"
 	"fmt"
@@ -17,7 +19,7 @@ import (
 
 	_ "github.com/lib/pq"
 
-	"shop/rendezvous"
+	"rendezvous-raft/rendezvous"
 )
 
 const item = "SELECT id FROM items WHERE id = $1"
@@ -25,7 +27,7 @@ const item = "SELECT id FROM items WHERE id = $1"
 func main() {
 	events := new(expvar.Map)
 	store := &rendezvous.Store{
-		Service: "shop",
+		Service: cmp.Or(os.Getenv("SERVICE"), "shop"),
 		Primary: must(sql.Open("postgres", os.Getenv("PRIMARY_URL"))),
 		Replica: must(sql.Open("postgres", os.Getenv("REPLICA_URL"))),
 		Wait:    must(time.ParseDuration(cmp.Or(os.Getenv("WAIT_MS"), "500") + "ms")),
@@ -39,6 +41,12 @@ func main() {
 		},
 	}
 
+	find := func(ctx context.Context, id string) error {
+		return store.Read(ctx, func(db rendezvous.Querier) error {
+			return db.QueryRowContext(ctx, item, id).Scan(new(string))
+		})
+	}
+
 	shop := http.NewServeMux()
 	shop.HandleFunc("POST /items/{id}", func(w http.ResponseWriter, r *http.Request) {
 		respond(w, http.StatusCreated, store.Write(r.Context(), func(tx *sql.Tx) error {
@@ -47,9 +55,16 @@ func main() {
 		}))
 	})
 	shop.HandleFunc("GET /items/{id}", func(w http.ResponseWriter, r *http.Request) {
-		respond(w, http.StatusOK, store.Read(r.Context(), func(db rendezvous.Querier) error {
-			return db.QueryRowContext(r.Context(), item, r.PathValue("id")).Scan(new(string))
-		}))
+		respond(w, http.StatusOK, find(r.Context(), r.PathValue("id")))
+	})
+	// Reads twice, as a page that lists items and then shows one. 409: the item has vanished.
+	shop.HandleFunc("GET /twice/items/{id}", func(w http.ResponseWriter, r *http.Request) {
+		listed, shown := find(r.Context(), r.PathValue("id")), find(r.Context(), r.PathValue("id"))
+		if listed == nil && errors.Is(shown, sql.ErrNoRows) {
+			w.WriteHeader(http.StatusConflict)
+		} else {
+			respond(w, http.StatusOK, shown)
+		}
 	})
 	shop.HandleFunc("/next/items/{id}", callNext)
 
@@ -57,6 +72,14 @@ func main() {
 	all.Handle("/", store.Middleware(shop))
 	all.HandleFunc("GET /events", func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, events)
+	})
+	all.HandleFunc("GET /reads-without-evidence", func(w http.ResponseWriter, r *http.Request) {
+		json.NewEncoder(w).Encode(store.ReadsWithoutEvidence())
+	})
+	// Stands for the consumer of a queue. The body is the context that came with the message.
+	all.HandleFunc("POST /messages/items/{id}", func(w http.ResponseWriter, r *http.Request) {
+		ctx := store.Message(r.Context(), string(must(io.ReadAll(r.Body))))
+		respond(w, http.StatusOK, find(ctx, r.PathValue("id")))
 	})
 	// For comparison: this read does not use the middleware, and misses new items.
 	all.HandleFunc("GET /unprotected/items/{id}", func(w http.ResponseWriter, r *http.Request) {
@@ -75,12 +98,12 @@ func callNext(w http.ResponseWriter, r *http.Request) {
 	call := must(http.NewRequestWithContext(r.Context(), r.Method, address, nil))
 	rendezvous.Inject(r.Context(), call.Header)
 	response, err := http.DefaultClient.Do(call)
+	rendezvous.LearnResponse(r.Context(), response)
 	if err != nil {
 		http.Error(w, "the next service does not answer", http.StatusBadGateway)
 		return
 	}
 	defer response.Body.Close()
-	rendezvous.Learn(r.Context(), response.Header)
 	w.WriteHeader(response.StatusCode)
 	io.Copy(w, response.Body)
 }

@@ -13,7 +13,10 @@ const vectors = JSON.parse(
   readFileSync(new URL("../../../docs/format-vectors.json", import.meta.url)),
 );
 
+const unchecked = new Set(Object.keys(vectors));
+
 function each(kind, check) {
+  unchecked.delete(kind);
   assert.ok(vectors[kind].length > 0);
   for (const [at, vector] of vectors[kind].entries()) {
     test(`${kind}: ${vector.name ?? at}`, () => check(vector));
@@ -35,6 +38,11 @@ function described(context) {
     x: context.replaced.toSorted(),
     o: context.open ? `[${context.open.toSorted()}]` : "",
     d: context.claims.toSorted(),
+    b: context.requests.toSorted(),
+    k: context.priority === null ? "" : "1",
+    g: String(context.priority ?? "").replace("3", ""),
+    w: context.caller,
+    z: decodeURIComponent(context.others.find((field) => field.startsWith("z="))?.slice(2) ?? ""),
   };
   return Object.fromEntries(Object.entries(fields).filter(([, one]) => Object.keys(one).length));
 }
@@ -76,10 +84,30 @@ each("origins", ({ server, database, rows, origin }) => {
   assert.equal(format.originOf(server, database, rows), origin);
 });
 
-each("tokens", ({ secret, now, value, lines }) => {
+each("identities", ({ server, database, rows, copy, origin, verdict }) => {
+  assert.equal(format.verdictOn(origin, { server, database, rows, isCopy: copy }), verdict);
+});
+
+each("callers", ({ secret, headers, address, key, browser }) => {
+  assert.equal(format.callerKey(secret, headers, address), key);
+  assert.equal(format.isBrowser(headers), browser);
+});
+
+each("tokens", ({ secret, now, value, lines, firm }) => {
+  const context = new Context("r9");
+  for (const line of format.readToken(secret, value, now * 1000)) context.follow(line.context);
+  assert.equal(/;k=1(?!;g=)/.test(context), firm);
   const texts = (nowS) => format.readToken(secret, value, nowS * 1000).map((line) => line.text);
   assert.deepEqual(texts(now), lines);
   if (lines.length > 0) assert.equal(format.signToken(secret, texts(0)), value);
+});
+
+test("each kind of vector is checked", () => assert.deepEqual([...unchecked], []));
+
+test("a context that has no room for the markers of a cookie says so", () => {
+  const earlier = Array.from({ length: 100 }, (_, at) => [`shop-${1e20 + at * 1e6}`, "p..."]);
+  const received = Context.parse(new Context("r1").with({ earlier: new Map(earlier) }).toString());
+  assert.deepEqual(described(received), { r: "r1", b: ["+"], k: "1" });
 });
 
 test("a context that has no room for its markers says so", () => {
@@ -122,6 +150,15 @@ for (const [form, rest] of Object.entries({
     }
   });
 }
+
+test("a token that drops a request says so", async (t) => {
+  const call = await serve(t, (res) => res);
+  for (let count = 1, token = ""; count <= 10; count++) {
+    token = (await call({ "rendezvous-token": token })).get("rendezvous-token");
+    const lines = format.readToken("s".repeat(16), token, Date.now());
+    assert.equal(lines.at(-1).text.endsWith(" cut"), count > 8);
+  }
+});
 
 for (const own of [0, 1800, 3000, 3850]) {
   test(`the headers fit into the buffer of nginx beside ${own} bytes`, async (t) => {

@@ -8,16 +8,20 @@ from __future__ import annotations
 import asyncio
 import hmac
 import os
+import re
+import select
 import shutil
 import socket
+import socketserver
 import subprocess
 import sys
 import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from urllib.parse import urlsplit
 from uuid import uuid4
 
 import httpx
@@ -27,6 +31,7 @@ from support.waiting import until_sync
 
 from rendezvous_raft.context import CONTEXT_HEADER, LOST, RendezvousContext
 from rendezvous_raft.lab.stores.sql import PostgresStore
+from rendezvous_raft.propagation.callers import caller_key
 from rendezvous_raft.protocol import horizon
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("middleware")]
@@ -34,6 +39,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_grou
 ROOT = Path(__file__).parents[3]
 GO = ROOT / "build" / "go" / "usr"
 SECRET = "only for these tests"  # noqa: S105
+REASONS = "/reads-without-evidence"
 RULES = """
 standalone = true
 [[postgres]]
@@ -64,6 +70,23 @@ class Database:
         self.primary.execute("CREATE TABLE items (id text PRIMARY KEY)")
         self.catch_up()
 
+    def insert(self):
+        """Commits an item without a marker, as a stranger would. Returns its path."""
+        self.primary.execute("INSERT INTO items VALUES (%s)", [name := uuid4().hex])
+        return f"/items/{name}"
+
+    def checkpoint_rows(self):
+        query = "SELECT count(*) FROM rendezvous_branches WHERE branch_id ~ '^rendezvous-check'"
+        return self.primary.execute(query).fetchone()[0]
+
+    @contextmanager
+    def replaying(self):
+        self.replica.execute("SELECT pg_wal_replay_resume()")
+        try:
+            yield
+        finally:
+            self.catch_up()
+
     def catch_up(self):
         (position,) = self.primary.execute("SELECT pg_current_wal_lsn()").fetchone()
         self.replica.execute("SELECT pg_wal_replay_resume()")
@@ -78,27 +101,48 @@ def await_query(connection, query, *values):
 
 
 class Service:
-    def __init__(self, url, http):
-        self.url, self._http = url, http
+    def __init__(self, url, http, database):
+        self.url, self._http, self._database = url, http, database
 
     def get(self, path, headers=None):
         return self._send("GET", path, headers)
 
-    def post(self, path, headers=None):
-        return self._send("POST", path, headers)
+    def post(self, path, headers=None, content=None):
+        return self._send("POST", path, headers, content)
+
+    def crowd(self, path, headers=None, *, size):
+        """Sends GETs, eight at a time. Returns how often each status occurs."""
+        with ThreadPoolExecutor(8) as pool:
+            return Counter(pool.map(lambda _: self.get(path, headers).status_code, range(size)))
+
+    def use_up_budget(self):
+        """Makes the middleware's next ten page views, or five other GETs, give way."""
+        item, writer = self._database.insert(), context("1;r=r1;m=;k=1;g=2")
+        until_sync(lambda: self.crowd(item, writer, size=3)[404], "the budget is used up")
+
+    def counts(self):
+        """Returns the middleware's events, and its reads without evidence by reason."""
+        events, reasons = (Counter(self.get(x).json()) for x in ("/events", REASONS))
+        assert events.pop("read_without_evidence", 0) == reasons.total()
+        # An overloaded machine can make a primary seem distant.
+        reasons["own_writes"] += reasons.pop("distant_primary", 0)
+        return events + reasons
 
     @contextmanager
     def counting(self, **expected):
-        """Checks the events that the middleware reports during the block."""
-        before = Counter(self.get("/events").json())
+        """Checks the counts of a block, apart from the reads that give way."""
+        before = self.counts()
         yield
-        assert Counter(self.get("/events").json()) - before == expected
+        counted = self.counts() - before
+        del counted["own_writes"]
+        assert counted == expected
 
-    def _send(self, method, path, headers):
-        self._http.cookies.clear()
-        # Python takes a checkpoint for any caller but a browser, which would hide a lost context.
+    def _send(self, method, path, headers, content=None):
+        # A browser gives way first, and then only its cookie or context protects it.
         headers = {"sec-fetch-site": "none", **dict(headers or {})}
-        return self._http.request(method, self.url + path, headers=headers)
+        request = httpx.Request(method, self.url + path, headers=headers, content=content)
+        request.extensions["timeout"] = self._http.timeout.as_dict()
+        return self._http.send(request)  # without the client's cookies
 
 
 @contextmanager
@@ -113,16 +157,16 @@ def serving(command, directory, database, **variables):
         try:
             url = process.stdout.readline().strip()
             assert url.startswith("http://127.0.0.1:")
-            yield Service(url, http)
+            yield Service(url, http, database)
         finally:
             process.terminate()
 
 
-@pytest.fixture(scope="module")
-def database(tmp_path_factory):
+@contextmanager
+def running_database(directory):
     if shutil.which("postgres") is None:
         pytest.skip("PostgreSQL is not installed")
-    store = PostgresStore(tmp_path_factory.mktemp("postgres"), one_way_s=0)
+    store = PostgresStore(directory, one_way_s=0)
     loop = asyncio.new_event_loop()  # for the link between the servers
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()
@@ -133,6 +177,12 @@ def database(tmp_path_factory):
         asyncio.run_coroutine_threadsafe(store.start(), loop).result()
         stack.callback(lambda: asyncio.run_coroutine_threadsafe(store.stop(), loop).result())
         yield Database(stack, store)
+
+
+@pytest.fixture(scope="module")
+def database(tmp_path_factory):
+    with running_database(tmp_path_factory.mktemp("postgres")) as running:
+        yield running
 
 
 @pytest.fixture(scope="module")
@@ -167,34 +217,68 @@ class Node:
     def check(self):
         assert "tokens: two requests" in run(self.directory, "node", "rendezvous.test.js")
 
+    def install(self, project, repository, *, is_url):
+        """Builds the example in a project of its own, as the README says."""
+        (project / "package.json").write_text('{"type": "module"}')
+        source = [f"git+{repository.as_uri()}"] if is_url else ["--install-links", repository]
+        run(project, "npm", "install", "--offline", *source, npm_config_cache=str(project / "npm"))
+        for library in ("express", "pg"):
+            (project / "node_modules" / library).symlink_to(
+                self.directory / "node_modules" / library
+            )
+        program = (self.directory / "shop.js").read_text()
+        (project / "shop.js").write_text(
+            program.replace("./rendezvous.js", "rendezvous-middleware")
+        )
+
 
 class Go:
     """Uses the driver of Debian, which needs no module proxy."""
 
-    # Without modules, Go would keep the routes of version 1.21.
-    command = ("env", "GODEBUG=httpmuxgo121=0", "./shop")
+    command = ("./shop",)
 
     def __init__(self, root):
-        if not (GO / "share" / "gocode" / "src" / "github.com" / "lib" / "pq").is_dir():
+        driver = GO / "share" / "gocode" / "src" / "github.com" / "lib" / "pq"
+        if not driver.is_dir():
             pytest.skip("Go and lib/pq are not installed; run scripts/install/languages")
-        self.directory = root / "examples" / "src" / "shop"
+        self.directory = root / "examples" / "go" / "middleware"
         shutil.copytree(ROOT / "examples" / "go" / "middleware", self.directory)
         (binaries,) = GO.glob("lib/go-*/bin")
+        self._driver = f"-replace=github.com/lib/pq={driver}"
         self._variables = {
             "PATH": f"{binaries}:{os.environ['PATH']}",
-            "GO111MODULE": "off",
-            "GOPATH": f"{root / 'examples'}:{GO / 'share' / 'gocode'}",
+            "GOPATH": str(root / "go"),
+            "GOPROXY": "off",
+            "GOFLAGS": "-modcacherw -buildvcs=false",
             "GOCACHE": str(GO.parent / "cache"),
             "CGO_ENABLED": "0",
         }
-        self._run("go", "build", "-o", "shop", ".")
+        run(self.directory, "go", "mod", "edit", self._driver, **self._variables)
+        run(self.directory, "go", "build", "-o", "shop", ".", **self._variables)
 
     def check(self):
-        assert self._run("gofmt", "-l", ".") == ""
-        assert "tokens/two_requests" in self._run("go", "test", "-v", "./rendezvous")
+        assert run(self.directory, "gofmt", "-l", ".", **self._variables) == ""
+        tested = run(self.directory, "go", "test", "-C", "rendezvous", "-v", **self._variables)
+        assert "tokens/two_requests" in tested
 
-    def _run(self, *command):
-        return run(self.directory, *command, **self._variables)
+    def install(self, project, repository, *, is_url):
+        """Builds the example in a project of its own, as the README says."""
+        folder = "examples/go/middleware/rendezvous"
+        source = f"git.example.com/rendezvous.git/{folder}@main" if is_url else repository / folder
+        # Git leads that URL to the local repository, and may use nothing but files.
+        (project / "gitconfig").write_text(
+            f'[url "{repository.as_uri()}"]\ninsteadOf = https://git.example.com/rendezvous\n'
+            '[protocol]\nallow = never\n[protocol "file"]\nallow = always\n'
+        )
+        git = {"GIT_CONFIG_GLOBAL": str(project / "gitconfig"), "GOPRIVATE": "git.example.com"}
+        shutil.copy(self.directory / "main.go", project)
+        for arguments in (
+            ("mod", "init", "example.com/shop"),
+            ("mod", "edit", self._driver, f"-replace=rendezvous-raft/rendezvous={source}"),
+            ("mod", "tidy"),
+            ("build", "-o", "shop", "."),
+        ):
+            run(project, "go", *arguments, **self._variables, **git)
 
 
 @pytest.fixture(scope="module", params=[Node, pytest.param(Go, marks=pytest.mark.long)])
@@ -210,10 +294,16 @@ def start(example, database):
 
 
 @pytest.fixture(scope="module")
-def other(start, python):
-    """The service in Node.js or Go."""
+def running(start, python):
     with start(NEXT_URL=python.url) as service:
         yield service
+
+
+@pytest.fixture
+def other(running):
+    """The service in Node.js or Go. Its budget is used up, so no checkpoint hides a lost marker."""
+    running.use_up_budget()
+    return running
 
 
 @pytest.fixture
@@ -227,6 +317,15 @@ def context(text="1;r=r1"):
         digest = hmac.digest(SECRET.encode(), f"rendezvous-context-1:{text}".encode(), "sha256")
         text += f";h={digest[:16].hex()}"
     return {CONTEXT_HEADER: text}
+
+
+def client(name):
+    """Returns the headers of an API client, which keeps no cookie."""
+    return {"sec-fetch-site": "", "authorization": f"Bearer {name}"}
+
+
+def fields_of(text):
+    return dict(pair.split("=", 1) for pair in text.split(";")[1:])
 
 
 def context_of(response):
@@ -374,10 +473,21 @@ def test_the_service_survives_a_connection_that_ends_during_a_write(other, datab
     assert other.post(f"{item}-2").status_code == 201
 
 
-@pytest.mark.parametrize("fields", ["m=!{}", "v=7", "m=;u=shop-", f"q={LOST}"])
-def test_a_read_without_evidence_is_counted(other, item, fields):
+@pytest.mark.parametrize(
+    ("fields", "counted"),
+    [
+        ("m=!{}", "timeout"),
+        ("m=;u=+;o=", "cannot_know"),
+        ("v=7", "moved_read"),
+        ("m=;u=shop-", "moved_read"),
+        (f"q={LOST}", "moved_read"),
+        ("m=;k=1", "moved_read"),
+        ("m=;k=1;g=3", "moved_read"),
+    ],
+)
+def test_a_context_that_lacks_writes_is_fresh_or_counted(other, item, fields, counted):
     other.post(item)
-    with other.counting(read_without_evidence=1):
+    with other.counting(**{counted: 1}):
         assert other.get(item, context("1;r=r1;" + fields.format(marker()))).status_code == 200
 
 
@@ -385,13 +495,12 @@ def test_a_damaged_header_causes_no_error_page(start, other, python, item):
     other.post(item)
     with start(RENDEZVOUS_COOKIE_SECRET="", NEXT_URL=python.url) as inner:
         for text in (b"", b"1;r=%", b"2;r=r1", b"1;r=r1;y=\xff", b"1;r=" + b"r" * 5_000):
-            with other.counting(context_lost=1):  # at the edge, it starts a new request
-                assert other.get(item, context(text)).status_code == 404
-            with inner.counting(context_lost=1, read_without_evidence=1):
-                assert inner.get(item, context(text)).status_code == 200
+            for service in (other, inner):
+                with service.counting(context_lost=1, moved_read=1):
+                    assert service.get(item, context(text)).status_code == 200
         assert LOST in inner.post(f"/next{item}-2", context("2")).text
-        with inner.counting(no_context=1):
-            assert inner.get(item).status_code == 404
+        with inner.counting(no_context=1, moved_read=1):
+            assert inner.get(item, client("ann")).status_code == 200
     for value in (b"rendezvous=", b"rendezvous=a.b", b"rendezvous=\xff.%"):
         headers = {"cookie": value, "rendezvous-token": value, "baggage": value}
         assert other.get(item, headers).status_code == 404
@@ -430,20 +539,23 @@ def test_a_read_goes_ahead_on_the_replica_if_the_primary_is_silent(start, python
         url = f"postgresql://app@127.0.0.1:{silent.getsockname()[1]}/app"
         with start(PRIMARY_URL=url, TIMEOUT_MS="200") as cut:
             assert cut.get(item, late).status_code == 200
-            assert cut.get("/events").json().keys() == {"failed_look", "read_without_evidence"}
+            assert cut.get("/events").json().keys() == {
+                "failed_checkpoint",
+                "read_without_evidence",
+            }
+            assert cut.get(REASONS).json() == {"timeout": 1}
 
 
 def test_requests_succeed_without_the_table_of_markers(other, database, item):
     other.post(item)
-    before = Counter(other.get("/events").json())
+    before = other.counts()
     database.primary.execute("ALTER TABLE rendezvous_branches RENAME TO away")
     try:
         database.catch_up()
         written = context_of(other.post(f"{item}-2", context()))
         assert RendezvousContext.from_headers(written).unacknowledged == (LOST,)
         assert other.get(item, context(f"1;r=r1;m=!{marker()}")).status_code == 200
-        events = Counter(other.get("/events").json()) - before
-        assert events >= Counter(failed_marker=1, failed_look=2, read_without_evidence=1)
+        assert other.counts() - before >= Counter(failed_marker=1, failed_look=2, cannot_know=1)
     finally:
         database.primary.execute("ALTER TABLE away RENAME TO rendezvous_branches")
         database.catch_up()
@@ -467,3 +579,247 @@ def test_a_writer_replaces_old_markers_by_a_horizon(start, python, database, ite
         with writer.counting():
             for reader in (python, writer):
                 assert reader.get(item, context(f"1;r=r1;m=!{old[0]}")).status_code == 200
+
+
+# Fresh reads, and their price
+
+
+def stays_on_replica(service, database):
+    """Returns whether a stranger's commit is read without a fallback, once the replica has it."""
+    item = database.insert()
+    database.catch_up()
+    before = service.counts()
+    assert service.get(item, client("ann")).status_code == 200
+    return service.counts() == before
+
+
+def test_every_caller_sees_the_commits_of_strangers_and_reading_writes_nothing(start, database):
+    callers = [{}, client("ann"), context(), context("1;r=r1;m=;k=1;g=1"), context(b"1;r=r1")]
+    rows = database.checkpoint_rows()
+    with start() as service:
+        with service.counting(moved_read=len(callers) + 1):
+            for headers in callers:
+                assert service.get(database.insert(), headers).status_code == 200
+            assert service.post(f"/messages{database.insert()}").status_code == 200
+        # The log of an open transaction waits for its flush, so no standby reaches that position.
+        with psycopg.connect(database.urls["PRIMARY_URL"]) as slow:
+            slow.execute("INSERT INTO items VALUES (%s)", [name := uuid4().hex])
+            until_sync(lambda: stays_on_replica(service, database), "a read uses the replica")
+            slow.execute("INSERT INTO items VALUES (%s)", [f"{name}-2"])
+            with service.counting():
+                assert service.get(f"/items/{name}", client("ann")).status_code == 404
+        assert service.get(f"/items/{name}", client("ann")).status_code == 200
+    assert database.checkpoint_rows() == rows
+
+
+def test_lag_moves_a_share_of_a_crowd_and_every_stale_read_is_counted(start, database):
+    item = database.insert()
+    with start() as service:
+        statuses = service.crowd(item, size=160)
+        assert statuses.keys() == {200, 404}
+        assert statuses[200] <= 12 + 160 / 5
+        assert service.counts() == {"moved_read": statuses[200], "own_writes": statuses[404]}
+        assert service.crowd(f"/twice{item}", client("ann"), size=24).keys() <= {200, 404}
+        for text in ("", "1;r=r1;m=", "1;r=r1;m=;k=1;g=1", "damaged"):
+            service.use_up_budget()
+            assert service.post(f"/messages{item}", content=text).status_code == 200
+        until_sync(lambda: stays_on_replica(service, database), "the trouble is over")
+
+
+@pytest.mark.parametrize("way", ["here", "in Python", "through a call"])
+def test_an_api_client_that_gives_way_reads_its_own_writes(python, other, item, way):
+    ann = client(uuid4().hex)
+    writer, prefix = (python if way == "in Python" else other), "/next" * (way == "through a call")
+    assert writer.post(prefix + item, ann).status_code == 201
+    assert other.get(item, client("a stranger")).status_code == 404
+    assert other.get(item, ann).status_code == 200
+    assert other.get(f"/next{item}", ann).status_code == 200
+
+
+def test_a_call_says_what_its_request_may_lack(python, other, item):
+    def passed_on(method, headers):
+        fields = fields_of(method(f"/next{item}-{uuid4().hex}", headers).text)
+        return {name: fields[name] for name in "kgw" if name in fields}
+
+    key = caller_key(SECRET, client("ann").items(), ())
+    assert passed_on(other.get, {}) == {}
+    assert passed_on(other.post, {}) == {"k": "1", "g": "2"}
+    assert passed_on(other.get, client("ann")) == {"k": "1", "g": "1", "w": key}
+    assert passed_on(other.get, context(f"1;r=r1;m=;k=m;w={key}")) == {"k": "1", "w": key}
+    assert passed_on(other.get, context(f"1;r=r1;m=;k=1;w={key}".encode()))["w"] != key
+
+
+def test_a_caller_learns_that_its_callee_has_read_the_primary(start, other, database):
+    item, firm = database.insert(), context("1;r=r1;m=;k=1")
+    assert CONTEXT_HEADER not in other.get(item, context()).headers
+    with start() as callee, start(NEXT_URL=callee.url) as gateway:
+        answer = fields_of(gateway.get(f"/next{item}", firm).headers[CONTEXT_HEADER])
+        assert (answer["k"], answer["g"]) == ("1", "3")
+        page = gateway.get(f"/next{item}")  # A cookie would keep this reader from giving way.
+        assert (page.status_code, page.headers.get("set-cookie")) == (200, None)
+
+
+def test_a_post_to_an_unprotected_service_keeps_its_user_fresh(start, python, other, database):
+    item = database.insert()
+    with start(NEXT_URL=f"{other.url}/unprotected") as gateway:  # which answers with an error
+        assert "set-cookie" not in gateway.get(f"/next{item}").headers
+        answer = fields_of(gateway.post(f"/next{item}", context()).headers[CONTEXT_HEADER])
+        assert (answer["k"], answer.get("g")) == ("1", None)
+        cookies = cookies_after(gateway.post(f"/next{item}"))
+    assert other.get(item).status_code == 404
+    assert other.get(item, cookies).status_code == 200
+    assert "g" not in (sent := fields_of(other.get(f"/next{item}", cookies).text))
+    assert sent["k"] == "1"
+
+
+def test_a_database_is_known_by_its_origin(python, start, item):
+    written = context_of(python.post(item, context()))
+    (origin,) = markers_of(written).values()
+    kind, server, name, _ = origin.split(".")
+    with start(SERVICE="orders") as renamed:
+        renamed.use_up_budget()
+        with renamed.counting(moved_read=1):
+            assert renamed.get(item, written).status_code == 200
+            for foreign in (f"r.{server}.{name}.", f"{kind}.{server}.00000000.", f"p.0.{name}."):
+                text = f"1;r=r1;m={foreign}!{marker()}!{marker().replace('shop', 'orders')}"
+                assert renamed.get(item, context(text)).status_code == 404
+
+
+@contextmanager
+def slow_way(url, delay_s):
+    """Yields a URL whose server answers late, and a list that grows with each message to it."""
+    target, messages = urlsplit(url), []
+
+    class Relay(socketserver.BaseRequestHandler):
+        def handle(self):
+            with socket.create_connection((target.hostname, target.port)) as server:
+                peers = {self.request: server, server: self.request}
+                with suppress(OSError):
+                    while data := (source := select.select(peers, [], [])[0][0]).recv(65_536):
+                        if source is self.request:
+                            messages.append(data)
+                            if ended.wait(delay_s):
+                                return
+                        peers[source].sendall(data)
+
+    ended = threading.Event()
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Relay) as relay:
+        threading.Thread(target=relay.serve_forever, args=[0.05]).start()
+        try:
+            yield url.replace(f":{target.port}", f":{relay.server_address[1]}"), messages
+        finally:
+            ended.set()
+            relay.shutdown()
+
+
+@pytest.mark.parametrize("delay_s", [pytest.param(0.4, marks=pytest.mark.long), 600])
+def test_a_slow_or_silent_primary_is_asked_by_few_of_a_crowd(start, database, delay_s):
+    item = database.insert()
+    database.catch_up()
+    with (
+        slow_way(database.urls["PRIMARY_URL"], delay_s) as (url, messages),
+        start(PRIMARY_URL=url, TIMEOUT_MS="5000" if delay_s < 1 else "200") as service,
+    ):
+        for headers in ({}, client("ann")):
+            assert service.crowd(item, headers, size=200) == {200: 200}
+        counts = service.counts()
+        assert min(counts["own_writes"], counts["no_checkpoint"]) > 0
+        assert len(messages) < 400 / 8  # Without a budget, each eight readers would ask once.
+
+
+@pytest.mark.parametrize(
+    "obstacle",
+    [
+        "hidden positions",
+        *(pytest.param(x, marks=pytest.mark.long) for x in ("no privileges", "snapshots", "pooler")),
+    ],
+)
+def test_reads_are_fresh_without_plain_positions(start, database, tmp_path, obstacle):
+    """A revoked function stands in for a server that hides its positions, such as Aurora."""
+    user, primary = f"user_{uuid4().hex}", database.primary
+    primary.execute(f"CREATE USER {user}; GRANT SELECT ON items, rendezvous_branches TO {user}")
+    if obstacle != "no privileges":
+        primary.execute(f"GRANT INSERT, DELETE ON rendezvous_branches TO {user}")
+    urls = {name: re.sub(r"//\w+@", f"//{user}@", url) for name, url in database.urls.items()}
+    with ExitStack() as stack:
+        if obstacle == "pooler":
+            urls = stack.enter_context(pooling(urls, tmp_path))
+        elif obstacle == "snapshots":
+            primary.execute(
+                f"ALTER USER {user} SET default_transaction_isolation='repeatable read'"
+            )
+        else:
+            function = "EXECUTE ON FUNCTION pg_last_wal_replay_lsn"
+            primary.execute(f"REVOKE {function} FROM PUBLIC")
+            stack.callback(primary.execute, f"GRANT {function} TO PUBLIC")
+        database.catch_up()
+        service = stack.enter_context(start(**urls))
+        for _ in range(3):
+            assert service.get(database.insert(), client("ann")).status_code == 200
+        assert service.counts()["moved_read"] == 3
+
+        def is_fresh_on_replica():
+            before = service.counts()
+            status = service.get(database.insert(), context("1;r=r1;m=;k=1")).status_code
+            assert status == 200
+            return service.counts() == before
+
+        if obstacle != "no privileges":
+            with database.replaying():
+                until_sync(is_fresh_on_replica, "a read uses the replica")
+
+
+@contextmanager
+def pooling(urls, directory):
+    """Yields the URLs of a PgBouncer that lends its connections for one transaction."""
+    if shutil.which("pgbouncer") is None:
+        pytest.skip("PgBouncer is not installed")
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    parts = {name: urlsplit(url) for name, url in urls.items()}
+    databases = "".join(
+        f"{name} = host=127.0.0.1 port={x.port} dbname={x.path[1:]} user={x.username}\n"
+        for name, x in parts.items()
+    )
+    (settings := directory / "pgbouncer.ini").write_text(
+        f"[databases]\n{databases}[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n"
+        "unix_socket_dir =\nauth_type = any\npool_mode = transaction\nserver_round_robin = 1\n"
+        "ignore_startup_parameters = extra_float_digits\n"
+    )
+    command = ["pgbouncer", *(["-u", "nobody"] if os.geteuid() == 0 else []), settings]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as pooler:
+        try:
+            assert any("process up" in line for line in pooler.stderr)
+            # Without this option, lib/pq needs two transactions for a statement with parameters.
+            yield {x: f"postgresql://app@127.0.0.1:{port}/{x}?binary_parameters=yes" for x in urls}
+        finally:
+            pooler.kill()
+
+
+@pytest.mark.long(reason="it needs two more servers, because a promotion cannot be undone")
+def test_a_former_primary_proves_nothing(example, tmp_path_factory):
+    with (
+        running_database(tmp_path_factory.mktemp("postgres")) as database,
+        serving(example.command, example.directory, database) as service,
+    ):
+        until_sync(lambda: stays_on_replica(service, database), "a read uses the replica")
+        database.replica.execute("SELECT pg_promote()")
+        database.replica.execute("INSERT INTO items VALUES ('new')")
+        with service.counting(no_checkpoint=1):
+            assert service.get("/items/new", client("ann")).status_code == 200
+        assert database.checkpoint_rows() == 0
+
+
+@pytest.mark.parametrize("is_url", [pytest.param(False, marks=pytest.mark.long), True])
+def test_the_middleware_installs_from_a_path_and_from_git(example, database, tmp_path, is_url):
+    repository, project = tmp_path / "rendezvous", tmp_path / "project"
+    shutil.copytree(ROOT / "examples", repository / "examples")
+    shutil.copy(ROOT / "package.json", repository)
+    author = "-c", "user.name=Test", "-c", "user.email=test@example.com"
+    for arguments in (("init", "-b", "main"), ("add", "."), (*author, "commit", "-m", "Release")):
+        run(repository, "git", *arguments)
+    project.mkdir()
+    example.install(project, repository, is_url=is_url)
+    shutil.rmtree(repository)
+    with serving(example.command, project, database) as service:
+        assert service.get(database.insert()).status_code == 200

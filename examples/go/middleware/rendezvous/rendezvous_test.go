@@ -16,14 +16,17 @@ import (
 
 // described is a context as the vectors describe it.
 type described struct {
-	R, V, C, O string
-	Q, U, X, D []string
-	M, E       map[string]string
+	R, V, C, O, K, G, W, Z string
+	Q, U, X, D, B          []string
+	M, E                   map[string]string
 }
 
 type vector struct {
 	Name, Text, Response, Service, ID, Digits       string
 	Server, Database, Origin, Header, Secret, Value string
+	Verdict, Address, Key                           string
+	Headers                                         map[string]string
+	Copy, Browser, Firm                             bool
 	IDs, Rows, Lines                                []string
 	Complete, Proven                                bool
 	Ms, Now                                         int64
@@ -45,7 +48,15 @@ func describe(c state, ok bool) *described {
 	}
 	d := described{R: c.id, C: c.cluster, M: origins(c.markers), E: origins(c.earlier)}
 	d.Q, d.U, d.X = sorted(c.unacknowledged), sorted(c.unnamed), sorted(c.replaced)
-	d.D = sorted(c.claims)
+	d.D, d.B, d.W = sorted(c.claims), sorted(c.requests), c.caller
+	if c.needsCheckpoint {
+		d.K, d.G = "1", strings.TrimPrefix(fmt.Sprint(c.priority), "3")
+	}
+	for _, field := range c.others {
+		if zone, ok := strings.CutPrefix(field, "z="); ok {
+			d.Z = unescape(zone)
+		}
+	}
 	if c.mayBeOpen {
 		d.O = "[" + strings.Join(sorted(c.open), ",") + "]"
 	}
@@ -57,9 +68,12 @@ func describe(c state, ok bool) *described {
 
 func TestVectors(t *testing.T) {
 	var vectors map[string][]vector
-	data, err := os.ReadFile("../../../../docs/format-vectors.json")
+	file, err := os.Open("../../../../docs/format-vectors.json")
 	if err == nil {
-		err = json.Unmarshal(data, &vectors)
+		defer file.Close()
+		decoder := json.NewDecoder(file)
+		decoder.DisallowUnknownFields() // a new field must not pass unread
+		err = decoder.Decode(&vectors)
 	}
 	if err != nil || len(vectors) == 0 {
 		t.Fatal("no vectors:", err)
@@ -97,7 +111,7 @@ func check(t *testing.T, kind string, v vector) {
 		equal(isSigned(v.Secret, v.Value), true)
 		equal(isSigned(v.Secret, v.Text) || isSigned(v.Secret, "1;r=x"+v.Value[4:]), false)
 	case "reads":
-		equal(sorted(c.idsOf(v.Service)), v.IDs)
+		equal(sorted(c.idsOf(v.Service, nil)), v.IDs)
 		equal(c.isComplete(v.Service), v.Complete)
 	case "evidence":
 		equal(proves(v.Rows, v.ID), v.Proven)
@@ -107,7 +121,25 @@ func check(t *testing.T, kind string, v vector) {
 		equal(originOf(v.Server, v.Database, v.Rows), v.Origin)
 	case "baggage":
 		equal(fromBaggage(v.Header), v.Text)
+	case "identities":
+		equal(verdictOn(v.Origin, &identity{v.Server, v.Database, v.Rows, v.Copy}), v.Verdict)
+	case "callers":
+		h := http.Header{}
+		for name, value := range v.Headers {
+			var latin1 []byte
+			for _, letter := range value {
+				latin1 = append(latin1, byte(letter))
+			}
+			h.Set(name, string(latin1))
+		}
+		equal(callerKey(v.Secret, h, v.Address+":4711"), v.Key)
+		equal(isBrowser(h), v.Browser)
 	case "tokens":
+		c = newState("r9")
+		for _, line := range readToken(v.Secret, v.Value, time.Unix(v.Now, 0)) {
+			c.follow(line.state)
+		}
+		equal(c.priority == firm, v.Firm)
 		texts := func(nowS int64) (texts []string) {
 			for _, line := range readToken(v.Secret, v.Value, time.Unix(nowS, 0)) {
 				texts = append(texts, line.text)
@@ -132,6 +164,34 @@ func TestAContextThatHasNoRoomForItsMarkersSaysSo(t *testing.T) {
 		isComplete := received.isComplete("shop")
 		if !ok || isComplete != (len(received.markers) == count) || (count <= 40 && !isComplete) {
 			t.Fatal(count, c.encode())
+		}
+	}
+}
+
+func TestAContextThatHasNoRoomForTheMarkersOfACookieSaysSo(t *testing.T) {
+	c := newState("r1")
+	for count := range 100 {
+		c.earlier[fmt.Sprintf("shop-%026d", count)] = "p..."
+	}
+	if text := c.encode(); text != "1;r=r1;m=;b=+;k=1" {
+		t.Fatal(text)
+	}
+}
+
+func TestATokenThatDropsARequestSaysSo(t *testing.T) {
+	store := Store{Service: "shop", Primary: new(sql.DB), Replica: new(sql.DB)}
+	store.Secret = strings.Repeat("s", 16)
+	handler := store.Middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		Learn(r.Context(), nil) // a call without an answer may have written
+	}))
+	for count, token := 1, ""; count <= 10; count++ {
+		call, response := httptest.NewRequest("POST", "/", nil), httptest.NewRecorder()
+		call.Header.Set(tokenHeader, token)
+		handler.ServeHTTP(response, call)
+		token = response.Header().Get(tokenHeader)
+		lines := readToken(store.Secret, token, time.Now())
+		if strings.HasSuffix(lines[len(lines)-1].text, " cut") != (count > 8) {
+			t.Fatal(count, lines)
 		}
 	}
 }

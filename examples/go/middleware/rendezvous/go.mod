@@ -1,0 +1,3 @@
+module rendezvous-raft/rendezvous
+
+go 1.24
