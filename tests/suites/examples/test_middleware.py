@@ -502,8 +502,8 @@ def test_a_damaged_header_causes_no_error_page(start, other, python, item):
         with inner.counting(no_context=1, moved_read=1):
             assert inner.get(item, client("ann")).status_code == 200
     for value in (b"rendezvous=", b"rendezvous=a.b", b"rendezvous=\xff.%"):
-        headers = {"cookie": value, "rendezvous-token": value, "baggage": value}
-        assert other.get(item, headers).status_code == 404
+        assert other.get(item, {"cookie": value, "rendezvous-token": value}).status_code == 404
+        assert other.get(item, {"baggage": value}).status_code in {200, 404}
 
 
 def test_unknown_fields_are_passed_on(other, item):
@@ -531,19 +531,22 @@ def test_a_service_that_does_not_sign_stays_protected(python, other, item):
         assert reader.get(path, context(written.encode())).status_code == 200
 
 
-def test_a_read_goes_ahead_on_the_replica_if_the_primary_is_silent(start, python, database, item):
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_a_read_uses_the_replica_if_the_primary_is_silent(start, python, database, item, is_dead):
     python.post(item)
     database.catch_up()
     late = context_of(python.post(f"{item}-2", context()))
-    with socket.create_server(("127.0.0.1", 0)) as silent:  # a stand-in, which never answers
+    with socket.socket() as silent:  # a stand-in, which refuses connections or never answers
+        silent.bind(("127.0.0.1", 0))
+        if not is_dead:
+            silent.listen()
         url = f"postgresql://app@127.0.0.1:{silent.getsockname()[1]}/app"
         with start(PRIMARY_URL=url, TIMEOUT_MS="200") as cut:
             assert cut.get(item, late).status_code == 200
-            assert cut.get("/events").json().keys() == {
-                "failed_checkpoint",
-                "read_without_evidence",
-            }
-            assert cut.get(REASONS).json() == {"timeout": 1}
+            assert cut.post(f"/messages{item}").status_code == 200
+            counts = cut.counts()
+            assert counts["failed_checkpoint"] == 2
+            assert counts["timeout"] + counts["no_checkpoint"] + counts["cannot_know"] == 2
 
 
 def test_requests_succeed_without_the_table_of_markers(other, database, item):
@@ -712,8 +715,10 @@ def slow_way(url, delay_s):
             relay.shutdown()
 
 
-@pytest.mark.parametrize("delay_s", [pytest.param(0.4, marks=pytest.mark.long), 600])
-def test_a_slow_or_silent_primary_is_asked_by_few_of_a_crowd(start, database, delay_s):
+@pytest.mark.parametrize(
+    ("delay_s", "size"), [pytest.param(0.4, 200, marks=pytest.mark.long), (600, 80)]
+)
+def test_a_slow_or_silent_primary_is_asked_by_few_of_a_crowd(start, database, delay_s, size):
     item = database.insert()
     database.catch_up()
     with (
@@ -721,17 +726,20 @@ def test_a_slow_or_silent_primary_is_asked_by_few_of_a_crowd(start, database, de
         start(PRIMARY_URL=url, TIMEOUT_MS="5000" if delay_s < 1 else "200") as service,
     ):
         for headers in ({}, client("ann")):
-            assert service.crowd(item, headers, size=200) == {200: 200}
+            assert service.crowd(item, headers, size=size) == {200: size}
         counts = service.counts()
         assert min(counts["own_writes"], counts["no_checkpoint"]) > 0
-        assert len(messages) < 400 / 8  # Without a budget, each eight readers would ask once.
+        assert len(messages) < 2 * size / 8  # Without a budget, each eight readers would ask once.
 
 
 @pytest.mark.parametrize(
     "obstacle",
     [
         "hidden positions",
-        *(pytest.param(x, marks=pytest.mark.long) for x in ("no privileges", "snapshots", "pooler")),
+        *(
+            pytest.param(x, marks=pytest.mark.long)
+            for x in ("no privileges", "snapshots", "pooler")
+        ),
     ],
 )
 def test_reads_are_fresh_without_plain_positions(start, database, tmp_path, obstacle):

@@ -280,7 +280,7 @@ func (c *state) learn(text string) news {
 	c.mayBeOpen = c.mayBeOpen || answer.mayBeOpen // its transactions wait for no call of this service
 	hasWrites := !answer.isForOthers || len(c.markers) > markerCount || len(answer.unacknowledged) > 0
 	c.drop(answer.replaced...)
-	return news{hasWrites, answer.needsCheckpoint && !answer.isForOthers, answer.needsCheckpoint}
+	return news{hasWrites, answer.needsCheckpoint && !answer.isForOthers, answer.priority == firm}
 }
 
 // follow adds an earlier request of the user.
