@@ -43,7 +43,7 @@ func callerKey(secret string, h http.Header, peer string) string {
 		return strings.Repeat("0", 16)
 	}
 	text := []rune("rendezvous-caller-1:")
-	for _, one := range []byte(cmp.Or(h.Get("authorization"), credentialsIn(h), addressIn(h, peer))) {
+	for _, one := range []byte(cmp.Or(h.Get("authorization"), credentialsIn(h), firstAddress(h, peer))) {
 		text = append(text, rune(one)) // headers are Latin-1
 	}
 	mac := hmac.New(sha256.New, []byte(secret))
@@ -72,7 +72,7 @@ func credentialsIn(h http.Header) string {
 	return strings.Join(values, "\n")
 }
 
-func addressIn(h http.Header, peer string) string {
+func firstAddress(h http.Header, peer string) string {
 	for _, text := range []string{h.Get("forwarded"), h.Get("x-forwarded-for"), h.Get("x-real-ip"), peer} {
 		if found := address.FindString(strings.ToLower(text[:min(len(text), 128)])); found != "" {
 			return found

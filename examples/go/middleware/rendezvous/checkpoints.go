@@ -131,7 +131,7 @@ func (s *Store) checkpoint() (checkpoint, error) {
 
 func (s *Store) newCheckpoint(ctx context.Context) (checkpoint, error) {
 	if !s.usesRows() {
-		if p, err := positionOf(ctx, s.Primary, ofPrimary); p != nil || err != nil {
+		if p, err := readPosition(ctx, s.Primary, ofPrimary); p != nil || err != nil {
 			return checkpoint{position: p}, err
 		}
 		s.useRows()
@@ -167,7 +167,7 @@ func (s *Store) records(caller string) ([]string, error) {
 // wait long for its flush, so it also suffices that the same transactions have ended. A former
 // primary has positions too, but it has lost its standbys, or they are ahead.
 func (s *Store) compare(ctx context.Context, tx *sql.Tx, wanted *position) (progress, error) {
-	standby, err := positionOf(ctx, tx, ofReplica)
+	standby, err := readPosition(ctx, tx, ofReplica)
 	if err != nil {
 		return behind, err
 	}
@@ -216,8 +216,8 @@ func (s *Store) proveFeed(standby, wanted *position) (progress, error) {
 	return reached, nil
 }
 
-// positionOf returns nil if the server has no position, or hides it.
-func positionOf(ctx context.Context, db Querier, query string) (*position, error) {
+// readPosition returns nil if the server has no position, or hides it.
+func readPosition(ctx context.Context, db Querier, query string) (*position, error) {
 	var p position
 	err := db.QueryRowContext(ctx, query).Scan(
 		&p.system, &p.started, &p.xmax, &p.running, &p.isStandby, &p.peers, &p.lsn, &p.received)
