@@ -129,7 +129,7 @@ def echo(item):
     return {name.lower(): value for name, value in flask.request.headers}
 
 
-app.get("/relay/items/<item>")(call)
+app.get("/relay/items/<_item>")(call)
 app.get("/reads-without-evidence")(reads_without_evidence)
 
 if __name__ == "__main__":
