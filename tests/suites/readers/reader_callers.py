@@ -126,12 +126,12 @@ def behind_gateway(language, visitor, route):
     return caller
 
 
-def under_other_name(fields=""):
-    """A page of a second application, whose rule names the database differently, writes."""
+def under_other_name(caller_of):
+    """The shop is a second application, whose rule names the database differently."""
 
     def caller(site, item):
-        with site.python(OTHER_NAME, fields=fields) as url:
-            return browser(site, url=url).steps("POST", "write,call", item)
+        with site.python(OTHER_NAME) as url:
+            return caller_of(partial(browser, url=url))(site, item)
 
     return caller
 
@@ -174,8 +174,8 @@ CALLERS = SHARED_CALLERS | {
     "browser, Node.js gateway": behind_gateway("node", browser, "echo"),
     "API client, Go gateway": behind_gateway("go", api_client, "echo"),
     "browser, Go gateway": behind_gateway("go", browser, "echo"),
-    "two names for one database": under_other_name(),
-    "two names, fresh = false": under_other_name("fresh = false"),
+    "two names for one database": under_other_name(partial(one_request, "POST", "write,call")),
+    "two names, page after a redirect": under_other_name(next_request),
 }
 
 MAY_GIVE_WAY = {

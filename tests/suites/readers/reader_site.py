@@ -70,13 +70,13 @@ class Site:
         finally:
             self._replica.execute("SELECT pg_wal_replay_resume()")
 
-    def python(self, service=SERVICE, region="eu", fields=""):
-        """Runs `reader_shop.py` during a block, and yields its URL. `fields` join its rule."""
-        return self._serving(SHOP, self.directory, **self._python(service, region, fields))
+    def python(self, service=SERVICE, region="eu"):
+        """Runs `reader_shop.py` during a block, and yields its URL."""
+        return self._serving(SHOP, self.directory, **self._python(service, region))
 
     def script(self, steps, item):
         """Runs `reader_shop.py` as a script, and returns the headers that it sends."""
-        variables = self._variables | self._python(SERVICE, "eu", "")
+        variables = self._variables | self._python(SERVICE, "eu")
         done = subprocess.run([*SHOP, steps, item], env=variables, check=True, stdout=-1)
         return json.loads(done.stdout)
 
@@ -129,11 +129,11 @@ class Site:
         self.nodes = {one["region"]: one for one in ready["nodes"]}
         """The addresses `grpc` and `http` of each region's node."""
 
-    def _python(self, service, region, fields):
+    def _python(self, service, region):
         """Returns the variables of an application. Only the time limit differs from `init`."""
-        rules = self._rules.replace(f'service = "{SERVICE}"', f'service = "{service}"\n{fields}')
+        rules = self._rules.replace(f'service = "{SERVICE}"', f'service = "{service}"')
         rules = re.sub(r"(?m)^timeout = .*$", f"timeout = {PATIENCE_S}", rules)
-        (path := self.directory / f"{service}-{len(fields)}.toml").write_text(rules)
+        (path := self.directory / f"{service}.toml").write_text(rules)
         return {
             "RENDEZVOUS_AUTO_RULES": str(path),
             "RENDEZVOUS_ENDPOINTS": self.nodes[region]["grpc"],
