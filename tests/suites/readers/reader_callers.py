@@ -115,7 +115,7 @@ def parallel_write(site, item):
 def behind_gateway(language, visitor, route):
     """A visitor writes and reads through a gateway with the middleware.
 
-    With the route "echo", the gateway calls the reader. With "relay", it calls the shop, which does.
+    With the route "echo", the gateway calls the reader. With "relay", the shop is between them.
     """
 
     def caller(site, item):

@@ -57,7 +57,7 @@ def lambda_function(site, region, headers, timeout_s):
     def wait(client):
         handler = rendezvous_handler(client, wait_for=[SERVICE], reserve=0)(lambda *_: None)
         invocation = SimpleNamespace(get_remaining_time_in_millis=lambda: timeout_s * 1_000)
-        handler({"httpMethod": "GET", "headers": headers}, invocation)
+        handler({"httpMethod": "GET", "requestContext": {}, "headers": headers}, invocation)
 
     return _in_python(site, region, headers, wait)
 

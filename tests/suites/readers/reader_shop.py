@@ -2,7 +2,7 @@
 
 `/steps/ITEM?steps=write,call` takes the named steps within one request. The last step of a caller
 is `call` or `send`, and the response then has the headers that the next service would receive.
-The routes `/items/ITEM` and `/reads-without-evidence` are those of the middleware's example services.
+The middleware's example services have the same `/items/ITEM` and `/reads-without-evidence`.
 
 With arguments, the program is a script: it takes the steps, and prints those headers.
 """

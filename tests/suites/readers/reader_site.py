@@ -146,7 +146,8 @@ class Site:
         options = {"cwd": directory, "env": self._variables | variables, "stdout": subprocess.PIPE}
         with subprocess.Popen(command, text=True, **options) as process:
             try:
-                assert (line := process.stdout.readline().strip()), f"{command} has not started"
+                line = process.stdout.readline().strip()
+                assert line, f"{command} has not started"
                 yield line
             finally:
                 process.terminate()

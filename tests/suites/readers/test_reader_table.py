@@ -50,7 +50,7 @@ def run_row(site, caller, readers, region="us"):
             else:
                 level = WAITS[name](site, region, headers, timeout_s)
                 is_found = site.replica_has(item)
-        except Exception:
+        except Exception:  # noqa: BLE001 - any error is an outcome
             _log.exception("%s has failed", name)
             return FAILED
         if not is_found and level != NONE and (level == FRESH or caller not in MAY_GIVE_WAY):
