@@ -818,7 +818,7 @@ def test_a_former_primary_proves_nothing(example, tmp_path_factory):
         assert database.checkpoint_rows() == 0
 
 
-@pytest.mark.parametrize("is_url", [pytest.param(False, marks=pytest.mark.long), True])
+@pytest.mark.parametrize("is_url", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_the_middleware_installs_from_a_path_and_from_git(example, database, tmp_path, is_url):
     repository, project = tmp_path / "rendezvous", tmp_path / "project"
     shutil.copytree(ROOT / "examples", repository / "examples")
