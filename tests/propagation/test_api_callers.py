@@ -9,7 +9,7 @@ from rendezvous_raft.context import RendezvousContext, Session, current_session
 from rendezvous_raft.context.handling import Priority
 from rendezvous_raft.instrument.request.incoming import IncomingPolicy
 from rendezvous_raft.propagation import wsgi
-from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
+from rendezvous_raft.propagation.calls import CallDetails, IncomingCall, learn
 
 KEY = "0123456789abcdef"
 POLICY = IncomingPolicy(start_requests=True, secret=KEY, contexts_from="private")
@@ -103,3 +103,19 @@ def test_news_in_a_called_service_costs_the_user_no_cookie_unless_it_has_written
     call.session.needs.note_unknown_writes(are_own=are_own)
     caller.learn(RendezvousContext.from_headers(call.response_headers()))
     assert (caller.priority, caller.writes.has_unknown) == (Priority.FIRM, are_own)
+
+
+@pytest.mark.parametrize(
+    ("fields", "has_written"),
+    [
+        ("v=1;m=;k=1;g=3", False),
+        ("m=;k=1;g=3", False),
+        ("v=1;m=;k=1", True),
+        ("v=2;m=;k=1;g=3", True),
+    ],
+)
+def test_a_called_service_that_has_only_read_the_primary_causes_no_cookie(fields, has_written):
+    (session := Session.private("page")).needs.make_fresh(Priority.PAGE)
+    learn(session, {"rendezvous-context": f"1;r={session.request_id};{fields}"}, None)
+    assert session.priority is Priority.FIRM
+    assert (session.writes.has_writes or session.writes.has_unknown) == has_written
