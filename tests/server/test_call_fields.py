@@ -160,8 +160,12 @@ async def test_a_check_keeps_each_field_of_its_scope(client, spy):
         assert getattr(convert.scope(received.pop()), name) == value
 
 
+OF_LEVELS = {"context", "freshness"}
+"""The API turns these fields into plain waits and a checkpoint. See `test_fresh_waits.py`."""
+
+
 async def test_each_argument_of_a_wait_reaches_the_node(client, spy):
-    stay_in_sdk = {"on_timeout", "on_missing", "service"}
+    stay_in_sdk = {"on_timeout", "on_missing", "service", "fresh"}  # see `OF_LEVELS`
     values = {
         "timeout": 0,
         "required_branches": [TEXT],
@@ -178,7 +182,7 @@ async def test_each_argument_of_a_wait_reaches_the_node(client, spy):
         used[name] = {field.name for field, _ in received.pop().ListFields()}
     assert [name for name in values if used[name] <= used["tag"]] == []
     from_context = {"cluster_identity"}
-    assert from_context.union(*used.values()) == {*names_of(pb.WaitRequestRequest)}
+    assert from_context.union(*used.values()) == {*names_of(pb.WaitRequestRequest)} - OF_LEVELS
 
 
 def test_each_field_of_a_wait_is_converted():
@@ -194,7 +198,7 @@ def test_each_field_of_a_wait_is_converted():
         "consistency": types_pb2.CONSISTENCY_LOCAL,
     }
     reached = {"await_place", "is_literal"}  # only the original's API sets them
-    for name in names_of(pb.WaitRequestRequest):
+    for name in sorted({*names_of(pb.WaitRequestRequest)} - OF_LEVELS):
         value = values.get(name) or other_than(getattr(pb.WaitRequestRequest(), name))
         changed = {key for key, found in query(**{name: value}).items() if found != query()[key]}
         assert changed, name

@@ -189,7 +189,7 @@ async def test_every_route_without_tls(keys: Keys, authorization: str | None) ->
             is_refused = route in SHOW_REQUESTS and authorization == "enforce"
             assert outcome == ("refused" if is_refused else "served"), route
             assert (PRIVATE in body) == (route in SHOW_REQUESTS and not is_refused), route
-            assert not is_refused or "http_tls" in body
+            assert not is_refused or "https://" in body
 
 
 async def test_a_route_without_a_rule_is_refused(

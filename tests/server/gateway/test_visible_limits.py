@@ -72,6 +72,7 @@ REFUSALS = {
     "replication/group_commit.py": ["one oversized request", "proposal_bytes_in_flight_max"],
     "replication/raft/status.py": ["a deadline that passes in the queue"],
     "server/access/quotas.py": ["the quotas"],
+    "server/api/checkpoint_sources.py": ["offers of monitors, whose lack wait_levels_total shows"],
     "server/api/convert.py": ["one oversized request"],
     "server/api/execute.py": ["execute_items_in_flight_max"],
     "server/api/forwarding.py": ["waiters_max"],
