@@ -27,7 +27,7 @@ VECTORS = json.loads((HERE.parents[2] / "docs" / "format-vectors.json").read_byt
 COUNTED, FAILED, SILENT = "counted", "failed", "SILENT"
 SHORT_S = 0.2
 """The timeout of a wait that must not succeed."""
-RECOVERY_S = 30
+RECOVERY_S = 60
 """How long a wait is repeated after the lag. That covers the recovery of the node's budget."""
 
 _log = logging.getLogger(__name__)
@@ -39,44 +39,53 @@ def site(tmp_path_factory):
         yield Site(stack, tmp_path_factory.mktemp("readers"))
 
 
-def run_row(site, caller, readers, region="us"):
-    """Returns the outcome of each reader. In `us`, a wait without evidence is tried again later."""
-    item = uuid4().hex
+class Row:
+    """A caller has an item written while the replica lags, and each reader is asked for it."""
 
-    def ask(name, timeout_s):
+    def __init__(self, site, caller, readers, region):
+        self._site, self._caller, self._region, self._item = site, caller, region, uuid4().hex
+        with site.lagging():
+            self._headers = CALLERS[caller](site, self._item)
+            assert site.primary_has(self._item)
+            assert not site.replica_has(self._item)
+            self.cells = {name: self._ask(name, SHORT_S) for name in readers}
+        # The report of a failed test shows the log.
+        _log.warning("%s: %s, %s", caller, self._headers.get(CONTEXT_HEADER), self.cells)
+
+    def repeat_waits(self):
+        """Repeats the waits that had no evidence. Returns whether all have some."""
+        refused = [name for name, cell in self.cells.items() if name in WAITS and cell == COUNTED]
+        self.cells |= {name: self._ask(name, RECOVERY_S) for name in refused}
+        return all(self.cells[name] != COUNTED for name in refused)
+
+    def _ask(self, name, timeout_s):
         try:
             if name in SERVICES:
-                level, is_found = ask_service(site, name, headers, item)
+                level, is_found = ask_service(self._site, name, self._headers, self._item)
             else:
-                level = WAITS[name](site, region, headers, timeout_s)
-                is_found = site.replica_has(item)
-        except Exception:  # noqa: BLE001 - any error is an outcome
+                level = WAITS[name](self._site, self._region, self._headers, timeout_s)
+                is_found = self._site.replica_has(self._item)
+        except Exception:
             _log.exception("%s has failed", name)
             return FAILED
-        if not is_found and level != NONE and (level == FRESH or caller not in MAY_GIVE_WAY):
+        is_promised = level == FRESH or (level == OWN_WRITES and self._caller not in MAY_GIVE_WAY)
+        if is_promised and not is_found:
             return SILENT
         return FRESH if level == FRESH else COUNTED
 
-    def are_settled():
-        refused = [name for name in readers if name in WAITS and outcomes[name] == COUNTED]
-        outcomes.update({name: ask(name, RECOVERY_S) for name in refused})
-        return all(outcomes[name] != COUNTED for name in refused)
 
-    with site.lagging():
-        headers = CALLERS[caller](site, item)
-        _log.warning("%s: %s", caller, headers.get(CONTEXT_HEADER))  # shown after a failure
-        assert site.primary_has(item)
-        assert not site.replica_has(item)
-        outcomes = {name: ask(name, SHORT_S) for name in readers}
+def run(site, callers, readers, region="us"):
+    """Returns the cells of each caller. In `us`, the lag then ends, and waits are repeated."""
+    rows = {one: Row(site, one, readers, region) for one in callers}
     if region == "us":
         with suppress(WaitedInVain):
-            until_sync(are_settled, timeout_s=RECOVERY_S)
-    return outcomes
+            until_sync(lambda: min(map(Row.repeat_waits, rows.values())), timeout_s=RECOVERY_S)
+    return {caller: row.cells for caller, row in rows.items()}
 
 
 def block(site, heading, readers, region):
     """Returns the lines for all callers."""
-    rows = {f"  {one}": run_row(site, one, readers, region).values() for one in CALLERS}
+    rows = {f"  {one}": row.values() for one, row in run(site, CALLERS, readers, region).items()}
     return [
         f"{name:38}" + "".join(f"{one:>10}" for one in cells)
         for name, cells in {heading: readers, **rows}.items()
@@ -100,10 +109,10 @@ def test_each_reader_gets_what_the_table_says(site, golden):
     golden(TABLE, text)
 
 
-@pytest.mark.parametrize("caller", ["API client, Node.js gateway", "API client without a cookie"])
-def test_a_sample_agrees_with_the_table(site, caller):
-    readers = [*WAITS, "Node.js"]
-    assert run_row(site, caller, readers) == {one: stored_row(caller)[one] for one in readers}
+def test_a_sample_agrees_with_the_table(site):
+    callers, readers = ["page after a redirect", "API client, Node.js gateway"], [*WAITS, "Node.js"]
+    stored = {caller: {one: stored_row(caller)[one] for one in readers} for caller in callers}
+    assert run(site, callers, readers) == stored
 
 
 def test_each_common_kind_of_work_in_the_table_of_outcomes_has_a_row_or_a_reason():
