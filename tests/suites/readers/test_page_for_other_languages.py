@@ -112,7 +112,7 @@ def test_the_example_runs_with_a_created_cluster(terminal, store):
     terminal.run(command("cluster create").replace("10.0.", network))
     for settings in (terminal.directory / "cluster").glob("*/settings.toml"):
         machine = settings.parent
-        text = settings.read_text().replace("/etc/rendezvous", str(machine))
+        text = settings.read_text().replace("/etc/rendezvous/tls", str(machine))
         settings.write_text(text.replace("/var/lib/rendezvous", str(machine / "data")))
         kind = "monitor" if "[[watch]]" in text else "server"
         terminal.start(f"rendezvous {kind} run --config {settings}")

@@ -27,7 +27,7 @@ VECTORS = json.loads((HERE.parents[2] / "docs" / "format-vectors.json").read_byt
 COUNTED, FAILED, SILENT = "counted", "failed", "SILENT"
 SHORT_S = 0.2
 """The timeout of a wait that must not succeed."""
-RECOVERY_S = 60
+RECOVERY_S = 30
 """How long a wait is repeated after the lag. That covers the recovery of the node's budget."""
 
 _log = logging.getLogger(__name__)
