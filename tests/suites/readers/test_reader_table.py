@@ -65,7 +65,7 @@ class Row:
             else:
                 level = WAITS[name](self._site, self._region, self._headers, timeout_s)
                 is_found = self._site.replica_has(self._item)
-        except Exception:
+        except Exception:  # noqa: BLE001 - any error is an outcome
             _log.exception("%s has failed", name)
             return FAILED
         is_promised = level == FRESH or (level == OWN_WRITES and self._caller not in MAY_GIVE_WAY)
