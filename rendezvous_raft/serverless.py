@@ -174,7 +174,8 @@ class _Waits:
                     absence = error.details.get("checkpoint_reason", NoCheckpoint.OLD_NODE)
                     raise
             if absence is not None:  # The request has no writes, but the wait got no checkpoint.
-                is_complete = session and session.needs.since_s is None
+                needs = session and session.needs
+                is_complete = needs and needs.since_s is None and needs.earlier is None
                 level = ReadLevel.OWN_WRITES if is_complete else ReadLevel.NONE
                 levels.count_missing(absence, session, level)
         except RendezvousError as error:
