@@ -112,11 +112,11 @@ class Feeds:
         """Notes a checkpoint that is a row."""
         self._rows = tuple(dict.fromkeys((*self._rows, (primary, branch_id))))[:2]
 
-    def witness(self, standby: tuple[str, str]) -> tuple[str, str] | None:
+    def decisive_row(self, standby: tuple[str, str]) -> tuple[str, str] | None:
         """Returns a primary and a row whose arrival would prove the feed of a standby.
 
-        A standby that receives a busy log late never shows a common position. The first row is no
-        witness, because processes reuse rows, so it may be older than the standby's connection.
+        A standby that receives a busy log late never shows a common position. The first row proves
+        nothing, because processes reuse rows, so it may be older than the standby's connection.
         """
         if standby != self._unproven:
             self._unproven, self._rows = standby, ()
