@@ -46,7 +46,7 @@ START_MONITOR = (
 )
 UPGRADE = "upgrade the nodes and monitors to this release"
 _WITHOUT_CHECKPOINT: dict[str, str] = {
-    NoCheckpoint.UNSUPPORTED: "set checkpoint_url in a [[watch]] without tags to the primary's URL",
+    NoCheckpoint.NOT_CONFIGURED: "set checkpoint_url to the primary in a [[watch]] without tags",
     NoCheckpoint.FAILED: "check checkpoint_url; its user needs a writer's privileges for markers",
     NoCheckpoint.LAGGING: "check that checkpoint_url leads to the primary of these replicas",
 }

@@ -39,13 +39,19 @@ class CheckpointOffer:
         endpoints = client._routes.home.endpoints.names  # noqa: SLF001 - a part of the client
         return [cls(client, endpoint, service, region) for endpoint in endpoints]
 
-    async def requests(self, *, is_unsupported: bool) -> AsyncGenerator[tuple[str, float]]:
+    async def requests(
+        self, *, is_unsupported: bool, is_database: bool = False
+    ) -> AsyncGenerator[tuple[str, float]]:
         """Yields the id and the timeout of each checkpoint that the node needs.
 
-        The first id is empty, and only confirms the offer. Raises `RendezvousError` at the end.
+        The first id is empty, and only confirms the offer. `is_database` says that the datastore
+        could have checkpoints. Raises `RendezvousError` at the end.
         """
         request = pb.OfferCheckpointsRequest(
-            service=self.service, region=self.region, unsupported=is_unsupported
+            service=self.service,
+            region=self.region,
+            unsupported=is_unsupported,
+            not_configured=is_unsupported and is_database,
         )
         messages = self._transport.stream(self.endpoint, _messages.OFFER_CHECKPOINTS, request)
         try:

@@ -29,8 +29,10 @@ _log = structlog.get_logger(__name__)
 class Offerer:
     """Keeps one offer alive. `checkpoints` is None if the `watch` entry has none."""
 
-    def __init__(self, offer: CheckpointOffer, checkpoints: Checkpoints | None) -> None:
-        self._offer, self._checkpoints = offer, checkpoints
+    def __init__(
+        self, offer: CheckpointOffer, checkpoints: Checkpoints | None, *, is_database: bool = False
+    ) -> None:
+        self._offer, self._checkpoints, self._is_database = offer, checkpoints, is_database
         self._ended: list[Report] = []
         self._has_ended = Wakeup()
 
@@ -57,7 +59,9 @@ class Offerer:
 
     async def _serve(self) -> None:
         self._ended.clear()
-        requests = self._offer.requests(is_unsupported=self._checkpoints is None)
+        requests = self._offer.requests(
+            is_unsupported=self._checkpoints is None, is_database=self._is_database
+        )
         async with asyncio.TaskGroup() as tasks, aclosing(requests):
             tasks.create_task(self._keep_reporting())
             async for checkpoint_id, timeout_s in requests:

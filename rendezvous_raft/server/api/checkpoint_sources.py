@@ -48,13 +48,16 @@ ABSENT_S = 1.0
 NO_MONITOR = pb.CheckpointReport(
     reason=NoCheckpoint.NO_MONITOR, explanation="no monitor offers any; it may be down or too old"
 )
+_ABSENCES = {NoCheckpoint.NO_MONITOR, NoCheckpoint.UNSUPPORTED, NoCheckpoint.NOT_CONFIGURED}
+"""The reasons after which a monitor at another node may still help."""
 
 
 @dataclass(slots=True, eq=False)
 class _Offer:
     """The stream of one monitor."""
 
-    is_unsupported: bool
+    refusal: pb.CheckpointReport | None
+    """The answer to every request, if the monitor takes no checkpoints."""
     unsent: asyncio.Queue[pb.OfferCheckpointsResponse | None] = field(
         default_factory=lambda: asyncio.Queue(PENDING_MAX + 1)
     )
@@ -96,7 +99,7 @@ class CheckpointSources:
         if now() < until_s:
             return absence
         report = await self._take_elsewhere(watch, timeout_s)
-        if report.reason in {NoCheckpoint.NO_MONITOR, NoCheckpoint.UNSUPPORTED}:
+        if report.reason in _ABSENCES:
             self._absent[watch] = now() + ABSENT_S, report
         return report
 
@@ -109,7 +112,7 @@ class CheckpointSources:
 
     async def offer(self, request: pb.OfferCheckpointsRequest, call: Call) -> None:
         """Serves `OfferCheckpoints`, until the monitor leaves or the node shuts down."""
-        watch, offer = _watch_of(request), _Offer(request.unsupported)
+        watch, offer = _watch_of(request), _Offer(_refusal_of(request))
         if sum(map(len, self._offers.values())) >= OFFERS_MAX:
             raise errors.Overloaded(f"{OFFERS_MAX} monitors offer checkpoints to this node already")
 
@@ -167,10 +170,9 @@ class CheckpointSources:
         for _ in range(2):  # If a monitor leaves, another one may remain.
             if not (offers := self._offers.get(watch)):
                 break
-            offer = min(offers, key=lambda one: (one.is_unsupported, one.misses))
-            if offer.is_unsupported:
-                why = "the datastore has none, or the monitor has no checkpoint_url"
-                return without(NoCheckpoint.UNSUPPORTED, why)
+            offer = min(offers, key=lambda one: (one.refusal is not None, one.misses))
+            if offer.refusal is not None:
+                return offer.refusal
             if (report := await _ask_monitor(offer, timeout_s)) is not None:
                 return report
         return NO_MONITOR
@@ -194,7 +196,7 @@ class CheckpointSources:
             asyncio.create_task(self._ask_node(one, watch, timeout_s)): one for one in addresses
         }
         try:
-            while asked and best.reason in {NoCheckpoint.NO_MONITOR, NoCheckpoint.UNSUPPORTED}:
+            while asked and best.reason in _ABSENCES:
                 done, _ = await asyncio.wait(asked, return_when=asyncio.FIRST_COMPLETED)
                 address, report = asked.pop(first := done.pop()), first.result()
                 if not report.reason:
@@ -230,6 +232,14 @@ class CheckpointSources:
 def without(reason: NoCheckpoint, explanation: str) -> pb.CheckpointReport:
     """Returns the report of a checkpoint that has not arrived."""
     return pb.CheckpointReport(reason=reason, explanation=explanation)
+
+
+def _refusal_of(offer: pb.OfferCheckpointsRequest) -> pb.CheckpointReport | None:
+    if not offer.unsupported:
+        return None
+    if offer.not_configured:
+        return without(NoCheckpoint.NOT_CONFIGURED, "the monitor has tags, or no checkpoint_url")
+    return without(NoCheckpoint.UNSUPPORTED, "the datastore has none")
 
 
 async def _ask_monitor(offer: _Offer, timeout_s: float) -> pb.CheckpointReport | None:

@@ -1045,7 +1045,7 @@ class TakeCheckpointResponse(_message.Message):
     REPORT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def report(self) -> _metadata_service_pb2.CheckpointReport:
-        """How the checkpoint has ended. Its reason may also be `no_monitor` or `unsupported`."""
+        """How the checkpoint has ended. It may also have the other reasons of `checkpoint_reason`."""
 
     def __init__(
         self,
