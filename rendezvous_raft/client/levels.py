@@ -86,8 +86,8 @@ def with_level(result: WaitResult, fresh: Fresh) -> WaitResult:
 
 def is_from_old_node(error: RendezvousError, request: Any) -> bool:
     """Returns whether a node has refused a wait only because that wait names no request."""
-    # Upgrade from 0.11.0: its nodes do that.
     is_invalid = isinstance(error, InvalidArgument) and error.details.get("field") == "request_id"
+    # Upgrade from 0.11.0: its nodes do that.
     return is_invalid and not request.request_id
 
 

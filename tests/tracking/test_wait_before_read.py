@@ -39,6 +39,7 @@ def test_the_node_gets_one_whole_wait_and_leaves_the_timeout_to_the_policy(node,
             "on_timeout": "raise",
             "on_missing": gate.on_missing,
             "continues": False,
+            "fresh": False,
         }
     ]
 
