@@ -134,7 +134,7 @@ class NamedWrites:
             return
         self._set_timeout(request := self._request)
         try:
-            self.response = await self._plain(request, self._call)
+            self.response = await self._send(request)
         except _ABSENCES as error:
             self.response.unregistered_branches.extend(request.required_branches)
             raise Gap(NoOwnWrites.CANNOT_KNOW, error.message, error) from None
@@ -225,7 +225,7 @@ class NamedWrites:
             request.cluster_identity = int(context.cluster_identity or "0", 16)
             request.required_branches[:] = required[start : start + REQUIRED_BRANCHES_MAX]
             self._set_timeout(request)
-            answer: pb.WaitRequestResponse = await self._plain(request, self._call)
+            answer = await self._send(request)
             # Earlier requests do not fail a given wait. They only lower its level.
             if is_own or ((answer.timed_out or answer.unannounced) and not self.is_given):
                 self.response = answer
@@ -235,6 +235,14 @@ class NamedWrites:
                 raise self._timeout(answer)
             unregistered.update(answer.unregistered_branches)
         return unregistered
+
+    async def _send(self, request: pb.WaitRequestRequest) -> pb.WaitRequestResponse:
+        try:
+            answer: pb.WaitRequestResponse = await self._plain(request, self._call)
+        except errors.RendezvousError as error:
+            error.__traceback__ = None  # Its frames hold the error, and a node rarely collects.
+            raise
+        return answer
 
     def _set_timeout(self, request: pb.WaitRequestRequest) -> None:
         left_ms = max(0, round((self._deadline_s - self._node.clock.monotonic_s()) * 1_000))

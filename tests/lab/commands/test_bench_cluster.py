@@ -107,8 +107,10 @@ def test_markers_in_postgres_fail_if_the_run_is_too_short(invoke, tmp_path, monk
 
 
 @pytest.mark.slow
+@pytest.mark.long(reason="waits for the statistics of PostgreSQL after each row")
+@pytest.mark.timeout(600)
 def test_hooks_calls_each_hook(bench):
-    assert [row["count"] for row in bench("hooks --calls 2")["rows"]] == [2] * 5
+    assert [row["count"] for row in bench("hooks --calls 2")["rows"]] == [2] * 6 + [128] * 2
 
 
 @pytest.mark.slow
