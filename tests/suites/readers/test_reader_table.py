@@ -105,7 +105,7 @@ def test_each_reader_gets_what_the_table_says(site, golden):
     lines += ["", *block(site, "it is stuck, and has no checkpoints", [*WAITS], "ap")]
     text = "\n".join(lines) + "\n"
     # This promise comes first, so that `--rewrite` cannot accept a breach.
-    assert {SILENT, FAILED}.isdisjoint(text.split()), f"\n{text}"
+    assert {SILENT, FAILED}.isdisjoint(re.split(r"  +|\n", text)), f"\n{text}"
     golden(TABLE, text)
 
 
