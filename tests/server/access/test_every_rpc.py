@@ -277,8 +277,12 @@ async def refusals(secured, caller, server, routes):
         except aiohttp.ClientConnectionError:
             found[route] = "no connection"
             continue
-        code = answer.get("results", [{}])[0].get("failure", answer).get("code")
-        if code in {"permission", "unauthenticated"}:
+        failure = answer.get("results", [{}])[0].get("failure", answer)
+        code = failure.get("code")
+        # If the node ends a gateway's stream after a write has left, its outcome counts as unknown.
+        if code == "unknown" and failure["details"].get("cause") == "revoked":
+            found[route] = "unauthenticated"
+        elif code in {"permission", "unauthenticated"}:
             assert got.status == (503 if route == HOOK else 200 if "results" in answer else 403)
             found[route] = code
     return found
