@@ -200,7 +200,7 @@ def _need_of(named: NamedWrites) -> _Need:
 
 
 def _gap_without(report: pb.CheckpointReport, need: _Need) -> Gap | None:
-    """Returns what the caller may miss of its own writes for lack of a checkpoint."""
+    """Returns why the caller may miss its own writes if the wait got no checkpoint."""
     if need.gap is None or not report.reason:
         return None
     # Only datastores with checkpoints have markers, so those of others are unrelated.

@@ -1,4 +1,4 @@
-// This file has the context of the format. It is called state, because Go has a context of its own.
+// This file reads and writes the context header. Its type is called state, because Go uses context.
 
 package rendezvous
 
