@@ -437,6 +437,8 @@ def told_result(command: c.Command, result: r.Result) -> str:
 def told_event(event: e.Event) -> str:
     """Returns an event as a sentence."""
     match event:
+        case e.RunChanged():
+            return "; ".join(map(told_event, event.singly()))
         case e.RequestOpened():
             return f"{event.request_id} opened"
         case e.BranchOpened():

@@ -1,12 +1,13 @@
-"""Says what a `RegisterMany` means: its parts, one after the other."""
+"""Says what a `RegisterMany` and the event of a run mean: their parts, one after the other."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
 
 from rendezvous_raft.core.commands import RegisterBranches, RegisterMany
+from rendezvous_raft.core.events import Event, RunChanged
 
 
 def parts(command: RegisterMany) -> Iterator[RegisterBranches | None]:
@@ -20,3 +21,12 @@ def parts(command: RegisterMany) -> Iterator[RegisterBranches | None]:
         own = tuple(islice(branches, count))
         part = RegisterBranches(command.command_id, request_id, own, command.at_ms, command.caller)
         yield part if count else None
+
+
+def singly(events: Iterable[Event]) -> list[Event]:
+    """Returns events with those of each member in place of a run's."""
+    return [
+        one
+        for event in events
+        for one in (event.singly() if isinstance(event, RunChanged) else [event])
+    ]

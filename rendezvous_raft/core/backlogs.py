@@ -201,7 +201,8 @@ def note_close(state: State, past: Past, branch: Branch, region: Region, at_ms: 
     """Notes that a monitor has seen a write on replicas that apply commits in order (T9)."""
     service = branch.service
     if branch.open_mask:
-        past.seen.setdefault(branch.branch_id, at_ms)
+        for branch_id in branch.branch_ids:
+            past.seen.setdefault(branch_id, at_ms)
     if service not in past.ordered and len(past.ordered) < ORDERED_MAX:
         past.ordered[service] = None
     for covering in coverage.of_region(state, service, branch.tag, region):
@@ -214,8 +215,11 @@ def note_close(state: State, past: Past, branch: Branch, region: Region, at_ms: 
 
 
 def _begun_ms(branch: Branch) -> int:
-    """Returns a time that is not after the commit of a write. Its registration may be late."""
-    return min(split_branch_id(branch.branch_id)[1], branch.at_ms) or branch.at_ms - AGE_MS
+    """Returns a time that is not after the commit of a write. Its registration may be late.
+
+    For a run, it is that of the latest write.
+    """
+    return min(split_branch_id(max(branch.branch_ids))[1], branch.at_ms) or branch.at_ms - AGE_MS
 
 
 def can_prove(state: State) -> bool:

@@ -6,10 +6,11 @@ and quicker to decode and to apply, because its branches share their names and s
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from itertools import accumulate, groupby
 from operator import attrgetter
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from rendezvous_raft.core.commands import CONTENT_FIELDS, NewBranch, RegisterMany
 from rendezvous_raft.types import BranchId, CommandId, RequestId
@@ -85,6 +86,29 @@ def merge(
     return RegisterMany(command_id, *columns, tuple(shapes), at_ms, caller)
 
 
+def of_run(
+    command_id: CommandId,
+    request_ids: tuple[RequestId, ...],
+    branch_ids: tuple[BranchId, ...],
+    branches: tuple[NewBranch, ...],
+    *,
+    at_ms: int,
+    caller: str,
+) -> RegisterMany:
+    """Returns a command that registers the same branches under other ids for each request."""
+    count, width = len(request_ids), len(branches)
+    shapes = tuple(with_id(new, BranchId("")) for new in branches)
+    columns = request_ids, (width,) * count, branch_ids, tuple(range(width)) * count
+    return RegisterMany(command_id, *columns, shapes, at_ms, caller)
+
+
+def bytes_of(command: RegisterMany) -> int:
+    """Returns about how much of a log entry a command takes."""
+    ids = command.request_ids + command.branch_ids
+    of_shapes = sum(map(_bytes_of_shape, command.shapes))
+    return len("".join(ids)) + ID_OVERHEAD_BYTES * len(ids) + of_shapes
+
+
 def without(command: RegisterMany, place: int) -> RegisterMany:
     """Returns the command without one registration. The others keep their places."""
     counts, branch_ids, numbers = command.counts, command.branch_ids, command.shape_numbers
@@ -96,6 +120,49 @@ def without(command: RegisterMany, place: int) -> RegisterMany:
         branch_ids=branch_ids[:start] + branch_ids[end:],
         shape_numbers=numbers[:start] + numbers[end:],
     )
+
+
+class Stretch(NamedTuple):
+    """Neighbouring registrations of a `RegisterMany` that differ only in their ids."""
+
+    place: int
+    """That of the first one in the command."""
+    request_ids: tuple[RequestId, ...]
+    branch_ids: tuple[BranchId, ...]
+    """The branches of each registration in turn."""
+    shapes: tuple[NewBranch, ...]
+    """Those of one registration. Empty: the registrations were withdrawn."""
+
+    def cut(self, start: int, end: int) -> Stretch:
+        """Returns some of the registrations."""
+        width = len(self.shapes)
+        branch_ids = self.branch_ids[start * width : end * width]
+        return Stretch(self.place + start, self.request_ids[start:end], branch_ids, self.shapes)
+
+    def columns(self) -> tuple[tuple[BranchId, ...], ...]:
+        """Returns for each shape its branch in each registration."""
+        width = len(self.shapes)
+        return tuple(self.branch_ids[start::width] for start in range(width))
+
+
+def stretches(command: RegisterMany) -> Iterator[Stretch]:
+    """Yields all registrations of a command in their order."""
+    numbers, counts = command.shape_numbers, command.counts
+    keys: Iterable[tuple[int, ...]]
+    if counts.count(1) == len(counts):
+        keys = zip(numbers)
+    else:
+        keys = (
+            numbers[end - count : end]
+            for end, count in zip(accumulate(counts), counts, strict=True)
+        )
+    place = start = 0
+    for key, neighbours in groupby(keys):
+        count = len([*neighbours])
+        end, shapes = start + count * len(key), tuple(map(command.shapes.__getitem__, key))
+        request_ids = command.request_ids[place : place + count]
+        yield Stretch(place, request_ids, command.branch_ids[start:end], shapes)
+        place, start = place + count, end
 
 
 def with_id(new: NewBranch, branch_id: BranchId) -> NewBranch:

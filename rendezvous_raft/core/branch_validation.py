@@ -14,10 +14,14 @@ from collections.abc import Sequence
 from operator import attrgetter
 from typing import Any
 
+from rendezvous_raft.core.batches import Stretch
 from rendezvous_raft.core.commands import NewBranch
-from rendezvous_raft.core.evidence import was_closed_somewhere
+from rendezvous_raft.core.evidence import are_unheard_of, was_closed_somewhere
 from rendezvous_raft.core.model import State
+from rendezvous_raft.core.past import are_of_one_kind
 from rendezvous_raft.core.results import Reason, Rejected
+from rendezvous_raft.core.runs import RUN_BRANCHES_MAX, end_of_stretch
+from rendezvous_raft.core.shards import owns
 from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.types import BranchId, RequestId
 
@@ -74,6 +78,40 @@ def limit_exceeded(
         if len(new.regions) > limits.regions_per_branch_max:
             return "regions_per_branch_max"
     return ""
+
+
+def are_judged_alike(state: State, limits: StateLimits, stretch: Stretch) -> bool:
+    """Returns True only if registrations can form a run, and the first one's verdict holds for all.
+
+    Their requests must all be absent, or members of the same run. A rule can then treat two
+    registrations differently only because of their ids, so the state may know none of the new ids.
+    """
+    request_ids, branch_ids, sharding = stretch.request_ids, stretch.branch_ids, state.sharding
+    requests = state.requests
+    is_new = request_ids[0] not in requests
+    if is_new:
+        are_held_alike = requests.lacks_all(request_ids)
+    else:
+        are_held_alike = end_of_stretch(requests.stored, request_ids, 0) == len(request_ids)
+    if (
+        not are_held_alike
+        or requests.count_branches(request_ids[0]) + len(stretch.shapes) > RUN_BRANCHES_MAX
+        or any(shape.parent_branch_id for shape in stretch.shapes)
+        or len(set(request_ids)) < len(request_ids)
+        or len(set(branch_ids)) < len(branch_ids)
+        or not state.branch_index.keys().isdisjoint(branch_ids)
+        or not state.look_ups.keys().isdisjoint(branch_ids)
+        or not all(are_of_one_kind(ids, of_branches=True) for ids in stretch.columns())
+        or (sharding is not None and not all(owns(sharding, one) for one in request_ids))
+    ):
+        return False
+    if is_new and not (
+        state.request_count + len(request_ids) <= limits.requests_open_max
+        and are_of_one_kind(request_ids, of_branches=False)
+        and are_unheard_of(state, request_ids)
+    ):
+        return False
+    return state.expired_branches.isdisjoint(branch_ids)
 
 
 def next_request_id(state: State, prefix: str) -> tuple[RequestId, int]:

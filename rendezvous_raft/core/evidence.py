@@ -7,7 +7,7 @@ about the others. Without `State.past`, it proves nothing.
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from rendezvous_raft.core import backlogs
 from rendezvous_raft.core.commands import Scope
@@ -103,6 +103,29 @@ def may_be_forgotten(past: Past, request_id: RequestId) -> bool:
     return bool(time_ms) and past.forgotten.covers(time_ms)
 
 
+def are_unheard_of(state: State, request_ids: Sequence[RequestId]) -> bool:
+    """Returns True only if nothing that the state remembers concerns any of these absent requests.
+
+    None of them is then expired, in doubt or revived. The ids must be of one kind.
+    """
+    past, sharding = state.past, state.sharding
+    if sharding and sharding.retired and any(_is_lost(sharding, one) for one in request_ids):
+        return False
+    if past is not None:
+        first_ms, last_ms = time_in(min(request_ids)), time_in(max(request_ids))
+        dropped = [backlog.requests for backlog in past.backlogs.values()]
+        if first_ms:
+            ranges = past.forgotten, past.lost_range, *dropped
+            is_in_range = any(one.meets(first_ms, last_ms) for one in ranges)
+        else:
+            is_in_range = any(one.has_chosen for one in dropped)
+        if is_in_range or not all(
+            ids.isdisjoint(request_ids) for ids in (past.lost, past.unjudged)
+        ):
+            return False
+    return state.expired_requests.isdisjoint(request_ids)
+
+
 def may_revive(state: State, request_id: RequestId) -> bool:
     """Returns whether a new branch revives an expired request. Numbered ones stay expired (T5)."""
     prefix, _, number = request_id.rpartition("_")
@@ -187,13 +210,14 @@ def regional_horizons(past: Past, requests: list[Request]) -> dict[str, int]:
 def _horizons_of(past: Past, branches: Iterable[Branch]) -> dict[str, int]:
     horizons: dict[str, int] = {}
     for branch in branches:
-        prefix, written_ms = split_branch_id(branch.branch_id)
+        latest_id = max(branch.branch_ids)
+        prefix, written_ms = split_branch_id(latest_id)
         written_ms = min(written_ms, branch.at_ms + CLOCK_LEAD_MS_MAX)
         for key in _closed_keys(branch, prefix) if branch.open_mask else (prefix,):
             if (
                 written_ms > horizons.get(key, 0)
                 and prefix == prefix_of(branch.service)
-                and branch.branch_id not in past.withdrawn
+                and latest_id not in past.withdrawn
             ):
                 horizons[key] = written_ms
     return horizons
@@ -210,4 +234,10 @@ def range_of(requests: list[Request], lead_ms_max: int) -> IdRange:
 
     Without that bound, one fast clock would extend the range over requests that are yet to come.
     """
-    return IdRange.of([min(time_in(one.request_id), one.at_ms + lead_ms_max) for one in requests])
+    return IdRange.of(
+        [
+            min(time_in(request_id), one.at_ms + lead_ms_max)
+            for one in requests
+            for request_id in dict.fromkeys((min(one.request_ids), max(one.request_ids)))
+        ]
+    )

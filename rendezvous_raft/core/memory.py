@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import takewhile
 from typing import NamedTuple
 
@@ -27,6 +27,8 @@ ID_BYTES = 19
 """The estimated memory of one id, without the buckets."""
 _KEY_BYTES = 2
 _REST_BYTES = HASH_BYTES - _KEY_BYTES
+_new_hasher = hashlib.blake2b(digest_size=HASH_BYTES).copy
+"""A copy takes half as long as a new hasher."""
 
 
 class Page(NamedTuple):
@@ -67,6 +69,10 @@ class ExpiredIds:
         while at > 0 and at % _REST_BYTES:  # the end of one hash and the beginning of the next
             at = bucket.find(wanted[_KEY_BYTES:], at + 1)
         return at >= 0
+
+    def isdisjoint(self, names: Iterable[str]) -> bool:
+        """Returns whether the set has none of these ids."""
+        return not (self._count and any(map(self.__contains__, names)))
 
     def copy(self) -> ExpiredIds:
         """Returns an equal set. Both share their bytes."""
@@ -122,7 +128,9 @@ class ExpiredIds:
 
 
 def _hash_of(name: str) -> bytes:
-    return hashlib.blake2b(name.encode(), digest_size=HASH_BYTES).digest()
+    hasher = _new_hasher()
+    hasher.update(name.encode())
+    return hasher.digest()
 
 
 @value

@@ -1,4 +1,4 @@
-"""The packed form of a settled request, and the mappings that hide that form from readers.
+"""The packed form of a settled request, and the mappings that hide it and runs from readers.
 
 Most requests of a state are settled, and hardly anybody asks for them again. A packed request is
 one tuple:
@@ -19,10 +19,11 @@ copy, and the machine replaces the packed form before a change.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias, TypeVar, overload
 
 from rendezvous_raft.core.request import NO_DEPENDANTS, REQUEST_BYTES, Branch, Request, Template
+from rendezvous_raft.core.runs import Run, RunBranch, place_in
 from rendezvous_raft.core.sequences import RequestOrder
 from rendezvous_raft.types import BranchId, RequestId, Service
 
@@ -70,7 +71,7 @@ def bytes_saved(request: Request) -> int:
     """Returns by how much the estimated memory of a settled request falls when it is packed.
 
     The result depends only on what snapshots contain, so all replicas get the same. It is 0 for a
-    request that must stay unpacked.
+    request that must stay unpacked. For a run, it is that of one member.
     """
     if len(request.branches) > PACKED_BRANCHES_MAX:
         return 0
@@ -218,9 +219,10 @@ def templates_of(packed: Packed) -> tuple[Template, ...]:
 
 
 class Requests(Mapping[RequestId, Request]):
-    """The requests of a state by their id, in registration order. Packed ones come as copies.
+    """The requests of a state by their id, in registration order.
 
-    The three orders of the state hold the requests, so this needs no separate table.
+    Packed requests and the members of runs come as copies. The three orders of the state hold the
+    requests, so this needs no separate table.
     """
 
     __slots__ = ("_open", "_order", "_overdue", "_settled")
@@ -236,21 +238,21 @@ class Requests(Mapping[RequestId, Request]):
         self._order, self._settled, self._open, self._overdue = order, settled, still_open, overdue
 
     def stored(self, request_id: RequestId) -> Request | Packed | None:
-        """Returns a request in the form that it has now, or None."""
+        """Returns a request in the form that it has now, which may be its run. None: absent."""
         return (
             self._open.get(request_id)
             or self._settled.get(request_id)
             or self._overdue.get(request_id)
         )
 
-    def id_of(self, stored: Request | Packed) -> RequestId:
+    def id_of(self, request_id: RequestId, stored: Request | Packed) -> RequestId:
         """Returns the very string that the state holds as a request's id. A copy costs memory."""
         if isinstance(stored, Request):
-            return stored.request_id
+            return stored.request_ids[place_in(stored.request_ids, request_id)]
         return self._order.id_at(_HEAD.unpack_from(stored[0])[1])
 
     def get_open(self, request_id: RequestId) -> Request | None:
-        """Returns a request if it has an open branch. Such a request is never packed."""
+        """Returns a request if it has an open branch, or its run, which has the same names."""
         return self._open.get(request_id) or self._overdue.get(request_id)
 
     def count_branches(self, request_id: RequestId) -> int:
@@ -276,6 +278,8 @@ class Requests(Mapping[RequestId, Request]):
         stored = self._open.get(request_id) or self._settled.get(request_id)
         if type(stored) is tuple:
             return unpack(request_id, stored)
+        if type(stored) is Run:
+            return stored.member(place_in(stored.request_ids, request_id))
         return stored or self._overdue.get(request_id, default)
 
     def __getitem__(self, request_id: RequestId) -> Request:
@@ -288,6 +292,11 @@ class Requests(Mapping[RequestId, Request]):
         return (
             request_id in self._open or request_id in self._settled or request_id in self._overdue
         )
+
+    def lacks_all(self, request_ids: Sequence[RequestId]) -> bool:
+        """Returns whether the state has none of these requests."""
+        orders = self._open, self._settled, self._overdue
+        return all(order.keys().isdisjoint(request_ids) for order in orders)
 
     def __len__(self) -> int:
         return len(self._open) + len(self._settled) + len(self._overdue)
@@ -310,7 +319,7 @@ class Requests(Mapping[RequestId, Request]):
 
 
 class Branches(Mapping[BranchId, Branch]):
-    """The branches of a state by their id. Those of packed requests come as copies."""
+    """The branches of a state by their id. Those of packed requests and of runs are copies."""
 
     __slots__ = ("_index", "_settled")
 
@@ -328,7 +337,16 @@ class Branches(Mapping[BranchId, Branch]):
         found = self._index.get(branch_id)
         if isinstance(found, str):
             return unpack_branch(found, self._settled[found], branch_id)
+        if type(found) is RunBranch:
+            return found.member(place_in(found.branch_ids, branch_id))
         return found or default
+
+    def request_of(self, branch_id: BranchId) -> RequestId | None:
+        """Returns the request of a branch without making a copy. None: the branch is absent."""
+        found = self._index.get(branch_id)
+        if type(found) is RunBranch:
+            return found.request_ids[place_in(found.branch_ids, branch_id)]
+        return found.request_id if isinstance(found, Branch) else found
 
     def __getitem__(self, branch_id: BranchId) -> Branch:
         branch = self.get(branch_id)

@@ -15,6 +15,7 @@ from __future__ import annotations
 import enum
 import re
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -62,6 +63,21 @@ def split_branch_id(branch_id: str) -> tuple[str, int]:
     return (branch_id[:-ULID_LEN], time_ms) if time_ms else ("", 0)
 
 
+def are_of_one_kind(ids: Sequence[str], *, of_branches: bool) -> bool:
+    """Returns whether ids have one length, and either are all chosen or differ only in a ULID.
+
+    Their order as texts is then that of their times.
+    """
+    first = ids[0]
+    if len(set(map(len, ids))) > 1:
+        return False
+    start = max(0, len(first) - ULID_LEN) if of_branches else 0
+    if not time_in(first[start:]):
+        return not any(time_in(one[start:]) for one in ids)
+    like_first = f"{re.escape(first[:start])}{ULID_PATTERN}{re.escape(first[start + ULID_LEN :])}"
+    return re.fullmatch(f"(?:{like_first})+", "".join(ids)) is not None
+
+
 def horizon_key(prefix: str, region: Region) -> str:
     """Returns the key in `Past.horizons` of a horizon that holds in one region only."""
     return f"{prefix}\n{region}"
@@ -88,6 +104,10 @@ class IdRange(NamedTuple):
     def covers(self, time_ms: int) -> bool:
         """Returns whether it contains the ids with this result of `time_in`."""
         return self.first_ms <= time_ms <= self.last_ms if time_ms else self.has_chosen
+
+    def meets(self, first_ms: int, last_ms: int) -> bool:
+        """Returns whether it contains a ULID from one time to another."""
+        return first_ms <= self.last_ms and self.first_ms <= last_ms
 
 
 class Expiry(NamedTuple):

@@ -6,16 +6,17 @@ and never keep or change them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import chain, filterfalse, groupby, islice
 from typing import TypeAlias
 
-from rendezvous_raft.core.commands import Scope
+from rendezvous_raft.core.commands import Close, Scope, runs_of
 from rendezvous_raft.core.events import ExpiredBranch
 from rendezvous_raft.core.evidence import was_closed
 from rendezvous_raft.core.model import BLOCK_LEN, HiddenBranches, State, WaitLease
 from rendezvous_raft.core.request import Branch, Request, Template, UsedNames
+from rendezvous_raft.core.runs import RUN_MIN, Run, RunBranch, end_of_stretch, place_in, places_in
 from rendezvous_raft.types import (
     ALL_REGIONS,
     BranchId,
@@ -522,6 +523,22 @@ def missing_branches(
     return missing
 
 
+def samples(state: State, closes: Sequence[Close]) -> Iterator[tuple[Close, Branch | None]]:
+    """Yields closes with their branches, but only one for the members of a run.
+
+    Their branches have the same names and writer, so the same callers may close them. The right to
+    withdraw a branch can depend on its id.
+    """
+    index, branches = state.branch_index, state.branches
+    for run in runs_of(closes):
+        end = 0
+        while (start := end) < len(run):
+            close = run[start]
+            is_shared = type(index.get(close.branch_id)) is RunBranch and not run.all_regions
+            end = end_of_stretch(index.get, run.branch_ids, start) if is_shared else start + 1
+            yield close, branches.get(close.branch_id)
+
+
 def inactive_requests(
     state: State,
     order: Iterable[RequestId],
@@ -533,19 +550,36 @@ def inactive_requests(
     """Returns up to `room` requests that have not changed since `before_ms`, oldest first (L2).
 
     Ends with the one that brings the number of their branches to `branches_room`. Leaves out those
-    in `keep`, which have parked waits.
+    in `keep`, which have parked waits. Enough settled members of a run come as one run.
     """
     expired: list[Request] = []
-    for request_id in order:
-        if len(expired) >= room or branches_room <= 0:
+    for stored, neighbours in groupby(order, state.requests.stored):
+        if room <= 0 or branches_room <= 0:
             break
-        request = state.requests[request_id]
-        if request.last_activity_ms > before_ms:
-            break
-        if request_id not in keep:
-            expired.append(request)
-            branches_room -= len(request.branches)
+        if isinstance(stored, Run):
+            if stored.last_activity_ms > before_ms:
+                break
+            most = min(room, -(-branches_room // len(stored.branches)))
+            found = _members(
+                stored, tuple(islice(filterfalse(keep.__contains__, neighbours), most))
+            )
+        else:
+            request = state.requests[request_id := next(neighbours)]
+            if request.last_activity_ms > before_ms:
+                break
+            found = [] if request_id in keep else [request]
+        for request in found:
+            room -= len(request.request_ids)
+            branches_room -= len(request.request_ids) * len(request.branches)
+        expired += found
     return expired
+
+
+def _members(run: Run, request_ids: tuple[RequestId, ...]) -> list[Request]:
+    """Returns some members of a run, as one run if that can expire as a whole."""
+    if run.open_branches or len(request_ids) < RUN_MIN:
+        return [run.member(place_in(run.request_ids, one)) for one in request_ids]
+    return [run.part(places_in(run.request_ids, request_ids))]
 
 
 def open_requests(state: State) -> Iterator[RequestId]:

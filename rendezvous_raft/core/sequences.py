@@ -6,17 +6,20 @@ interval of sequence numbers.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from itertools import chain, dropwhile
+from itertools import chain, dropwhile, filterfalse
+from operator import itemgetter
 from typing import TypeVar
 
 from rendezvous_raft.core.request import Branch, Request
+from rendezvous_raft.core.runs import Run, RunBranch, place_in
 from rendezvous_raft.types import RequestId, Service, Status
 
 BLOCK_LEN = 512
 """Sequence numbers per block."""
 _BITS = tuple(1 << offset for offset in range(BLOCK_LEN))
+_WHOLE_BLOCK = (1 << BLOCK_LEN) - 1
 
 BlockT = TypeVar("BlockT")
 
@@ -32,30 +35,37 @@ class InSequence:
     def __bool__(self) -> bool:
         return bool(self._blocks)
 
-    def add(self, branch: Branch) -> None:
-        """Adds a branch. Its sequence number must be higher than all before."""
-        number = branch.sequence // BLOCK_LEN
-        block = self._blocks.get(number)
-        if block is None:
-            block = self._blocks[number] = {}
-        block[branch.sequence] = branch
+    def add(self, branches: list[Branch]) -> None:
+        """Adds branches. Their sequence numbers must be higher than all before."""
+        blocks = self._blocks
+        numbered = [(sequence, branch) for branch in branches for sequence in branch.sequences]
+        if len(branches) > 1:
+            numbered.sort(key=itemgetter(0))  # the branches of runs take turns
+        for sequence, branch in numbered:
+            block = blocks.get(sequence // BLOCK_LEN)
+            if block is None:
+                block = blocks[sequence // BLOCK_LEN] = {}
+            block[sequence] = branch
+
+    def replace(self, branch: Branch) -> None:
+        """Puts a branch that has left its run in the place of that run."""
+        for sequence in branch.sequences:
+            self._blocks[sequence // BLOCK_LEN][sequence] = branch
 
     def remove(self, branch: Branch) -> bool:
         """Removes a branch. Returns whether it was the last one."""
-        number = branch.sequence // BLOCK_LEN
-        block = self._blocks[number]
-        del block[branch.sequence]
-        if not block:
-            del self._blocks[number]
-        return not self._blocks
+        blocks = self._blocks
+        for sequence in branch.sequences:
+            block = blocks[sequence // BLOCK_LEN]
+            del block[sequence]
+            if not block:
+                del blocks[sequence // BLOCK_LEN]
+        return not blocks
 
     def after(self, sequence: int) -> Iterator[Branch]:
         """Yields the branches with a higher sequence number. Change nothing in the meantime."""
-        blocks, first = self._blocks, sequence // BLOCK_LEN
-        if first in blocks:
-            yield from (one for one in blocks[first].values() if one.sequence > sequence)
-        for block in _blocks_from(blocks, first + 1):
-            yield from block.values()
+        for block in _blocks_from(self._blocks, sequence // BLOCK_LEN):
+            yield from _singly(item for item in block.items() if item[0] > sequence)
 
     def before(self, sequence: int) -> Iterator[Branch]:
         """Yields the branches with a lower sequence number, newest first. 0 yields all of them.
@@ -67,7 +77,16 @@ class InSequence:
             sequence = (next(reversed(blocks), 0) + 1) * BLOCK_LEN
         last = sequence // BLOCK_LEN
         for number in dropwhile(last.__lt__, reversed(blocks)):
-            yield from (one for one in reversed(blocks[number].values()) if one.sequence < sequence)
+            yield from _singly(one for one in reversed(blocks[number].items()) if one[0] < sequence)
+
+
+def _singly(numbered: Iterable[tuple[int, Branch]]) -> Iterator[Branch]:
+    """Yields the branch with each sequence number. That of a run's member is a copy."""
+    for sequence, branch in numbered:
+        if isinstance(branch, RunBranch):
+            yield branch.member(place_in(branch.sequences, sequence))
+        else:
+            yield branch
 
 
 @dataclass(slots=True)
@@ -116,49 +135,83 @@ class RequestOrder:
         return chain.from_iterable(block.ids for block in self._blocks.values())
 
     def add(self, request: Request) -> None:
-        """Adds an open request without services. Its sequence number must be the highest."""
-        number = request.sequence // BLOCK_LEN
-        block = self._blocks.get(number)
-        if block is None:
-            block = self._blocks[number] = RequestBlock(number * BLOCK_LEN, [], 0, 0, {})
-        block.ids.append(request.request_id)
-        block.present |= _BITS[request.sequence % BLOCK_LEN]
+        """Adds an open request without services. Call `sort` unless its numbers are the highest."""
+        blocks = self._blocks
+        for request_id, sequence in zip(request.request_ids, request.sequences, strict=True):
+            number, bit = sequence // BLOCK_LEN, _BITS[sequence % BLOCK_LEN]
+            block = blocks.get(number)
+            if block is None:
+                block = blocks[number] = RequestBlock(number * BLOCK_LEN, [], 0, 0, {})
+            if bit > block.present:
+                block.ids.append(request_id)
+            else:
+                block.ids.insert((block.present & bit - 1).bit_count(), request_id)
+            block.present |= bit
+
+    def sort(self) -> None:
+        """Puts the blocks in order. A snapshot has each run in one place, whatever lies between."""
+        self._blocks = dict(sorted(self._blocks.items()))
 
     def id_at(self, sequence: int) -> RequestId:
         """Returns the id of the request with a sequence number."""
         block = self._blocks[sequence // BLOCK_LEN]
         return block.ids[(block.present & _BITS[sequence % BLOCK_LEN] - 1).bit_count()]
 
-    def add_services(self, sequence: int, branches: list[Branch]) -> None:
-        """Records that the request with a sequence number has used the services of branches."""
-        services, bit = self._blocks[sequence // BLOCK_LEN].services, _BITS[sequence % BLOCK_LEN]
-        for branch in branches:
-            services[branch.service] = services.get(branch.service, 0) | bit
+    def add_services(self, request: Request, branches: list[Branch]) -> None:
+        """Records that a request has used the services of branches."""
+        for block, mask in self._masks(request):
+            services = block.services
+            for branch in branches:
+                services[branch.service] = services.get(branch.service, 0) | mask
 
-    def mark_settled(self, sequence: int) -> None:
-        """Records that the request with a sequence number has no open branch."""
-        self._blocks[sequence // BLOCK_LEN].settled |= _BITS[sequence % BLOCK_LEN]
+    def mark_settled(self, request: Request) -> None:
+        """Records that a request has no open branch."""
+        for block, mask in self._masks(request):
+            block.settled |= mask
 
-    def mark_open(self, sequence: int) -> None:
+    def mark_open(self, request: Request) -> None:
         """Undoes `mark_settled`."""
-        self._blocks[sequence // BLOCK_LEN].settled &= ~_BITS[sequence % BLOCK_LEN]
+        for block, mask in self._masks(request):
+            block.settled &= ~mask
 
     def remove(self, request: Request) -> None:
         """Removes a request."""
-        number, bit = request.sequence // BLOCK_LEN, _BITS[request.sequence % BLOCK_LEN]
-        block = self._blocks[number]
-        del block.ids[(block.present & bit - 1).bit_count()]
-        others = block.present = block.present ^ bit
-        if not others:
-            del self._blocks[number]
-            return
-        block.settled &= others
-        services = block.services
-        for branch in request.branches:
-            if mask := services.get(branch.service, 0) & others:
-                services[branch.service] = mask
+        for block, mask in self._masks(request):
+            others = block.present ^ mask
+            if not others:
+                del self._blocks[block.first // BLOCK_LEN]
+                continue
+            if mask.bit_count() == 1:
+                del block.ids[(block.present & mask - 1).bit_count()]
             else:
-                services.pop(branch.service, None)
+                block.ids = [*filterfalse(set(request.request_ids).__contains__, block.ids)]
+            block.present = others
+            block.settled &= others
+            services = block.services
+            for branch in request.branches:
+                if left := services.get(branch.service, 0) & others:
+                    services[branch.service] = left
+                else:
+                    services.pop(branch.service, None)
+
+    def _masks(self, request: Request) -> list[tuple[RequestBlock, int]]:
+        """Returns the bits of a request in each block that has any. A run can have several."""
+        if not isinstance(request, Run):
+            sequence = request.sequence
+            return [(self._blocks[sequence // BLOCK_LEN], _BITS[sequence % BLOCK_LEN])]
+        sequences = request.sequences
+        first, last = min(sequences), max(sequences)
+        if last - first + 1 == len(sequences):
+            bits = (1 << len(sequences)) - 1
+        else:
+            bits = sum([1 << sequence - first for sequence in sequences])
+        bits <<= first % BLOCK_LEN
+        masks = []
+        for number in range(first // BLOCK_LEN, last // BLOCK_LEN + 1):
+            if mask := bits & _WHOLE_BLOCK:
+                masks.append((self._blocks[number], mask))
+            bits >>= BLOCK_LEN
+        return masks
 
     def blocks(self, position: int = 0, *, newest_first: bool = False) -> Iterator[RequestBlock]:
         """Yields the blocks from that of a sequence number on. 0 yields all of them.

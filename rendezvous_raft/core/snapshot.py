@@ -5,6 +5,9 @@ head, with the format version, the revision and the cluster time. The last row i
 digest of all others. A snapshot is encoded row by row, so that no step takes long. Rows keep every
 order that matters. Indexes that can be computed from other rows are left out, and built again when
 the snapshot is loaded.
+
+A snapshot has one row for a whole run. A digest has one for each of its members, so it does not
+depend on which requests form runs.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from rendezvous_raft.core import results as r
-from rendezvous_raft.core.commands import KEYED_ID_BYTES, NewBranch, Scope
+from rendezvous_raft.core.commands import KEYED_ID_BYTES, RUNS_VERSION, NewBranch, Scope
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.memory import Answer, Page
 from rendezvous_raft.core.model import (
@@ -39,6 +42,7 @@ from rendezvous_raft.core.packing import (
 from rendezvous_raft.core.past import Backlog, Commit, Expiry, IdRange, Past, Place
 from rendezvous_raft.core.request import without_regions
 from rendezvous_raft.core.results import CloseOutcome, Result
+from rendezvous_raft.core.runs import Column, Run, numbers, place_in
 from rendezvous_raft.core.shards import Retired, Sharding, shard_fields, shard_from
 from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.protocol.shard_map import ShardMap
@@ -64,14 +68,17 @@ class _Watch:
 
     def __init__(self, machine: StateMachine) -> None:
         self._machine = machine
-        # The key is the sequence, because an id can be used again once its tombstone is gone.
-        self._before: dict[int, _Before] = {}
+        self._changed = _Changed()
         machine.watchers.append(self._preserve)
 
     def _preserve(self, request: Request, branch: Branch | None) -> None:
-        before = self._before.get(request.sequence)
+        if isinstance(request, Run):
+            if request not in self._changed.runs:
+                self._changed.runs[request] = request.copy()
+            return
+        before = self._changed.requests.get(request.sequence)
         if before is None:
-            before = self._before[request.sequence] = _Before.of(request)
+            before = self._changed.requests[request.sequence] = _Before.of(request)
         if branch is not None:
             if branch.sequence not in before.branches:
                 before.branches[branch.sequence] = _branch_fields(branch)
@@ -100,7 +107,7 @@ class Capture(_Watch):
 
     def rows(self) -> Iterator[Row]:
         """Yields all rows of the captured state. Pause between rows as needed."""
-        return _framed(self._parts, self._before)
+        return _framed(self._parts, self._changed)
 
     @property
     def revision(self) -> Revision:
@@ -109,7 +116,7 @@ class Capture(_Watch):
 
     def content(self) -> Iterator[Row]:
         """Yields the rows between head and end, for a `Digest`."""
-        return _content(self._parts, self._before)
+        return _content(self._parts, self._changed)
 
 
 class PartCapture(_Watch):
@@ -152,11 +159,8 @@ class PartCapture(_Watch):
         yield from self._others
         for number, order in enumerate(self._orders):
             for place, (request_id, stored) in enumerate(order):
-                if isinstance(stored, tuple) and (row := _packed_row(request_id, stored)):
+                for row in _rows_of(request_id, stored, self._changed):
                     yield [number, place, *row]
-                    continue
-                request = unpack(request_id, stored) if isinstance(stored, tuple) else stored
-                yield from ([number, place, *row] for row in _request_rows(request, self._before))
 
 
 @dataclass(slots=True, eq=False)
@@ -180,12 +184,24 @@ class _Before:
         )
 
 
+@dataclass(slots=True, eq=False)
+class _Changed:
+    """What the machine has changed since a capture began."""
+
+    requests: dict[int, _Before] = field(default_factory=dict)
+    """By sequence, because an id can be used again once its tombstone is gone."""
+    runs: dict[Run, Run] = field(default_factory=dict)
+    """A copy of each run from before its first change."""
+
+
 class _Parts:
     """Copies of the parts of a state, in the order of their rows. Requests are not copied."""
 
     def __init__(self, state: State) -> None:
         self.revision = state.revision
         self.time_ms = state.time_ms
+        # Upgrade from 0.11.0: its members cannot read the row of a run.
+        self.has_run_rows = state.version >= RUNS_VERSION
         self.counters: Row = [
             "counters",
             state.version,
@@ -252,7 +268,7 @@ def _backlog_row(place: Place, backlog: Backlog) -> Row:
 
 def rows(state: State) -> Iterator[Row]:
     """Yields the snapshot rows of a state, which must not change until the last one."""
-    return _framed(_Parts(state), {})
+    return _framed(_Parts(state), _Changed())
 
 
 class Digest:
@@ -279,17 +295,17 @@ class Digest:
 def digest(state: State) -> str:
     """Returns the digest of a state. Goes through the whole state without a pause."""
     made = Digest()
-    for row in _content(_Parts(state), {}):
+    for row in _content(_Parts(state), _Changed()):
         made.add(row)
     return made.in_hexadecimal()
 
 
-def _framed(parts: _Parts, changed: dict[int, _Before]) -> Iterator[Row]:
+def _framed(parts: _Parts, changed: _Changed) -> Iterator[Row]:
     """Yields the head, the content, and an end with the digest of both."""
     hasher = hashlib.sha256()
     count = 0
     head: Row = ["head", FORMAT_VERSION, parts.revision, parts.time_ms]
-    for row in itertools.chain((head,), _content(parts, changed)):
+    for row in itertools.chain((head,), _content(parts, changed, in_runs=parts.has_run_rows)):
         hasher.update(_bytes_of(row))
         count += 1
         yield row
@@ -356,16 +372,16 @@ def _bytes_of(row: Row) -> bytes:
     return ascii(row).encode()
 
 
-def _content(parts: _Parts, changed: dict[int, _Before]) -> Iterator[Row]:
+def _content(parts: _Parts, changed: _Changed, *, in_runs: bool = False) -> Iterator[Row]:
     yield parts.counters
     if parts.numbers:  # without numbered ids, the digest is that of versions that had none
         yield ["numbers", parts.numbers]
     for request_id in parts.requests:
-        stored = parts.requests.stored(request_id)
-        if isinstance(stored, tuple) and (row := _packed_row(request_id, stored)):
-            yield row
-        else:
-            yield from _request_rows(parts.requests[request_id], changed)
+        stored: Any = parts.requests.stored(request_id)
+        if not (in_runs and type(stored) is Run):
+            yield from _rows_of(request_id, stored, changed)
+        elif (run := changed.runs.get(stored, stored)).request_id == request_id:
+            yield _run_row(run)
     for name, ids in zip(("settled", "open", "overdue"), parts.requests.orders(), strict=True):
         while some := list(itertools.islice(ids, ROW_LENGTH)):
             yield [name, some]
@@ -416,6 +432,24 @@ def _lease_row(lease: WaitLease) -> Row:
 def _member_row(member: GroupMember) -> Row:
     tags = list(member.tags)
     return ["member", member.subscriber_id, *member.key, tags, member.node, member.expires_ms]
+
+
+def _rows_of(request_id: RequestId, stored: Request | Packed, changed: _Changed) -> Iterable[Row]:
+    """Returns the rows of one request as it was, in whichever form the state has held it."""
+    if isinstance(stored, tuple):
+        row = _packed_row(request_id, stored)
+        return (row,) if row else _request_rows(unpack(request_id, stored), {})
+    if isinstance(stored, Run):
+        run = changed.runs.get(stored, stored)
+        return _request_rows(run.member(place_in(run.request_ids, request_id)), {})
+    return _request_rows(stored, changed.requests)
+
+
+def _run_row(run: Run) -> Row:
+    """Returns the times and branches of the first member, and the ids and numbers of all."""
+    head = [list(run.request_ids), run.sequences.tolist(), run.at_ms, run.last_activity_ms]
+    branches = [[_branch_fields(one), *map(list, one.column)] for one in run.columns]
+    return ["run", *head, branches]
 
 
 def _packed_row(request_id: RequestId, packed: Packed) -> Row | None:
@@ -571,6 +605,8 @@ def _load_row_unchecked(state: State, row: Row) -> None:
             state.numbers.update((str(prefix), int(number)) for prefix, number in fields[0])
         case "request":
             _load_request(state, fields)
+        case "run":
+            _load_run(state, fields)
         case "branches":
             _load_branches(state, state.request_to_change(fields[0]), fields[1])
         case "settled":
@@ -677,8 +713,20 @@ def _load_request(state: State, fields: list) -> None:  # type: ignore[type-arg]
         for child in children:
             request.add_dependant(Service(sys.intern(parent)), Service(sys.intern(child)))
     state.add_request(request)
-    state.open_order[request_id] = request
+    state.put_open(request)
     _load_branches(state, request, branches)
+
+
+def _load_run(state: State, fields: list[Any]) -> None:
+    request_ids, sequences, at_ms, last_activity_ms, branches = fields
+    first = Request(request_ids[0], at_ms, sequences[0], last_activity_ms)
+    run = Run.like(first, tuple(request_ids), numbers(sequences))
+    state.add_request(run)
+    state.put_open(run)
+    for of_first, branch_ids, revisions, own_sequences in branches:
+        column = Column(tuple(branch_ids), numbers(revisions), numbers(own_sequences))
+        _load_branch(state, run, of_first, (column,))
+    state.settle_if_closed(run)
 
 
 def _load_branches(state: State, request: Request, branches: list[list[Any]]) -> None:
@@ -687,7 +735,9 @@ def _load_branches(state: State, request: Request, branches: list[list[Any]]) ->
     state.settle_if_closed(request)  # a later row has its place
 
 
-def _load_branch(state: State, request: Request, fields: list[Any]) -> None:
+def _load_branch(
+    state: State, request: Request, fields: list[Any], columns: tuple[Column, ...] = ()
+) -> None:
     branch_id, service, tag, kind, regions, *middle, open_mask, closed_at_ms = fields[:14]
     writer, *ended_by = fields[14:] or [""]
     zone, parent, monitored, locator, at_ms, revision, sequence = middle
@@ -695,7 +745,9 @@ def _load_branch(state: State, request: Request, fields: list[Any]) -> None:
     kind = BranchKind.REGIONAL if added else _KINDS[kind]
     new = NewBranch(branch_id, service, tag, kind, tuple(regions), zone, parent, monitored, locator)
     shapes, additions = {branch_id: without_regions(new, added)}, {branch_id: added}
-    (branch,) = state.add_branches(request, shapes, writer, at_ms, revision, sequence, additions)
+    (branch,) = state.add_branches(
+        request, shapes, writer, at_ms, revision, sequence, additions, columns
+    )
     branch.open_mask = int.from_bytes(open_mask, "big")
     branch.closed_at_ms = closed_at_ms and list(closed_at_ms)
     if ended_by:
@@ -711,7 +763,7 @@ def _load_order(
     for request_id in ids:
         if request_id in source:
             stored = source.pop(request_id)
-            order[state.requests.id_of(stored)] = stored
+            order[state.requests.id_of(request_id, stored)] = stored
 
 
 def _load_result(fields: list) -> Result:  # type: ignore[type-arg]
@@ -736,8 +788,9 @@ def _load_result(fields: list) -> Result:  # type: ignore[type-arg]
 
 def _derive(state: State) -> None:
     """Builds the lists and counts of the open branches."""
-    requests = itertools.chain(state.open_order.values(), state.overdue_order.values())
+    requests = dict.fromkeys((*state.open_order.values(), *state.overdue_order.values()))
     still_open = [branch for request in requests for branch in request.open_branches.values()]
     state.add_open(sorted(still_open, key=lambda branch: branch.sequence))
+    state.request_order.sort()
     if state.past:
         state.past.weigh_backlogs()

@@ -7,18 +7,17 @@ that blocks it. So most changes concern few conditions, and most evaluations loo
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import filterfalse, islice
-from typing import cast
+from typing import TypeAlias, cast
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import evidence, queries
-from rendezvous_raft.core.commands import Close
 from rendezvous_raft.core.model import Branch, HiddenBranches, Request, State
 from rendezvous_raft.node import absence, oversights
-from rendezvous_raft.node.calls import CloseGuard, OpenBranch, WaitAnswer, WaitQuery
+from rendezvous_raft.node.calls import OpenBranch, WaitAnswer, WaitQuery
+from rendezvous_raft.node.early_releases import EarlyReleases
 from rendezvous_raft.node.leases import Lease
 from rendezvous_raft.node.ports import Replicator
 from rendezvous_raft.protocol.limits import OPEN_BRANCHES_SHOWN_MAX
@@ -32,121 +31,7 @@ from rendezvous_raft.types import (
     Tag,
     WaitOutcome,
     Zone,
-    value,
 )
-
-RELEASES_KEPT_MAX = 100_000
-"""Releases that a node keeps, which take about 30 MB. The oldest one makes room."""
-RELEASE_KEPT_S = 60.0
-"""How long a node keeps a release, without the time in which it is cut off. The backlogs of
-registrations and closes must arrive in this time."""
-
-
-@value
-class _Release:
-    """A close that counts beyond its call."""
-
-    until_s: float
-    """On the clock of `EarlyReleases.grow_older`."""
-    request_id: RequestId | None
-    """The request of its branch. None: the branch was not registered."""
-    guard: CloseGuard | None
-    """Judges a branch that was not registered."""
-
-
-class EarlyReleases:
-    """Closes that this node has received and that are not committed yet (semantics R6).
-
-    The sender of a close has seen the write in its region, and a write that is visible stays
-    visible. So the waits on this node for that region do not have to wait for the commit. A close
-    counts here only until its call ends. Checks and other nodes never see it.
-
-    A close can also come before the registration of its branch, because the data was faster. It
-    then releases the waits that require this branch.
-
-    A *release* is a close that its sender does not want committed yet (R6.5). Its call ends at
-    once, so the node keeps it for a while. To forget one is safe: the branch then blocks again.
-    """
-
-    def __init__(self) -> None:
-        self._counts: dict[tuple[BranchId, Region], int] = {}
-        self._guards: dict[tuple[BranchId, Region], list[CloseGuard]] = {}
-        """Closes of unregistered branches that only count if the branch turns out to suit them."""
-        self._kept: OrderedDict[tuple[BranchId, Region], _Release] = OrderedDict()
-        self._age_s = 0.0
-
-    def keep(self, close: Close, branch: Branch | None, guard: CloseGuard | None) -> None:
-        """Keeps a release. The guard must have allowed it, as far as it can without `branch`."""
-        key = (close.branch_id, close.region)
-        request_id = None if branch is None else branch.request_id
-        self._kept[key] = _Release(self._age_s + RELEASE_KEPT_S, request_id, guard)
-        self._kept.move_to_end(key)
-        if len(self._kept) > RELEASES_KEPT_MAX:
-            self._kept.popitem(last=False)
-
-    def grow_older(self, seconds: float) -> None:
-        """Counts time in which closes could be committed, and forgets the old releases."""
-        self._age_s += seconds
-        while self._kept and next(iter(self._kept.values())).until_s <= self._age_s:
-            self._kept.popitem(last=False)
-
-    def add(self, closes: list[Close]) -> None:
-        """Counts the closes of a call that begins."""
-        for close in closes:
-            key = (close.branch_id, close.region)
-            self._counts[key] = self._counts.get(key, 0) + 1
-
-    def remove(self, closes: list[Close]) -> None:
-        """Removes the closes of a call that has ended, whether it succeeded or not."""
-        for close in closes:
-            key = (close.branch_id, close.region)
-            left = self._counts[key] - 1
-            if left:
-                self._counts[key] = left
-            else:
-                del self._counts[key]
-
-    def add_guarded(self, closes: list[Close], guard: CloseGuard) -> None:
-        """Counts closes of branches that the guard can judge only when they are registered."""
-        for close in closes:
-            self._guards.setdefault((close.branch_id, close.region), []).append(guard)
-
-    def remove_guarded(self, closes: list[Close], guard: CloseGuard) -> None:
-        """Removes what `add_guarded` has added."""
-        for close in closes:
-            key = (close.branch_id, close.region)
-            self._guards[key].remove(guard)
-            if not self._guards[key]:
-                del self._guards[key]
-
-    def covers(self, branch: Branch, region: Region) -> bool:
-        """Returns whether a close of the branch in this region is in flight here, or was kept.
-
-        A close for a region that the branch does not have covers nothing: the state machine will
-        refuse it.
-        """
-        key = (branch.branch_id, region)
-        return region in branch.regions and (
-            key in self._counts
-            or (
-                key in self._guards
-                and any(guard.monitors(branch.service, region) for guard in self._guards[key])
-            )
-            or (key in self._kept and _is_about(self._kept[key], branch, region))
-        )
-
-    def covers_unregistered(self, branch_id: BranchId, region: Region) -> bool:
-        """Returns the same for a branch that is not registered yet."""
-        key = (branch_id, region)
-        is_kept = key in self._kept and self._kept[key].request_id is None
-        return is_kept or key in self._counts or key in self._guards
-
-
-def _is_about(release: _Release, branch: Branch, region: Region) -> bool:
-    if release.request_id is not None:  # another request may use the id after this one has expired
-        return release.request_id == branch.request_id
-    return release.guard is None or release.guard.monitors(branch.service, region)
-
 
 OPEN_BRANCHES_EXAMINED_MAX = 1_000
 """The most open branches that are examined for the list in the answer to a wait that timed out."""
@@ -156,6 +41,9 @@ by which a wait that gives way (S5) notices that a write has arrived."""
 OVERLOOKED_MAX = 250
 """The branches outside its scope that a wait notes at a time, and asks the monitors for."""
 _BLOCKED, _IMMEDIATE = WaitOutcome.BLOCKED, WaitOutcome.IMMEDIATE  # slow to read in Python 3.11
+
+Closed: TypeAlias = tuple[Sequence[RequestId], tuple[Region, ...]]
+"""Requests in which a branch was closed or released, and where. No region: anywhere."""
 
 
 class Wakes:
@@ -168,6 +56,8 @@ class Wakes:
         """The leases of waits that began or were renewed."""
         self.requests: dict[RequestId, None] = {}
         """The requests whose waits must all be evaluated."""
+        self.closed: list[Closed] = []
+        """For the waits in groups, which only a close or an expiry can end."""
 
     def add(self, request_id: RequestId, branch_id: BranchId) -> None:
         """Adds a branch that was registered, or closed somewhere."""
@@ -507,7 +397,11 @@ class Waiter:
     """Those of the condition when the wait joined it."""
 
     def __init__(
-        self, query: WaitQuery, started_s: float, deadline_s: float, leave: Callable[[Waiter], None]
+        self,
+        query: WaitQuery,
+        started_s: float,
+        deadline_s: float,
+        leave: Callable[[Waiter], None] | None = None,
     ) -> None:
         self.query = query
         self.started_s = started_s
@@ -522,7 +416,7 @@ class Waiter:
 
     def cancel(self) -> None:
         """Ends the wait without an answer, unless it has ended (G7)."""
-        if self.is_in_progress:
+        if self.is_in_progress and self._leave is not None:
             self._leave(self)
 
     async def answer(self) -> WaitAnswer:

@@ -143,8 +143,7 @@ class Overview:
 
     def waits(self) -> WaitOverview:
         """Returns the oldest blocked waits among those of the requests that blocked first."""
-        conditions = islice(self._waits.conditions(), CONDITIONS_EXAMINED_MAX)
-        firsts = [next(iter(one.waiters)) for one in conditions if one.waiters]
+        firsts = [*islice(self._waits.firsts(), CONDITIONS_EXAMINED_MAX)]
         firsts.sort(key=lambda waiter: waiter.since_s)
         return WaitOverview(
             total=len(self._waits),

@@ -84,8 +84,10 @@ class NodeObserver(Protocol):
         """Reports the end of commands: `applied`, `rejected`, `cancelled` or an error code."""
         ...
 
-    def wait_done(self, outcome: str, seconds: float, region: str, *, prevented: bool) -> None:
-        """Reports the end of a wait.
+    def wait_done(
+        self, outcome: str, seconds: float, region: str, *, prevented: bool, count: int = 1
+    ) -> None:
+        """Reports the end of a wait, or of `count` equal ones.
 
         The outcome is `immediate`, `blocked`, `timed_out`, `cancelled` or an error code.
         """
@@ -126,7 +128,9 @@ class SilentObserver:
     def proposal_done(self, outcome: str, seconds: float, count: int = 1) -> None:
         """Ignored."""
 
-    def wait_done(self, outcome: str, seconds: float, region: str, *, prevented: bool) -> None:
+    def wait_done(
+        self, outcome: str, seconds: float, region: str, *, prevented: bool, count: int = 1
+    ) -> None:
         """Ignored."""
 
     def branch_registered(self, service: str, count: int) -> None:

@@ -8,7 +8,7 @@ no change can be missed between the first description and what follows it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 
 from rendezvous_raft import errors
@@ -159,20 +159,15 @@ class RequestStreams:
             if not of_request:
                 del self._watchers[request_id]
 
-    @property
-    def watched_requests(self) -> Collection[RequestId]:
-        """The requests that have streams."""
-        return self._watchers
-
-    def changed(self, request_id: RequestId) -> None:
-        """Wakes the streams of a request that changed."""
-        for watcher in self._watchers.get(request_id, ()):
-            watcher.change()
+    def changed(self, request_ids: Iterable[RequestId]) -> None:
+        """Wakes the streams of requests that changed."""
+        for request_id in request_ids if self._watchers else ():
+            for watcher in self._watchers.get(request_id, ()):
+                watcher.change()
 
     def changed_all(self) -> None:
         """Wakes every stream, after a change that can concern any request."""
-        for request_id in self._watchers:
-            self.changed(request_id)
+        self.changed(self._watchers)
 
     def end_if_cut_off(self) -> None:
         """Ends every stream if this node is cut off, because it has no changes to send."""

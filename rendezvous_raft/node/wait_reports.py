@@ -8,6 +8,7 @@ call counts, or the repetitions would dilute the share of timeouts.
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Iterable
 
 from rendezvous_raft import errors
 from rendezvous_raft.node.calls import WaitAnswer
@@ -34,9 +35,17 @@ class WaitReports:
         self._clock = clock
         self._unfinished: OrderedDict[RequestId, tuple[float, float]] = OrderedDict()
         """When each wait began, and when its latest call ended."""
+        self.released = 0
+        """How many waits were blocked and then released, also by a mutual wait."""
 
-    def add(self, waiter: Waiter, outcome: WaitAnswer | Exception | None) -> None:
-        """Takes a call that has ended. Without an outcome, its caller has cancelled it."""
+    def unfinished_among(self, request_ids: Iterable[RequestId]) -> list[RequestId]:
+        """Returns the requests whose next wait may continue an earlier one."""
+        return [*filter(self._unfinished.__contains__, request_ids)] if self._unfinished else []
+
+    def add(self, waiter: Waiter, outcome: WaitAnswer | Exception | None, count: int = 1) -> None:
+        """Takes calls that have ended alike. Without an outcome, their caller has cancelled."""
+        if isinstance(outcome, WaitAnswer) and outcome.was_released:
+            self.released += count
         query, now_s, started_s = waiter.query, self._clock.monotonic_s(), waiter.started_s
         earlier = self._unfinished.pop(query.request_id, None)
         if earlier is not None and started_s - earlier[1] <= RETURN_S:
@@ -46,7 +55,7 @@ class WaitReports:
                 isinstance(outcome, WaitAnswer) and outcome.was_released and outcome.prevented
             )
             self._observer.wait_done(
-                name, now_s - started_s, query.scope.region, prevented=prevented
+                name, now_s - started_s, query.scope.region, prevented=prevented, count=count
             )
         else:
             self._unfinished[query.request_id] = started_s, now_s

@@ -60,7 +60,7 @@ class Writes:
 
 @dataclass(slots=True, eq=False)
 class Write:
-    """A proposed command with `count` parts. Call either `result` or `end`, and only once."""
+    """A proposed command with `count` parts. End it only once, with `result` or an `end`."""
 
     _writes: Writes
     _submitted: Submitted[Applied]
@@ -104,6 +104,21 @@ class Write:
             return outcomes[0].result, outcomes[0].revision
         # The traceback of the error refers to this frame, so no variable may keep the error.
         raise cast("errors.RendezvousError", outcomes.pop())
+
+    def end_if_usual(self) -> Revision | None:
+        """Ends a write that is over if each part has added its branches. Otherwise call `end`.
+
+        Returns the revision of the first part. Each later part has the next one.
+        """
+        answer = self.answer
+        if self._given_up or answer.cancelled() or answer.exception() is not None:
+            return None
+        result = answer.result().result
+        if not isinstance(result, ManyRegistered) or result.unusual:
+            return None
+        self._leave()
+        self._report("applied", self.count)
+        return result.first
 
     def end(self) -> Sequence[Outcome]:
         """Returns the outcome of each part of a write that is over. A rejection is an error."""

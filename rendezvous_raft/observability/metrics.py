@@ -406,13 +406,15 @@ class NodeMetrics:
         if outcome in _TIMED_PROPOSALS:
             self._proposal_seconds.record(seconds, count)
 
-    def wait_done(self, outcome: str, seconds: float, region: str, *, prevented: bool) -> None:
-        """A wait ended."""
-        self._wait_seconds[outcome].record(seconds)
+    def wait_done(
+        self, outcome: str, seconds: float, region: str, *, prevented: bool, count: int = 1
+    ) -> None:
+        """Waits ended."""
+        self._wait_seconds[outcome].record(seconds, count)
         if result := _WAIT_RESULTS.get(outcome):
-            self._waits.count(self._regions.label(region) or ANY_REGION, result)
+            self._waits.count(self._regions.label(region) or ANY_REGION, result, count)
         if prevented:
-            self._prevented[self._regions.label(region)].inc()
+            self._prevented[self._regions.label(region)].inc(count)
 
     def branch_registered(self, service: str, count: int) -> None:
         """Branches were registered."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from dataclasses import replace
-from types import SimpleNamespace
 
 import msgpack
 import pytest
@@ -18,6 +17,7 @@ from rendezvous_raft.core.commands import (
     RegisterRequest,
 )
 from rendezvous_raft.core.past import NOTE_BYTES, Past
+from rendezvous_raft.core.request import Request
 from rendezvous_raft.core.results import RequestsExpired
 from rendezvous_raft.core.sequences import InSequence, RequestOrder
 from rendezvous_raft.protocol.limits import StateLimits
@@ -256,11 +256,9 @@ def test_each_write_forgets_two_old_answers():
 def test_an_order_is_read_from_any_position_across_its_gaps(monkeypatch, sequences):
     monkeypatch.setattr("rendezvous_raft.core.sequences.BLOCK_LEN", 4)
     branches, requests = InSequence(), RequestOrder()
-    items = [
-        SimpleNamespace(sequence=one, request_id=one, branches=()) for one in [*sequences, 999]
-    ]
+    items = [Request(one, 0, one, 0) for one in [*sequences, 999]]
     for item in items:
-        branches.add(item)
+        branches.add([item])
         requests.add(item)
     assert branches.remove(items[-1]) == (not sequences) == (not branches)
     requests.remove(items[-1])

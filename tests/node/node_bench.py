@@ -131,9 +131,11 @@ class Book(SilentObserver):
         self.proposals += [outcome] * count
         self.seconds.append(seconds)
 
-    def wait_done(self, outcome: str, seconds: float, region: str, *, prevented: bool) -> None:
-        self.waits.append((outcome, region, prevented))
-        self.seconds.append(seconds)
+    def wait_done(
+        self, outcome: str, seconds: float, region: str, *, prevented: bool, count: int = 1
+    ) -> None:
+        self.waits += [(outcome, region, prevented)] * count
+        self.seconds += [seconds] * count
 
     def branch_registered(self, service: str, count: int) -> None:
         self.registered.append((service, count))
@@ -295,8 +297,8 @@ class NodeBench:
         assert self.node.statistics().waits_in_progress == 0
         assert len(self.node._waits) == 0
         waits = self.node._waits
-        assert waits._parked == waits._requiring == waits.impatient._without_timer == {}
-        assert len(waits._alarms) == len(waits.impatient._timers) == 0
+        assert waits._parked == waits._requiring == waits._impatient._without_timer == {}
+        assert len(waits._alarms) == len(waits._impatient._timers) == 0
         assert self.node._awaited_branches._futures == {}
         assert self.node._awaited_branches._awaiting_first == 0
         assert len(self.node._request_streams) == 0

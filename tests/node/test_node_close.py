@@ -44,7 +44,7 @@ async def test_all_closes_of_a_call_are_one_command_with_the_time(bench: NodeBen
     (command,) = bench.engine.proposed
     assert isinstance(command, CloseBranches)
     assert command.at_ms == bench.clock.wall_ms()
-    assert command.closes == (close("x"), close("y"))
+    assert tuple(command.closes) == (close("x"), close("y"))
 
 
 async def test_an_unknown_branch_is_an_outcome_and_no_error(bench: NodeBench) -> None:

@@ -14,7 +14,7 @@ from support.cluster import node_over
 
 from chaos.benches.virtual_time import advance, settle
 from rendezvous_raft import errors
-from rendezvous_raft.node import conditions
+from rendezvous_raft.node import conditions, early_releases
 from rendezvous_raft.node.calls import WaitQuery
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import Status, Verdict, WaitOutcome
@@ -242,7 +242,7 @@ async def test_a_release_grows_old_only_while_the_node_keeps_up(bench: NodeBench
     bench.node.release([close("b1", "eu")])
     for cut_off, outcome in (("no leader", WaitOutcome.IMMEDIATE), (None, WaitOutcome.TIMED_OUT)):
         bench.engine.cut_off = cut_off
-        for _ in range(round(conditions.RELEASE_KEPT_S)):
+        for _ in range(round(early_releases.RELEASE_KEPT_S)):
             await bench.node.keep_house()
         assert (await bench.wait(scope(region="eu"), timeout_s=0)).outcome is outcome
 
@@ -251,7 +251,7 @@ async def test_the_oldest_release_makes_room(
     bench: NodeBench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # semantics: R6.5
-    monkeypatch.setattr(conditions, "RELEASES_KEPT_MAX", 2)
+    monkeypatch.setattr(early_releases, "RELEASES_KEPT_MAX", 2)
     bench.opened()
     bench.node.release([close(name, "eu") for name in ("b1", "b2", "b1", "b3")])
     answer = await bench.wait(scope(region="eu"), required=("b1", "b2", "b3"), timeout_s=0)

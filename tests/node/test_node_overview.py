@@ -131,7 +131,7 @@ async def test_a_search_continues_at_any_position(numbers: tuple[int, ...]) -> N
     sequences = [number * BLOCK_LEN + offset for number in numbers for offset in (1, 7, 511)]
     queue = InSequence()
     for sequence in sequences:
-        queue.add(SimpleNamespace(sequence=sequence))
+        queue.add([SimpleNamespace(sequence=sequence, sequences=(sequence,))])
     for position in (0, *sequences, *range(0, 100 * BLOCK_LEN, BLOCK_LEN // 2)):
         found = [item.sequence for item in queue.after(position)]
         assert found == [sequence for sequence in sequences if sequence > position]

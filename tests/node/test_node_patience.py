@@ -14,7 +14,7 @@ from node_bench import LOCAL, R1, branch, close, failure_of, scope, session, spe
 
 from chaos.benches.virtual_time import advance, settle, turns
 from rendezvous_raft.core.commands import BATCHES_VERSION, BeginWait, RegisterBranches
-from rendezvous_raft.node import conditions, parked_waits
+from rendezvous_raft.node import conditions, early_releases, parked_waits
 from rendezvous_raft.node.calls import BranchClosing, BranchRegistration, WaitQuery
 from rendezvous_raft.node.ports import HURRY_S
 
@@ -131,7 +131,7 @@ async def test_a_timeout_is_not_reported_if_its_caller_continues(bench, continue
 
 
 def test_releases_are_kept_for_a_minute_and_the_oldest_gives_way(monkeypatch):
-    monkeypatch.setattr(conditions, "RELEASES_KEPT_MAX", 2)
+    monkeypatch.setattr(early_releases, "RELEASES_KEPT_MAX", 2)
     early = conditions.EarlyReleases()
     for name in "abc":
         early.grow_older(1)

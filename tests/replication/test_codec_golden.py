@@ -151,6 +151,12 @@ COMMANDS_OF_8 = {
     "cover": c.CoverRegions(ID, (("shop", "eu", "\n"), ("shop", "us", "t")), 1_700_000_000_000),
     "activate": c.ActivateVersion(ID, 8),
 }
+CLOSES = c.CloseRun(("post-1", "post-2"), "eu", in_order=True)
+COMMANDS_OF_9 = {
+    "close-run": c.CloseBranches(ID, CLOSES, 1_700_000_000_000),
+    "close-run-by": c.CloseBranches(ID, c.CloseRun(("post-1",), all_regions=True), 1, "ops"),
+    "activate": c.ActivateVersion(ID, 9),
+}
 ALL = {
     1: COMMANDS,
     2: COMMANDS_OF_2,
@@ -160,6 +166,7 @@ ALL = {
     6: COMMANDS_OF_6,
     7: COMMANDS_OF_7,
     8: COMMANDS_OF_8,
+    9: COMMANDS_OF_9,
 }
 CASES = [(version, name) for version, commands in ALL.items() for name in commands]
 
@@ -210,6 +217,8 @@ def test_an_entry_may_have_commands_of_several_versions() -> None:
     assert decode_entry(golden(7)["entry"]) == entry
     entry = Entry(b"o", 1, (COMMANDS["request"], COMMANDS_OF_8["cover"]))
     assert decode_entry(golden(8)["entry"]) == entry
+    entry = Entry(b"o", 1, (COMMANDS["request"], COMMANDS_OF_9["close-run"]))
+    assert decode_entry(golden(9)["entry"]) == entry
 
 
 def test_what_version_1_knows_is_written_as_version_1() -> None:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
-from itertools import compress
+from itertools import compress, starmap
 from typing import TYPE_CHECKING, Any
 
 from rendezvous_raft.core.results import BranchesClosed, CloseOutcome
@@ -19,6 +19,7 @@ from rendezvous_raft.tls.identity import ClientRole
 
 if TYPE_CHECKING:
     from rendezvous_raft.core.commands import Close
+    from rendezvous_raft.core.model import Branch
     from rendezvous_raft.node.calls import BranchClosing
     from rendezvous_raft.node.node import Node
     from rendezvous_raft.server.access.control import Access
@@ -43,10 +44,9 @@ class Permit:
         """The name that the cluster stores with the caller's branches and closes."""
         access.check_validity(self.caller, action=action, peer=self.peer)
 
-    @property
-    def registers_freely(self) -> bool:
-        """Whether `admit` would accept every registration, and count none against a rate."""
-        return Permission.REGISTER in self.caller.permissions and not self._has_rate
+    def admits_freely(self, permission: Permission) -> bool:
+        """Returns whether `admit` would accept every such call, and count none against a rate."""
+        return permission in self.caller.permissions and not self._has_rate
 
     def admit(self, rule: Rule, action: str, request: Any) -> None:
         """Raises `PermissionDenied` or `Overloaded` unless a call or an item may begin."""
@@ -149,7 +149,7 @@ class Permit:
     ) -> tuple[BranchesClosed, Revision, dict[int, RendezvousError]]:
         """Closes what the caller may close. Also returns the refusals, by their index."""
         rights, enforces = self._rights, self.access.enforces
-        is_routine = all(self._is_of_monitor(one, node) for one in closing.closes)
+        is_routine = all(starmap(self._is_of_monitor, node.samples_of(closing.closes)))
         guarded = replace(
             closing,
             guard=rights if enforces else None,
@@ -198,12 +198,11 @@ class Permit:
             targets=partial(_targets_of_close, close),
         )
 
-    def _is_of_monitor(self, close: Close, node: Node) -> bool:
+    def _is_of_monitor(self, close: Close, branch: Branch | None) -> bool:
         """Returns whether the caller sends this close as the monitor of its branch."""
         caller = self.caller
         if close.all_regions or not caller.services:
             return False
-        branch = node.branch(close.branch_id)
         is_own_service = branch is None or branch.service in caller.services
         return is_own_service and (not close.region or close.region in caller.regions)
 
@@ -228,7 +227,7 @@ class Permit:
                     continue  # the usual end of a branch that no monitor watches
                 targets |= {"request_id": branch.request_id, "service": branch.service}
                 targets["writer"] = branch.writer
-            if not self._is_of_monitor(close, node):
+            if not self._is_of_monitor(close, branch):
                 audit.branch_ended(
                     self.caller, self.action, targets, peer=self.peer, outcome=outcome
                 )

@@ -8,13 +8,15 @@ the limit.
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
+from operator import attrgetter
 from typing import TYPE_CHECKING, TypeAlias, cast
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2
-from rendezvous_raft.core.commands import Close, NewBranch, Scope
+from rendezvous_raft.core.commands import Close, NewBranch, Scope, runs_of
 from rendezvous_raft.core.queries import RequestFilter
 from rendezvous_raft.errors import (
     BranchNotFound,
@@ -43,6 +45,7 @@ from rendezvous_raft.protocol.limits import (
     StateLimits,
 )
 from rendezvous_raft.server.api.fields import (
+    are_ids,
     check_bytes,
     check_count,
     check_each,
@@ -119,6 +122,9 @@ _CHECKED_BYTES_MAX = 32 * 1024
 _REGIONS_READ_MAX = 8
 """With more regions, their bytes are a quicker key than a string for each of them."""
 _REGIONS_MAX = StateLimits().regions_per_branch_max
+_FAULTS_OF_CLOSE = InvalidArgument, WrongShard, BranchNotFound
+_branch_id_of, _request_id_of = attrgetter("branch_id"), attrgetter("request_id")
+_manner_of = attrgetter(*Close.__match_args__[1:])
 _SESSION = Consistency.SESSION
 _LINEARIZABLE = Consistency.LINEARIZABLE
 _CONSISTENCIES = {
@@ -280,7 +286,7 @@ def branches_closing(
     limits: NodeLimits,
     *,
     may_delay: bool = False,
-    check_close: Callable[[str, str], None] = lambda _request_id, _branch_id: None,
+    check_closes: Callable[[tuple[str, ...], tuple[BranchId, ...]], None] = lambda *_ids: None,
 ) -> tuple[BranchClosing, dict[int, RendezvousError]]:
     """Converts several closes (W5).
 
@@ -290,23 +296,24 @@ def branches_closing(
         The valid items, and the errors of the invalid ones by their index in the call.
     """
     check_count(len(request.closes), "closes", count_min=1, count_max=BRANCHES_PER_CALL_MAX)
+    specs, patience_s = request.closes[:], _await_in_write_s(request, limits)
+    # A monitor sends the same close for many branches, so the check of the first holds for all.
+    if len(specs) > 1 and len(set(map(_manner_of, specs))) == 1:
+        branch_ids = tuple(map(_branch_id_of, specs))
+        with suppress(*_FAULTS_OF_CLOSE):  # the loop below reports it for the right item
+            first = _close(specs[0], "")
+            if are_ids(branch_ids):
+                check_closes(tuple(map(_request_id_of, specs)), branch_ids)
+                run = runs_of((first,))[0].of(branch_ids)
+                return BranchClosing(run, patience_s, may_delay=may_delay), {}
     closes: list[Close] = []
     faults: dict[int, RendezvousError] = {}
-    valid_region = Region("")
-    for index, spec in enumerate(request.closes[:]):
+    for index, spec in enumerate(specs):
         try:
-            branch_id, region = spec.branch_id, spec.region
-            if request_id := spec.request_id:
-                check_close(request_id, branch_id)
-            # A monitor names the same region in each close, so the first check is enough.
-            if region == valid_region and is_id(branch_id) and not spec.all_regions:
-                closes.append(Close(BranchId(branch_id), valid_region, in_order=spec.in_order))
-            else:
-                closes.append(_close(spec, f"closes[{index}]"))
-                valid_region = closes[-1].region
-        except (InvalidArgument, WrongShard, BranchNotFound) as fault:
+            check_closes((spec.request_id,), (BranchId(spec.branch_id),))
+            closes.append(_close(spec, f"closes[{index}]"))
+        except _FAULTS_OF_CLOSE as fault:
             faults[index] = fault
-    patience_s = _await_in_write_s(request, limits)
     return BranchClosing(tuple(closes), patience_s, may_delay=may_delay), faults
 
 
@@ -479,5 +486,6 @@ def subscription_key(request: pb.SubscribeRequest) -> SubscriptionKey:
         looks_up=not request.observe_only,
         needs_leader=True,
         newest_first=request.newest_first,
+        takes_runs=request.runs,
         cluster_identity=request.cluster_identity,
     )

@@ -20,7 +20,7 @@ from rendezvous_raft.protocol.limits import (
 from rendezvous_raft.settings.addresses import check_dialable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
     from google.protobuf.duration_pb2 import Duration
 
@@ -31,7 +31,7 @@ _DURATION_SECONDS_MAX = 315_576_000_000  # what a protobuf Duration may hold: 10
 _NANOS = 1_000_000_000
 
 
-def are_ids(texts: list[str]) -> bool:
+def are_ids(texts: Sequence[str]) -> bool:
     """Returns whether `is_id` accepts every text. For many texts, this is several times faster."""
     foreign = "".join(texts).encode().translate(None, _ID_BYTES)
     return not foreign and all(texts) and max(map(len, texts), default=0) <= ID_BYTES_MAX

@@ -50,7 +50,9 @@ class Registrations:
     def steps(self) -> tuple[WriteSteps, WriteSteps]:
         """Returns the steps of `RegisterBranch`, and those of `RegisterBranches`."""
         node = self._node
-        one = WriteSteps(self.read_one, node.begin_registrations, lambda: Responses(node))
+        one = WriteSteps(
+            self.read_one, node.begin_registrations, lambda: Responses(node), node.begin_run
+        )
         return one, replace(one, read=self.read_several)
 
     def read_one(self, request: pb.RegisterBranchRequest, call: Call) -> BranchRegistration:
@@ -99,7 +101,7 @@ class Registrations:
 
     def _propose_gathered(self) -> None:
         gathered, self._gathered = self._gathered, []
-        gathered.sort(key=lambda one: one.registration.caller)  # a command names one caller
+        gathered.sort(key=_kind_of)
         now_s = self._node.clock.monotonic_s()
         batch: list[_UnaryCall] = []
         for one in gathered:
@@ -142,6 +144,12 @@ class Registrations:
                     one.done.set_result(None)
         except Exception as fault:  # noqa: BLE001  as in `_propose`
             _fail(calls, fault)
+
+
+def _kind_of(call: _UnaryCall) -> tuple[str, str, str]:
+    """Orders concurrent calls. A command names one caller, and only neighbours form a run."""
+    first = call.registration.branches[0]
+    return call.registration.caller, first.service, first.tag
 
 
 def may_share_deadline(first_s: float, other_s: float, /, *, now_s: float) -> bool:

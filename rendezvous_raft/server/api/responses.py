@@ -12,6 +12,8 @@ from rendezvous_raft.protocol.limits import CLOCK_SKEW_MS_MAX
 from rendezvous_raft.server.api import answers
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from rendezvous_raft.node.calls import BranchRegistration, UnannouncedName
     from rendezvous_raft.node.node import Node
     from rendezvous_raft.node.writes import Outcome
@@ -67,6 +69,11 @@ class Responses:
             and isinstance(result := outcome.result, BranchesRegistered)
             and not (result.already_existed or self._has_wrong_time(result.branch_ids[0]))
         )
+
+    def have_right_times(self, branch_ids: Iterable[BranchId]) -> bool:
+        """Returns whether the clock of the client was right for all of these branches."""
+        by_time = {branch_id[_TIME_IN_ID]: branch_id for branch_id in branch_ids}
+        return not any(map(self._has_wrong_time, by_time.values()))
 
     def _has_wrong_time(self, branch_id: BranchId) -> bool:
         if (time_text := branch_id[_TIME_IN_ID]) not in self._right_times:

@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from rendezvous_raft.node.conditions import Waiter
     from rendezvous_raft.node.ports import Clock, IdSource
     from rendezvous_raft.node.registrations import Begun
+    from rendezvous_raft.node.wait_groups import GroupCaller, Members, WaitGroup
+    from rendezvous_raft.node.writes import Write
     from rendezvous_raft.observability.metrics import ServerMetrics
     from rendezvous_raft.server.access.permits import Permit
     from rendezvous_raft.server.api.failures import FailureReporter
@@ -63,6 +65,9 @@ class WriteSteps:
     read: Callable[[Any, Call], BranchRegistration]
     begin: Callable[[Sequence[BranchRegistration], float], Begun]
     responses: Callable[[], Responses]
+    begin_run: Callable[
+        [BranchRegistration, tuple[RequestId, ...], tuple[BranchId, ...], float], Write | None
+    ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,11 +75,12 @@ class WaitSteps:
     """The steps of a wait. None of them blocks."""
 
     read: Callable[[Any, Call], WaitQuery]
-    begin: Callable[[WaitQuery, float], WaitAnswer | Waiter]
+    begin: Callable[[WaitQuery, float, Waiter | None], WaitAnswer | Waiter]
     respond: Callable[[Any, WaitQuery, WaitAnswer], None]
     """Fills the response."""
     needs_method: Callable[[Any], bool]
     """Returns whether the steps cannot serve a request."""
+    begin_group: Callable[[WaitQuery, Members, float, GroupCaller], WaitGroup | None]
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,18 +1,21 @@
 """Reads a series: one item of `Execute` for many registrations that differ only in their ids.
 
-A series is only a shorter form on the wire (semantics W7.4). `execute.py` gives each call an item,
-so a series needs no rules for errors, cancellations, routing or quotas.
+A series is only a shorter form on the wire (semantics W7.4). Its calls stay together while all
+goes well (`execute_registrations.py`). Otherwise each call gets an item, so a series needs no rules
+for errors, cancellations, routing or quotas.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import repeat
 from typing import Any, TypeAlias, cast
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.node.calls import BranchRegistration
 from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX, GRPC_MESSAGE_BYTES_MAX
-from rendezvous_raft.protocol.shard_map import shard_of
+from rendezvous_raft.protocol.shard_map import SHARD_MARK, shard_of
 from rendezvous_raft.server.api.fields import are_ids, check_count
 from rendezvous_raft.types import BranchId, RequestId
 
@@ -22,13 +25,16 @@ class Series:
 
     def __init__(self, template: pb.ExecuteItem, ids: pb.ExecuteSeries) -> None:
         self.template, self.sequences = template, ids.sequences[:]
-        self.request_ids = cast("list[RequestId]", ids.request_ids[:])
-        self.branch_ids = cast("list[BranchId]", ids.branch_ids[:])
+        self.request_ids = cast("tuple[RequestId, ...]", tuple(ids.request_ids[:]))
+        self.branch_ids = cast("tuple[BranchId, ...]", tuple(ids.branch_ids[:]))
         """The branches of each call in turn."""
         self.is_uniform = (
-            are_ids([*self.request_ids, *self.branch_ids])
+            are_ids(self.request_ids + self.branch_ids)
             and len(set(self.branch_ids)) == len(self.branch_ids)
-            and len(set(map(shard_of, self.request_ids))) == 1
+            and (
+                SHARD_MARK not in "".join(self.request_ids)
+                or len(set(map(shard_of, self.request_ids))) == 1
+            )
         )
         """Whether the validation and the route of one call hold for all of them."""
 
@@ -42,6 +48,11 @@ class Series:
             branch.branch_id = self.branch_ids[at]
         return item
 
+    def ids(self, places: range) -> tuple[tuple[RequestId, ...], tuple[BranchId, ...]]:
+        """Returns the requests and the branches of some calls."""
+        start, end, width = places.start, places.stop, len(self.branch_ids) // len(self.sequences)
+        return self.request_ids[start:end], self.branch_ids[start * width : end * width]
+
     def registration(self, place: int, other: BranchRegistration) -> BranchRegistration:
         """Returns what one call of a uniform series asks for, given what another call asks for."""
         width = len(other.branches)
@@ -51,7 +62,7 @@ class Series:
             other.await_registration_s,
             other.may_delay,
             other.caller,
-            tuple(self.branch_ids[place * width : (place + 1) * width]),
+            self.branch_ids[place * width : (place + 1) * width],
             other.is_admitted,
         )
 
@@ -90,8 +101,17 @@ def calls_of(batch: pb.ExecuteRequest) -> list[SentCall]:
                 "items.series", f"must be at most {GRPC_MESSAGE_BYTES_MAX} bytes as single items"
             )
         series = Series(item, ids)
-        calls += [(series, place) for place in range(length)]
+        calls += zip(repeat(series), range(length))
     return calls
+
+
+def count_following(calls: Sequence[object], at: int) -> int:
+    """Returns how many calls after the one at a position are the next ones of its series."""
+    series, place = cast("tuple[Series, int]", calls[at])
+    count = min(len(calls) - at, len(series.sequences) - place) - 1
+    while calls[at + count] != (series, place + count):  # the screen has refused some
+        count -= 1
+    return count
 
 
 def item_of(call: SentCall) -> pb.ExecuteItem:

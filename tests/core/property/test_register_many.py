@@ -16,7 +16,7 @@ from support.builders import branch
 
 from chaos.semantics.late_commands import AT_MS, BRANCHES, REQUESTS, draw_command, draw_many
 from chaos.semantics.memory import ulid
-from chaos.semantics.parts import parts
+from chaos.semantics.parts import parts, singly
 from chaos.semantics.reference import Reference, differences
 from rendezvous_raft.core import batches, snapshot
 from rendezvous_raft.core import commands as c
@@ -101,7 +101,7 @@ def compare(together, apart, command, seen):
             seen[getattr(result, "reason", None) or result.already_existed] += 1
     assert not unusual
     assert applied.revision == apart.revision
-    assert list(applied.events) == events
+    assert singly(applied.events) == events
     seen.update(type(event).__name__ for event in applied.events)
     return applied
 

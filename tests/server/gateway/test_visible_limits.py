@@ -74,7 +74,7 @@ REFUSALS = {
     "server/access/quotas.py": ["the quotas"],
     "server/api/checkpoint_sources.py": ["offers of monitors, whose lack wait_levels_total shows"],
     "server/api/convert.py": ["one oversized request"],
-    "server/api/execute.py": ["execute_items_in_flight_max"],
+    "server/api/execute_items.py": ["execute_items_in_flight_max"],
     "server/api/forwarding.py": ["waiters_max"],
     "server/api/http_port.py": ["http_calls_max"],
     "server/api/json_api.py": ["one oversized request"],
