@@ -2,7 +2,6 @@
 
   curve        offers multiples of the capacity, and half of the capacity after each
   situations   offers 80 % of the capacity while something happens; fails if a node refuses
-  callers      finds the capacity for each kind of caller and for etcd, with several quotas
   shards       compares the capacity of two and three shards with that of one cluster
 
 Exits with 1 after a refusal in a situation or an election in the curve, and with 3 if the machine
@@ -20,18 +19,16 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
-from functools import partial
 
 import structlog
 
-from chaos.overload.callers import CALLERS
-from chaos.overload.site import GOOD, RTT_MS, Load, NoQuota, Site, check_quotas, slow_site
+from chaos.overload.site import GOOD, Load, Site, slow_site
 from chaos.running.hooks import hooks_of
-from rendezvous_raft.admin.load import drive
 from rendezvous_raft.devcluster.shards import running_gateway
 from rendezvous_raft.devcluster.topology import RegionLatencies
 from rendezvous_raft.errors import Overloaded
-from rendezvous_raft.lab.local_cluster import NODE_REGIONS, cpu_seconds
+from rendezvous_raft.lab.local_cluster import NODE_REGIONS
+from rendezvous_raft.lab.quotas import RTT_MS, NoQuota, check_quotas
 
 SITUATIONS = {
     "steady": "nothing happens",
@@ -66,7 +63,6 @@ def main(words: Sequence[str] | None = None) -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     measurements = {"curve": _curve, "situations": _situations, "shards": _shards}
-    measurements["callers"] = _callers
     add = parser.add_argument
     add("measurement", choices=measurements)
     add("--cores", type=_positive, default=0.1, help="the quota of each node; default: 0.1")
@@ -76,8 +72,6 @@ def main(words: Sequence[str] | None = None) -> int:
     add("--factors", type=_positive, nargs="+", default=[0.8, 2, 3, 5], help="for curve")
     add("--only", nargs="+", choices=SITUATIONS, default=SITUATIONS, metavar="SITUATION")
     add("--shards", type=int, nargs="+", default=[2, 3], help="default: 2 3")
-    add("--kinds", nargs="+", choices=CALLERS, default=CALLERS, help="for callers")
-    add("--quotas", type=_positive, nargs="+", default=[0.05, 0.1, 0.2], help="for callers")
     add("--runs", type=int, default=3, help="for shards; default: 3")
     options = parser.parse_args(words)
     if options.outstanding is None:  # 256 get more through, but take about a second each
@@ -159,30 +153,6 @@ async def _cause(situation: str, site: Site, load: Load, cores: float, capacity:
     elif situation == "burst":
         for _ in range(round(capacity / 2)):
             load.begin(time.monotonic())
-
-
-async def _callers(options: argparse.Namespace) -> int:
-    """Prints the capacity for each kind of caller and each quota.
-
-    A line is valid only if the busiest server has used nearly all of its quota.
-    """
-    _head("callers", "cores", "requests/s", "for each core", "quota used", "failures")
-    for kind in options.kinds:
-        async with CALLERS[kind](options.outstanding) as callers:
-            load = partial(drive, callers.request, outstanding=options.outstanding)
-            await load(seconds=1)
-            for cores in sorted(options.quotas, reverse=True):
-                for name, pid in callers.pids.items():
-                    callers.quotas.limit(name, pid, cores)
-                before = {pid: cpu_seconds(pid) for pid in callers.pids.values()}
-                began_s, tally = time.monotonic(), await load(seconds=options.seconds)
-                await callers.finish()
-                tally.seconds = time.monotonic() - began_s
-                used_s = max(cpu_seconds(pid) - cpu_s for pid, cpu_s in before.items())
-                rate, used = tally.figures["per_s"], used_s / tally.seconds / cores
-                figures = f"{rate:.0f}", f"{rate / cores:.0f}", f"{used:.0%}"
-                _line(kind, cores, *figures, _failures(Counter(tally.errors)))
-    return 0
 
 
 async def _shards(options: argparse.Namespace) -> int:

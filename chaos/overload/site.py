@@ -11,13 +11,12 @@ import asyncio
 import itertools
 import json
 import math
-import os
 import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Collection, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Collection, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,7 +25,6 @@ from rendezvous_raft import AsyncClient, BranchSpec
 from rendezvous_raft.devcluster.cluster import (
     ClusterSettings,
     DevCluster,
-    MonitorSettings,
     node_command,
 )
 from rendezvous_raft.devcluster.shards import running_shards
@@ -34,48 +32,15 @@ from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.lab import local_cluster as lab
 from rendezvous_raft.lab.local_cluster import NO_DISTANCE, NODE_REGIONS, REGIONS, SERVICE
+from rendezvous_raft.lab.quotas import SLOW_TIMERS, Quotas, quotas
 from rendezvous_raft.monitor import close_visible_branches
 
-CGROUPS = Path("/sys/fs/cgroup/cpu")
-PERIOD_US = 20_000
-"""A node that has used its quota pauses for the rest of this period."""
-RTT_MS = 200
-"""The nodes have Raft's timers for this round trip, because a slow node misses those of a LAN."""
 GOOD_S, PROMPT_S = 5.0, 1.0
 """A request is *good* if it succeeds within the first time, and *prompt* within the second."""
 FAILURE_PAUSE_S = 0.2
 """A failed request stays outstanding for so long, or a refusal would cause a flood."""
 TICK_S = 0.005
 GOOD = "good"
-
-
-class NoQuota(Exception):
-    """This machine does not let the process limit the CPU time of others."""
-
-
-def check_quotas() -> None:
-    """Raises `NoQuota` unless this process can create control groups with CPU quotas."""
-    if not os.access(CGROUPS / "cpu.cfs_quota_us", os.W_OK):
-        raise NoQuota(
-            f"cannot limit the CPU time of the nodes, so nothing was started: {CGROUPS} is missing"
-            " or read-only. Run this command as root, on Linux with cgroup v1"
-        )
-
-
-class Quotas:
-    """Limits the CPU time of processes. Each gets a child of one control group."""
-
-    def __init__(self, group: Path) -> None:
-        self._group = group
-
-    def limit(self, name: str, pid: int, cores: float) -> None:
-        """Gives a process this share of one core."""
-        group = self._group / name
-        group.mkdir(exist_ok=True)
-        period_us = max(PERIOD_US, math.ceil(1_000 / cores))  # Linux accepts no quota below 1 ms
-        (group / "cpu.cfs_period_us").write_text(str(period_us))
-        (group / "cpu.cfs_quota_us").write_text(str(round(cores * period_us)))
-        (group / "cgroup.procs").write_text(str(pid))
 
 
 class Site:
@@ -121,11 +86,10 @@ async def slow_site(
     *,
     shards: int = 1,
     latencies: RegionLatencies = NO_DISTANCE,
-    monitors: Sequence[MonitorSettings] = (),
 ) -> AsyncIterator[Site]:
     """Runs three new nodes for each shard, each with this share of a core.
 
-    Without `monitors`, this process has monitors that find every write at once.
+    This process has monitors that find every write at once.
     """
     async with AsyncExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="overload-")))
@@ -135,7 +99,6 @@ async def slow_site(
             regions=NODE_REGIONS,
             data_dir=directory,
             latencies=latencies,
-            monitors=tuple(monitors),
             ready_timeout_s=READY_TIMEOUT_S,
         )
         home = DevCluster(settings, report=lambda _event: None, command=_hooked)
@@ -145,7 +108,7 @@ async def slow_site(
         site = Site(clusters, stack, limits)
         for cluster in clusters:
             await lab.let_lead(cluster, NODE_REGIONS[0])
-        for region in () if monitors else REGIONS:
+        for region in REGIONS:
             closing = close_visible_branches(await site.client(region), SERVICE, _all_visible)
             stack.push_async_callback(cancel, [asyncio.create_task(closing)])
         for name, process in site.processes.items():
@@ -249,22 +212,9 @@ class Load:
         return writer.register_branches([BranchSpec(SERVICE, regions=REGIONS)] * self.branches)
 
 
-@contextmanager
-def quotas(name: str) -> Iterator[Quotas]:
-    """Provides quotas in a new control group. Its processes must end before the block."""
-    group = CGROUPS / f"{name}-{os.getpid()}"
-    group.mkdir()
-    try:
-        (group / "cpu.shares").write_text("100000")  # other programs must not take the quotas
-        yield Quotas(group)
-    finally:
-        for one in (*filter(Path.is_dir, group.iterdir()), group):
-            one.rmdir()
-
-
 def _hooked(node: DevNode, config_path: Path) -> Sequence[str]:
     """Returns the command of a node whose disk can be slowed down."""
-    timers = json.dumps({"profile": "wan", "rtt_max_ms": RTT_MS})
+    timers = json.dumps(SLOW_TIMERS)
     variables = f"PYTHONPATH={Path(__file__).parents[2]}", f"RENDEZVOUS_TIMERS={timers}"
     arguments = node_command(node, config_path)[3:]
     return "env", *variables, sys.executable, "-m", "chaos.running.hooks", *arguments

@@ -374,7 +374,7 @@ async def measure_loads(
 ) -> Report:
     """Sends each load to a follower, and then perhaps its counterpart to a follower of etcd."""
     columns = ("load", "system", "per_s", "mean_ms", "p99_ms")
-    report = Report("Kinds of callers", f"{SETUP} All calls go to a follower.", columns)
+    report = Report("Single calls", f"{SETUP} All calls go to a follower.", columns)
 
     def add(name: str, system: str, tally: Tally) -> None:
         report.rows.append({"load": name, "system": system, **tally.figures})
@@ -383,7 +383,7 @@ async def measure_loads(
     async with local_cluster(directory) as cluster:
         for name in names:
             announce(name)
-            add(name, "rendezvous", await send(LOADS[name], cluster.nodes[1], directory, seconds))
+            add(name, "rendezvous", await _send(LOADS[name], cluster.nodes[1], directory, seconds))
     if etcd:
         async with etcd_cluster(directory) as (_, member, _):
             await h2load(member, etcd_call(reads=False), directory, 1, 1)  # adds the key to read
@@ -401,7 +401,7 @@ async def measure_loads(
     return report
 
 
-async def send(load: Load, node: DevNode, directory: Path, seconds: float) -> Tally:
+async def _send(load: Load, node: DevNode, directory: Path, seconds: float) -> Tally:
     """Sends a load to a node. Its waits find nothing open, and need no message to the leader."""
     address, processes = node.grpc_address, load.outstanding if load.sender == "blocking" else 1
     async with _callers(address, processes, unary=False) as callers:

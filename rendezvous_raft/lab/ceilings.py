@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import signal
 import time
@@ -19,10 +20,10 @@ import uvloop
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.admin.load import Tally, drive, load_process, load_processes, together
 from rendezvous_raft.admin.scaling.ceilings import UNITS, Ceilings
-from rendezvous_raft.client import AsyncClient, CloseSpec
+from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, MonitorSettings
 from rendezvous_raft.devcluster.shards import running_gateway
-from rendezvous_raft.lab.capacity import LOADS, Announce, Caller, send
+from rendezvous_raft.lab.capacity import Announce, Caller
 from rendezvous_raft.lab.local_cluster import (
     PATIENCE_S,
     REGIONS,
@@ -31,15 +32,15 @@ from rendezvous_raft.lab.local_cluster import (
     local_cluster,
     until,
 )
+from rendezvous_raft.lab.per_core import measure_callers
 from rendezvous_raft.lab.report import Panel, Report, Row, ratio
 from rendezvous_raft.lab.stores.redis import RedisServer
 from rendezvous_raft.shims.redis import AsyncRedisShim
 
-POSTS_PER_BATCH = 100
 BACKLOG = 2_000
 """Branches that wait for the monitor in each round."""
-WORKERS_MAX = 64
-"""Each one is a process."""
+SHARD_CALLERS = ("stream", "instrumented", "fleet")
+CHANGES_PER_REQUEST = 1 + len(REGIONS)
 WARM_UP_S = 0.3
 SATURATED_CORES = 0.8
 """A process that used less did not get a whole core, or waited for something else."""
@@ -49,21 +50,6 @@ class Saturator(Caller):
     """Loads one part as cheaply as possible, in a load process."""
 
     loop_factory = staticmethod(uvloop.new_event_loop)
-
-    async def post(self, *, seconds: float) -> Tally:
-        """Registers batches of varied requests, closes them as monitors do, and waits for each."""
-        client = self._client
-
-        async def post_batch() -> None:
-            branches = await asyncio.gather(*(self._open_varied() for _ in range(POSTS_PER_BATCH)))
-            for region in REGIONS:
-                done = await client.close_branches(
-                    [CloseSpec(b.branch_id, region) for b in branches]
-                )
-            fresh: Any = {"min_revision": done.revision, "on_timeout": "raise"}
-            await asyncio.gather(*(client.wait_request(b.request_id, **fresh) for b in branches))
-
-        return await drive(post_batch, seconds=seconds, outstanding=4)
 
     async def call(self, *, seconds: float) -> Tally:
         """Repeats a unary wait that finds nothing open, the cheapest call for the node behind."""
@@ -94,57 +80,54 @@ async def measure_ceilings(
     """Saturates one part after the other, and writes their rates to a file for the scaler."""
     report = Report(
         "Ceilings",
-        "Each part is saturated alone, with its load on the same machine. A shard has three nodes,"
-        " and the lower of its two rates counts. A post is three changes and a wait. Workers only"
-        " register, and each registration counts as a post. Cores: what the called node, the"
-        " gateway or the monitor used.",
-        ("kind", "unit", "per_s", "cores", "per_core", "load"),
+        "Each part is loaded alone, with its load on the same machine. A shard has three nodes,"
+        " and gets each kind of callers of `bench throughput --callers`. Its ceiling is the lowest"
+        " of their rates per core, because the load takes CPU time from the nodes. Cores: what the"
+        " busiest node, the gateway or the monitor used.",
+        ("kind", "unit", "ceiling", "per_s", "cores", "per_core", "load"),
     )
-
-    async def saturate(endpoint: str, pid: int, method: str) -> tuple[int, float, float]:
-        async with load_processes(processes, Saturator, endpoints=endpoint) as loads:
-            await together(loads, method, seconds=WARM_UP_S)
-            tally, cpu_s = await _with_cpu(pid, together(loads, method, seconds=seconds))
-        report.problems += tally.problems
-        return len(tally.latencies_ms), tally.seconds, cpu_s
-
-    announce("a shard")
-    async with local_cluster(directory) as cluster:
-        (leader, follower, _), changes = cluster.nodes, 1 + len(REGIONS)
-        count = min(LOADS["workers"].outstanding * processes, WORKERS_MAX)
-        load = send(LOADS["workers"]._replace(outstanding=count), follower, directory, seconds)
-        workers, cpu_s = await _with_cpu(cluster.process(follower.name).pid, load)
-        report.problems += workers.problems
-        pid = cluster.process(leader.name).pid
-        batches, *used = await saturate(leader.grpc_address, pid, "post")
-    report.tables["shard_loads"] = [
-        _row("shard", "workers", len(workers.latencies_ms) * changes, workers.seconds, cpu_s),
-        _row("shard", "varied", batches * POSTS_PER_BATCH * changes, *used),
-    ]
-    report.rows.append(min(report.tables["shard_loads"], key=lambda row: row["per_s"]))
+    shard = await measure_callers(
+        directory, announce, kinds=SHARD_CALLERS, seconds=seconds, runs=1, etcd=False, rate=math.inf
+    )
+    report.problems += shard.problems
+    report.tables["shard_loads"] = [_shard_row(row) for row in shard.rows]
+    report.rows.append(min(report.tables["shard_loads"], key=lambda row: row["ceiling"]))
     announce("a gateway and a monitor")
     async with _node_with_monitor(directory) as (node, url, monitor_pid):
         async with running_gateway(node.endpoints, directory / "gateway.log") as (address, gateway):
-            calls = await saturate(address, gateway.pid, "call")
+            async with load_processes(processes, Saturator, endpoints=address) as loads:
+                await together(loads, "call", seconds=WARM_UP_S)
+                load = together(loads, "call", seconds=seconds)
+                tally, cpu_s = await _with_cpu(gateway.pid, load)
+            report.problems += tally.problems
+            calls = len(tally.latencies_ms), tally.seconds, cpu_s
         closes = await _drain_backlogs(node.endpoints, url, monitor_pid, seconds)
     report.rows += [_row("gateway", "unary-wait", *calls), _row("monitor", "backlog", *closes)]
     for row in report.rows:
         if not row["per_s"] >= 1:
             report.problems.append(f"the {row['kind']} did next to nothing; raise --duration")
-        if row["cores"] < SATURATED_CORES:
+        if row["kind"] != "shard" and row["cores"] < SATURATED_CORES:
             report.setup += f" The {row['kind']} did not use a whole core, so it may manage more."
-    report.panels = [Panel("", report.rows, "per_s", "{kind}, {load}: {unit}")]
+    report.panels = [Panel("", report.rows, "ceiling", "{kind}, {load}: {unit}")]
     if not report.problems:
-        text = Ceilings(**{row["kind"]: row["per_s"] for row in report.rows}).as_toml()
+        text = Ceilings(**{row["kind"]: row["ceiling"] for row in report.rows}).as_toml()
         await asyncio.to_thread(file.write_text, text, "utf-8")
         report.setup += f" The ceilings are in {file}."
     return report
+
+
+def _shard_row(measured: Row) -> Row:
+    """Converts requests to changes. Without CPU times, the rate itself is the ceiling."""
+    per_s = measured["per_s"] * CHANGES_PER_REQUEST
+    row = _row("shard", measured["callers"], per_s, 1, measured["cores"])
+    return row if math.isnan(row["per_core"]) else {**row, "ceiling": row["per_core"]}
 
 
 def _row(kind: str, load: str, count: float, took_s: float, cpu_s: float) -> Row:
     return {
         "kind": kind,
         "unit": UNITS[kind],
+        "ceiling": ratio(count, took_s),
         "per_s": ratio(count, took_s),
         "cores": ratio(cpu_s, took_s),
         "per_core": ratio(count, cpu_s),

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import cache, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 from google.protobuf import descriptor_pb2, message_factory
@@ -24,6 +24,7 @@ from rendezvous_raft.lab.local_cluster import (
     NODE_REGIONS,
     PATIENCE_S,
     metrics_of,
+    own_channel,
     total,
     until,
 )
@@ -37,43 +38,55 @@ OPERATIONS_MAX = 1_000
 """Operations in one transaction."""
 HEARTBEAT_MS_MIN = 100
 """The default of etcd."""
+MONITOR_PAUSE_S = 0.005
+"""Between two batches of a monitor for etcd. A monitor of Rendezvous pauses as long."""
+CATCH_UP_PAUSE_S = 0.002
+"""Between two reads of a member that lacks the caller's revision. etcd has no call that waits."""
 Operation = dict[str, Any]
+_NO_PUTS, _NO_DELETES = 0, 1
+"""The filters of a watch."""
 
 # The fields of etcd's rpc.proto that the benchmarks use: name, number and type. A list repeats.
 _MESSAGES: dict[str, list[tuple[str, int, str | list[str]]]] = {
     "Pair": [("key", 1, "bytes"), ("value", 2, "bytes")],
-    "Keys": [("key", 1, "bytes"), ("range_end", 2, "bytes"), ("count_only", 9, "bool")],
-    "Get": [("key", 1, "bytes"), ("serializable", 7, "bool")],
-    "Found": [("count", 4, "int64")],
+    "Keys": [
+        *(("key", 1, "bytes"), ("range_end", 2, "bytes")),
+        *(("serializable", 7, "bool"), ("count_only", 9, "bool")),
+    ],
+    "Found": [("kvs", 2, ["Key"]), ("count", 4, "int64")],
+    "Key": [("key", 1, "bytes")],
     "Operation": [("range", 1, "Keys"), ("put", 2, "Pair"), ("delete", 3, "Keys")],
     "Result": [("range", 1, "Found")],
     "Transaction": [("success", 2, ["Operation"])],
-    "Results": [("responses", 3, ["Result"])],
+    "Results": [("header", 1, "Header"), ("responses", 3, ["Result"])],
     "Filter": [
         *(("key", 1, "bytes"), ("range_end", 2, "bytes")),
         *(("start_revision", 3, "int64"), ("filters", 5, ["int32"])),
     ],
-    "Watch": [("create_request", 1, "Filter")],
-    "Event": [("kv", 2, "Pair")],
-    "Events": [("events", 11, ["Event"])],
+    "Watch": [("create_request", 1, "Filter"), ("cancel_request", 2, "Cancel")],
+    "Cancel": [("watch_id", 1, "int64")],
+    "Event": [("kv", 2, "Key")],
+    "Events": [("watch_id", 2, "int64"), ("events", 11, ["Event"])],
     "Empty": [],
-    "Header": [("member_id", 2, "uint64")],
+    "Header": [("member_id", 2, "uint64"), ("revision", 3, "int64")],
     "Status": [("header", 1, "Header"), ("leader", 4, "uint64")],
     "Successor": [("member_id", 1, "uint64")],
 }
 
 
 @asynccontextmanager
-async def etcd_cluster(directory: Path) -> AsyncIterator[dict[str, int]]:
+async def etcd_cluster(directory: Path, *, kept_s: int = 0) -> AsyncIterator[dict[str, int]]:
     """Runs three new members. Yields the process id for each address, the leader's first."""
-    async with etcd_members(directory, NO_DISTANCE) as members:
+    async with etcd_members(directory, NO_DISTANCE, kept_s=kept_s) as members:
         await members.let_first_lead()
         yield members.pids
 
 
 @asynccontextmanager
-async def etcd_members(directory: Path, latencies: RegionLatencies) -> AsyncIterator[EtcdMembers]:
-    """Runs a new member in each of `NODE_REGIONS`."""
+async def etcd_members(
+    directory: Path, latencies: RegionLatencies, *, kept_s: int = 0
+) -> AsyncIterator[EtcdMembers]:
+    """Runs a new member in each of `NODE_REGIONS`. They compact after `kept_s`, unless it is 0."""
     program, ports, peer_ports = find_program("etcd", "etcd-server"), free_ports(3), free_ports(3)
     heartbeat_ms = max(HEARTBEAT_MS_MIN, math.ceil(latencies.rtt_ms_max))
     timers = (f"--heartbeat-interval={heartbeat_ms}", f"--election-timeout={10 * heartbeat_ms}")
@@ -90,7 +103,7 @@ async def etcd_members(directory: Path, latencies: RegionLatencies) -> AsyncIter
             url = f"http://{LOOPBACK}:{port}"
             command = (
                 *(program, f"--name={name}", f"--max-txn-ops={OPERATIONS_MAX}"),
-                *("--pre-vote", *timers),
+                *("--pre-vote", *timers, f"--auto-compaction-retention={kept_s}s"),
                 *(f"--listen-client-urls={url}", f"--advertise-client-urls={url}"),
                 f"--listen-peer-urls=http://{LOOPBACK}:{peer_port}",
                 f"--initial-advertise-peer-urls={peers[name]}",
@@ -182,7 +195,7 @@ async def _maintain(address: str, method: str, request: Any) -> Any:
 def etcd_call(*, reads: bool, is_local: bool = True) -> tuple[str, bytes]:
     """Returns the path and the message of a Put of 120 bytes, or of a read of its key."""
     if reads:
-        method, message = "Range", _message("Get")(key=b"k" * 36, serializable=is_local)
+        method, message = "Range", _message("Keys")(key=b"k" * 36, serializable=is_local)
     else:
         method, message = "Put", _message("Pair")(key=b"k" * 36, value=b"v" * 84)
     return f"/etcdserverpb.KV/{method}", message.SerializeToString()
@@ -227,25 +240,52 @@ async def h2load(
     return Tally(duration_s, latencies_ms, {"an error of gRPC": failed} if failed > 0 else {})
 
 
+class Executed(NamedTuple):
+    """The answer to a transaction."""
+
+    revision: int
+    """The revision of the member that has answered."""
+    results: Sequence[Any]
+
+
 class EtcdClient:
     """Calls one member. With `batching`, concurrent callers share a transaction."""
 
     def __init__(self, address: str, *, batching: bool = False) -> None:
-        self.channel = grpc.aio.insecure_channel(address, [("grpc.enable_http_proxy", 0)])
+        self.channel = own_channel(address)
+        self._open_watch = self._method("stream_stream", "Watch/Watch", "Watch", "Events")
+        self._key_watches: Any = None
         self._transaction = self._method("unary_unary", "KV/Txn", "Transaction", "Results")
         self._batching = batching
-        self._waiting: list[tuple[Sequence[Operation], asyncio.Future[Any]]] = []
+        self._waiting: list[tuple[Sequence[Operation], asyncio.Future[Executed]]] = []
         self._sending: asyncio.Task[None] | None = None
 
-    async def execute(self, operations: Sequence[Operation]) -> Any:
+    async def execute(self, operations: Sequence[Operation]) -> Executed:
         """Runs operations in one transaction, and returns their results."""
         if not self._batching:
             return await self._send(operations)
-        results = asyncio.get_running_loop().create_future()
+        results: asyncio.Future[Executed] = asyncio.get_running_loop().create_future()
         self._waiting.append((operations, results))
         if self._sending is None or self._sending.done():
             self._sending = asyncio.create_task(self._send_waiting())
         return await results
+
+    async def keys_in(self, folder: str, min_revision: int) -> tuple[list[bytes], int]:
+        """Returns the keys below `folder/` and their revision, without asking the leader."""
+        read = [{"range": {**_below(folder), "serializable": True}}]
+        while (answer := await self.execute(read)).revision < min_revision:  # noqa: ASYNC110
+            await asyncio.sleep(CATCH_UP_PAUSE_S)
+        return [pair.key for pair in answer.results[0].range.kvs], answer.revision
+
+    async def wait_deleted(self, key: bytes, *, after: int) -> None:
+        """Blocks until a key is deleted after a revision. The calls share a stream, one by one."""
+        call = self._key_watches = self._key_watches or self._open_watch()
+        request = {"key": key, "start_revision": after + 1, "filters": [_NO_PUTS]}
+        await call.write(_message("Watch")(create_request=request))
+        answer = await call.read()
+        while not any(event.kv.key == key for event in answer.events):
+            answer = await call.read()
+        await call.write(_message("Watch")(cancel_request={"watch_id": answer.watch_id}))
 
     async def is_empty(self) -> bool:
         """Returns whether etcd has no keys."""
@@ -255,27 +295,26 @@ class EtcdClient:
 
     async def watch(self, folder: str, *, deletes: bool) -> AsyncIterator[list[bytes]]:
         """Yields batches of the keys below `folder/` that are put, or those that are deleted."""
-        call = self._method("stream_stream", "Watch/Watch", "Watch", "Events")()
-        keys = {"key": f"{folder}/".encode(), "range_end": f"{folder}0".encode()}
-        left_out = 0 if deletes else 1  # NOPUT, NODELETE
-        request = {**keys, "start_revision": 1, "filters": [left_out]}
+        call, left_out = self._open_watch(), _NO_PUTS if deletes else _NO_DELETES
+        request = {**_below(folder), "start_revision": 1, "filters": [left_out]}
         await call.write(_message("Watch")(create_request=request))
         async for answer in call:
             yield [event.kv.key for event in answer.events]
 
-    async def _send(self, operations: Sequence[Operation]) -> Any:
+    async def _send(self, operations: Sequence[Operation]) -> Executed:
         request = _message("Transaction")(success=operations)
-        return (await self._transaction(request, timeout=PATIENCE_S)).responses
+        answer = await self._transaction(request, timeout=PATIENCE_S)
+        return Executed(answer.header.revision, answer.responses)
 
     async def _send_waiting(self) -> None:
         """Sends one transaction at a time. If one fails, its callers time out."""
         while batch := self._waiting[: OPERATIONS_MAX // 2]:  # a caller has at most two
             del self._waiting[: len(batch)]
-            results = await self._send([one for operations, _ in batch for one in operations])
+            revision, results = await self._send([one for some, _ in batch for one in some])
             place = 0
             for operations, future in batch:
                 if not future.done():
-                    future.set_result(results[place : place + len(operations)])
+                    future.set_result(Executed(revision, results[place : place + len(operations)]))
                 place += len(operations)
 
     def _method(self, kind: str, name: str, request: str, answer: str) -> Any:
@@ -284,6 +323,10 @@ class EtcdClient:
             _message(request).SerializeToString,
             _message(answer).FromString,
         )
+
+
+def _below(folder: str) -> dict[str, bytes]:
+    return {"key": f"{folder}/".encode(), "range_end": f"{folder}0".encode()}
 
 
 def _message(name: str) -> Any:

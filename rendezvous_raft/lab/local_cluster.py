@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import math
-import os
 import re
+import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Literal
 
+import grpc
+
 from rendezvous_raft.client import AsyncClient
-from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, MonitorSettings
+from rendezvous_raft.devcluster.cluster import (
+    ClusterSettings,
+    DevCluster,
+    MonitorSettings,
+    node_command,
+)
 from rendezvous_raft.devcluster.node_process import NodeProcess, fetch_page
 from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies
 from rendezvous_raft.errors import NoLeader, RendezvousError
@@ -35,11 +43,18 @@ async def local_cluster(
     *monitors: MonitorSettings,
     authorization: Literal["off", "enforce"] | None = None,
     latencies: RegionLatencies = NO_DISTANCE,
+    node_settings: Mapping[str, object] | None = None,
 ) -> AsyncIterator[DevCluster]:
     """Runs three new nodes. The first one is the leader.
 
-    With any value of `authorization`, they use TLS.
+    With any value of `authorization`, they use TLS. `node_settings` has tables of their settings.
     """
+    tables = (node_settings or {}).items()
+    variables = [f"RENDEZVOUS_{name.upper()}={json.dumps(table)}" for name, table in tables]
+
+    def command(node: DevNode, config_path: Path) -> Sequence[str]:
+        return "env", *variables, *node_command(node, config_path)
+
     with tempfile.TemporaryDirectory(dir=directory) as own:
         settings = ClusterSettings(
             node_count=3,
@@ -50,7 +65,7 @@ async def local_cluster(
             tls=authorization is not None,
             authorization=authorization or "off",
         )
-        async with DevCluster(settings, report=lambda _event: None) as cluster:
+        async with DevCluster(settings, report=lambda _event: None, command=command) as cluster:
             await let_lead(cluster, NODE_REGIONS[0])
             yield cluster
 
@@ -124,6 +139,12 @@ async def agreed_leader(cluster: DevCluster) -> DevNode:
     return next(node for node in cluster.nodes if node.name in names)
 
 
+def own_channel(address: str) -> grpc.aio.Channel:
+    """Returns a channel with its own connection. By default, those of a process would share one."""
+    options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
+    return grpc.aio.insecure_channel(address, options)
+
+
 async def until(
     condition: Callable[[], Awaitable[object]], failure: str, *, interval_s: float = POLL_INTERVAL_S
 ) -> None:
@@ -164,10 +185,10 @@ def total(metrics: str, name: str, labels: str = "") -> float:
 
 
 def cpu_seconds(pid: int) -> float:
-    """Returns the CPU time of a process with all its threads. Not a number without `/proc`."""
+    """Returns the CPU time of a process with all its threads. Not a number outside of Linux."""
+    # This is the result of clock_getcpuclockid(3), which Python lacks. /proc counts only in 10 ms.
+    clock_id = ~pid << 3 | 2
     try:
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    except FileNotFoundError:
+        return time.clock_gettime(clock_id) if sys.platform == "linux" else math.nan
+    except OSError:  # the process has ended
         return math.nan
-    user, system = fields[11:13]
-    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")

@@ -36,7 +36,7 @@ from rendezvous_raft.devcluster.shards import running_shards
 from rendezvous_raft.devcluster.topology import LOOPBACK
 from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule
 from rendezvous_raft.instrument.request.incoming import new_request
-from rendezvous_raft.lab.etcd import OPERATIONS_MAX, EtcdClient, etcd_cluster
+from rendezvous_raft.lab.etcd import MONITOR_PAUSE_S, OPERATIONS_MAX, EtcdClient, etcd_cluster
 from rendezvous_raft.lab.local_cluster import (
     PATIENCE_S,
     REGIONS,
@@ -56,8 +56,6 @@ from rendezvous_raft.tls.identity import ClientRole
 BODY = b"p" * 200
 CONNECTIONS = 64
 """Connections of a process to Redis, and threads of a synchronous application."""
-MONITOR_PAUSE_S = 0.005
-"""Between two batches of a monitor for etcd. A monitor of Rendezvous pauses as long."""
 WARM_UP = {"rate": 50, "seconds": 1.0}
 NODES = ("leader", "follower us", "follower ap")
 Headers = Mapping[str, str]
@@ -289,8 +287,8 @@ class EtcdApplication(_Application):
         name = f"{self._region}/{key}".encode()
         deleted = self._deleted[name] = asyncio.Event()
         async with asyncio.timeout(PATIENCE_S):
-            (result,) = await self._etcd.execute([{"range": {"key": name, "count_only": True}}])
-            if result.range.count:
+            answer = await self._etcd.execute([{"range": {"key": name, "count_only": True}}])
+            if answer.results[0].range.count:
                 await deleted.wait()
         del self._deleted[name]
         return await self._get(key)

@@ -15,6 +15,9 @@ Row = Mapping[str, Any]
 HEADINGS = {
     "per_s": "per second",
     "cpu_ms": "CPU ms",
+    "leader_us": "leader µs",
+    "reader_us": "reader's node µs",
+    "third_us": "third node µs",
     "server_cpu_ms": "server CPU ms",
     "gateway_cpu_ms": "gateway CPU ms",
     "load_cpu_ms": "load CPU ms",

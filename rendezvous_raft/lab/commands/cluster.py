@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import platform
 from collections.abc import Awaitable, Callable, Sequence
@@ -23,6 +24,7 @@ from rendezvous_raft.cli.parameters import examples
 from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.devcluster.topology import RegionLatencies
 from rendezvous_raft.lab import capacity
+from rendezvous_raft.lab.callers import KINDS
 from rendezvous_raft.lab.ceilings import measure_ceilings, measure_gateway
 from rendezvous_raft.lab.commands.trials import latencies_of, region_options, run_in_directory
 from rendezvous_raft.lab.etcd import sending_delays_ms
@@ -30,8 +32,10 @@ from rendezvous_raft.lab.idle import measure_idle
 from rendezvous_raft.lab.interpreter import describe_interpreter
 from rendezvous_raft.lab.local_cluster import NO_DISTANCE, NODE_REGIONS
 from rendezvous_raft.lab.path import CONNECTIONS, WITHOUT_CLUSTER, measure_path
+from rendezvous_raft.lab.per_core import measure_callers
 from rendezvous_raft.lab.placement import LAYOUTS, REGIONS, measure_placement
 from rendezvous_raft.lab.post_notification_report import BenchmarkDirectory
+from rendezvous_raft.lab.quotas import NoQuota, check_quotas
 from rendezvous_raft.lab.regions import RTT_MS_MAX, measure_failover, measure_latency
 from rendezvous_raft.lab.report import Report, heading
 from rendezvous_raft.lab.sizing import RTT_MS, measure_sizing
@@ -43,6 +47,8 @@ from rendezvous_raft.system.installation import install_command, installed_versi
 
 OUTSTANDING_MAX = 10_000
 FAILOVER_RATE = 40
+CALLERS_S = 15
+"""The default length of a run with `--callers`. It spans several compactions of etcd."""
 PACKAGES = {"redis-server": "redis-server", "etcd": "etcd-server", "h2load": "nghttp2-client"}
 """The package of Debian for each program."""
 MARKER_CASES = ("pool", "connections", "pool-cluster", "connections-cluster", "postgres")
@@ -88,9 +94,20 @@ def _positive(_ctx: click.Context, _param: click.Parameter, seconds: float) -> f
     return seconds
 
 
-def _duration(default: str) -> _Decorator:
-    text = f"Length of each load.  [default: {default}]"
+def _duration(default: str, exception: str = "") -> _Decorator:
+    text = f"Length of each load.  [default: {default}{exception}]"
     return click.option("--duration", type=DURATION, default=default, callback=_positive, help=text)
+
+
+def _has_quotas(_ctx: click.Context, _param: click.Parameter, cores: float | None) -> float | None:
+    if cores is not None:
+        if math.isnan(cores):
+            raise click.BadParameter("must be a number")
+        try:
+            check_quotas()
+        except NoQuota as error:
+            raise click.BadParameter(f"{error}, or leave out --cores") from None
+    return cores
 
 
 def _is_given(*names: str) -> bool:
@@ -186,28 +203,51 @@ def path(
 
 
 @_command(
-    "throughput --load all",
+    "throughput --callers all --compare etcd",
+    "throughput --load one,one-wait",
     "throughput --regions 2,100",
     "throughput --rtt-ms eu-us=80,eu-ap=160 --compare etcd",
     "throughput --evaluation",
 )
 @click.option(
+    "--callers",
+    type=click.Choice(("all", *KINDS)),
+    multiple=True,
+    help="Measure the servers' CPU time for whole requests of this kind of callers. Repeatable."
+    " See docs/benchmark.md#kinds-of-callers.",
+)
+@_number("--runs", 5, 100, "With --callers: runs of each kind, each with new servers.")
+@click.option(
+    "--rate",
+    type=click.IntRange(1, 10_000),
+    metavar="N",
+    help="With --callers: requests per second.  [default: depends on the kind]",
+)
+@click.option(
+    "--cores",
+    type=click.FloatRange(0.01, 1),
+    callback=_has_quotas,
+    metavar="SHARE",
+    help="With --callers: give each server this share of a core, and saturate it. Needs root and"
+    " cgroup v1.",
+)
+@click.option(
     "--load",
     type=click.Choice(("all", *capacity.LOADS)),
     multiple=True,
-    help="Send the calls of this kind of callers to a follower. Repeatable. See docs/benchmark.md.",
+    help="Repeat one call at a follower. Repeatable. See docs/benchmark.md#single-calls.",
 )
 @_number("--outstanding", (1, 64, 1_000), OUTSTANDING_MAX, "Calls in progress.")
 @_number("--regions", (2,), StateLimits().regions_per_branch_max, "Regions of each branch.")
 @_number("--datastores", (1,), BRANCHES_PER_CALL_MAX, "Branches in each call.")
 @_number("--open-requests", (), 5_000_000, "First fill the cluster up to so many open requests.")
 @_number("--processes", 1, 64, "Processes that share the load.")
-@_duration("3s")
+@_duration("3s", f", or {CALLERS_S}s with --callers")
 @click.option("--unary", is_flag=True, help="Send unary calls, and also to an empty gRPC handler.")
 @click.option(
     "--compare",
     type=click.Choice(("etcd",)),
-    help="Also measure etcd. Without --rtt-ms, it needs h2load.",
+    help="Also measure etcd. Without --callers or --rtt-ms, it needs h2load.",
 )
 @_rtt_option(
     "Measure writes and linearizable reads in each region, with these emulated round trips."
@@ -220,6 +260,7 @@ def path(
 )
 def throughput(
     *,
+    callers: Sequence[str],
     load: Sequence[str],
     outstanding: Sequence[int],
     regions: Sequence[int],
@@ -232,13 +273,21 @@ def throughput(
     rtt_ms: str | None,
     evaluation: bool,
     output_dir: Path,
+    **of_callers: float | None,
 ) -> None:
-    """Measure registrations, and different kinds of callers.
+    """Measure whole requests by kind of callers, or single calls.
 
-    Without --load or --rtt-ms, measures every combination of the numbers. Each call then registers
-    a new request at the leader, and the calls differ only in their ids, which is the best case.
+    By default, measures every combination of the numbers. Each call then registers a new request at
+    the leader, and the calls differ only in their ids, which is the best case.
     """
     shape = ("outstanding", "regions", "datastores", "open_requests", "unary")
+    if callers:
+        if _is_given(*shape, "load", "processes", "evaluation", "rtt_ms"):
+            raise click.UsageError("--callers has its own loads; see --help for its options")
+        _whole_requests(callers, duration, output_dir, etcd=bool(compare), **of_callers)
+        return
+    if _is_given(*of_callers):
+        raise click.UsageError("--runs, --rate and --cores need --callers")
     if rtt_ms is not None:
         if _is_given(*shape[1:], "load", "processes", "evaluation"):
             raise click.UsageError("--rtt-ms goes only with --outstanding, --duration or --compare")
@@ -250,11 +299,7 @@ def throughput(
     if load:
         if _is_given(*shape, "processes", "evaluation"):
             raise click.UsageError("--load has its own numbers; add only --duration or --compare")
-        names = [name for name in capacity.LOADS if {name, "all"} & {*load}]
-        needs_h2load = compare or any(capacity.LOADS[name].sender == "h2load" for name in names)
-        programs = ["etcd"] * bool(compare) + ["h2load"] * bool(needs_h2load)
-        options = {"names": names, "seconds": duration, "etcd": bool(compare)}
-        _run(capacity.measure_loads, output_dir, programs, **options)
+        _single_calls(load, duration, output_dir, etcd=bool(compare))
         return
     if evaluation and _is_given(*shape, "compare"):
         raise click.UsageError("--evaluation has its own loads; add only --duration or --processes")
@@ -280,6 +325,23 @@ def throughput(
         unary=unary,
         etcd=bool(compare),
     )
+
+
+def _whole_requests(
+    callers: Sequence[str], duration: float, output_dir: Path, *, etcd: bool, **options: object
+) -> None:
+    if options["rate"] and options["cores"]:
+        raise click.UsageError("--cores saturates the servers, so it does not go with --rate")
+    options["kinds"] = [name for name in KINDS if {name, "all"} & {*callers}]
+    options["seconds"] = duration if _is_given("duration") else CALLERS_S
+    _run(measure_callers, output_dir, ["etcd"] * etcd, etcd=etcd, **options)
+
+
+def _single_calls(loads: Sequence[str], duration: float, output_dir: Path, *, etcd: bool) -> None:
+    names = [name for name in capacity.LOADS if {name, "all"} & {*loads}]
+    needs_h2load = etcd or any(capacity.LOADS[name].sender == "h2load" for name in names)
+    programs = ["etcd"] * etcd + ["h2load"] * needs_h2load
+    _run(capacity.measure_loads, output_dir, programs, names=names, seconds=duration, etcd=etcd)
 
 
 @_command("wait", "wait --parked 20000")
@@ -373,7 +435,9 @@ def failover(
 
 @_command("ceilings", "ceilings --processes 4 --file ceilings.toml")
 @_duration("5s")
-@_number("--processes", 1, 64, "Processes that share the load. Use more if there are spare cores.")
+@_number(
+    "--processes", 1, 64, "Processes that load the gateway. Use more if there are spare cores."
+)
 @click.option(
     "--file",
     type=click.Path(dir_okay=False, writable=True, path_type=Path),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -15,7 +16,7 @@ from support.command_line import Invoke
 from rendezvous_raft.admin.load import Tally
 from rendezvous_raft.admin.scaling.ceilings import Ceilings
 from rendezvous_raft.cli.session import ExitCode
-from rendezvous_raft.lab import capacity, ceilings, path
+from rendezvous_raft.lab import capacity, ceilings, path, per_core, quotas
 
 Bench = Callable[[str], dict[str, Any]]
 HAS_ETCD = bool(shutil.which("etcd"))
@@ -33,6 +34,55 @@ def bench(invoke: Invoke, tmp_path: Path) -> Bench:
         return answer
 
     return run
+
+
+@pytest.fixture
+def short_phases(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(per_core, "IDLE_S", 0.1)
+    monkeypatch.setattr(per_core, "WARM_UP_S", 0.01)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("short_phases")
+def test_mixed_callers_complete_their_requests_on_both_systems(bench):
+    line = "throughput --callers mixed --runs 1 --duration 0.3s"
+    answer = bench(line + " --compare etcd" * HAS_ETCD)
+    assert [row["system"] for row in answer["rows"]] == ["rendezvous", *["etcd"] * HAS_ETCD]
+    (count,) = {row["count"] for row in answer["rows"]}
+    assert count > 30
+    assert all(row["entries"] > 0 and row["cores"] > 0 for row in answer["rows"])
+    assert len(answer["ratios"]) == 2 * HAS_ETCD
+
+
+@pytest.mark.slow
+@pytest.mark.long(reason="each kind of callers runs until old data leaves, also on etcd")
+@pytest.mark.timeout(600)
+def test_each_kind_of_callers_makes_its_calls_while_old_data_leaves(bench):
+    answer = bench("throughput --callers all --runs 1 --duration 5s" + " --compare etcd" * HAS_ETCD)
+    ours = [row for row in answer["rows"] if row["system"] == "rendezvous"]
+    unary_reads = {row["callers"]: row["unary_reads"] for row in ours}
+    assert unary_reads == {"stream": 0, "instrumented": 1, "fleet": 1, "mixed": 0}
+    assert len(answer["rows"]) == 4 * (1 + HAS_ETCD)
+    assert all(row["dropped"] > 0 for row in answer["rows"])
+
+
+@pytest.mark.slow
+@pytest.mark.long(reason="starts two clusters twice, and slows them down")
+@pytest.mark.skipif(not os.access(quotas.CGROUPS / "tasks", os.W_OK), reason="needs cgroup v1")
+@pytest.mark.usefixtures("short_phases")
+@pytest.mark.timeout(300)
+def test_runs_under_a_quota_leave_no_control_group(bench):
+    line = "throughput --callers stream --cores 0.5 --runs 2 --duration 0.1s"
+    rows = bench(line + " --compare etcd" * HAS_ETCD)["rows"]
+    assert [len(row["per_core_by_run"]) for row in rows] == [2] * (1 + HAS_ETCD)
+    assert not list(quotas.CGROUPS.glob(f"*-{os.getpid()}"))
+
+
+def test_a_machine_without_quotas_is_told_to_leave_them_out(invoke, tmp_path, monkeypatch):
+    monkeypatch.setattr(quotas, "CGROUPS", tmp_path / "missing")
+    outcome = invoke("bench throughput --callers stream --cores 0.1")
+    assert outcome.exit_code == ExitCode.USAGE
+    assert "leave out --cores" in " ".join(outcome.stderr.split())
 
 
 @pytest.mark.slow
@@ -65,16 +115,16 @@ def test_path_with_enforced_roles(bench, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.long(reason="drives a shard, a gateway and a monitor to their limits")
+@pytest.mark.usefixtures("short_phases")
 def test_ceilings_writes_the_file_of_the_scaler(bench, monkeypatch, tmp_path):
     monkeypatch.setattr(ceilings, "BACKLOG", 200)
-    monkeypatch.setitem(capacity.LOADS, "workers", capacity.Load("blocking", 2, "varied"))
     monkeypatch.setattr(ceilings, "WARM_UP_S", 0.01)
     answer = bench(f"ceilings --duration 0.3s --file {tmp_path}/c.toml")
     assert [row["kind"] for row in answer["rows"]] == ["shard", "gateway", "monitor"]
-    measured = {row["kind"]: row["per_s"] for row in answer["rows"]}
+    measured = {row["kind"]: row["ceiling"] for row in answer["rows"]}
     loads = answer["shard_loads"]
-    assert [row["load"] for row in loads if row["cores"] > 0] == ["workers", "varied"]
-    assert measured["shard"] == min(row["per_s"] for row in loads)
+    assert [row["load"] for row in loads if row["cores"] > 0] == ["stream", "instrumented", "fleet"]
+    assert measured["shard"] == min(row["per_core"] for row in loads)
     assert Ceilings.read(tmp_path / "c.toml").by_kind == pytest.approx(measured, abs=1)
 
 
@@ -164,9 +214,9 @@ def test_unary_throughput(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long(reason="a run at full load for each kind of caller, also on etcd")
+@pytest.mark.long(reason="a run at full load for each single call, also on etcd")
 @pytest.mark.timeout(300)
-def test_each_kind_of_callers(bench, monkeypatch):
+def test_each_single_call(bench, monkeypatch):
     monkeypatch.setitem(capacity.LOADS, "workers", capacity.Load("blocking", 2, "varied"))
     has_h2load = bool(shutil.which("h2load"))
     names = [name for name in capacity.LOADS if has_h2load or "unary" not in name]
@@ -262,6 +312,12 @@ def test_wrong_options_between_regions_are_explained(invoke, line, said):
         "throughput --unary --datastores 2",
         "throughput --load one --outstanding 2",
         "throughput --load many",
+        "throughput --callers many",
+        "throughput --callers fleet --load one",
+        "throughput --callers fleet --outstanding 2",
+        "throughput --callers fleet --rate 9 --cores 0.1",
+        "throughput --callers fleet --cores nan",
+        "throughput --runs 2",
     ],
 )
 def test_impossible_loads_are_refused(invoke: Invoke, line: str) -> None:
