@@ -53,7 +53,7 @@ storage:
   size: 10Gi
   className: ""  # by default, the one of the Kubernetes cluster
 
-# This carries 650 to 1,300 requests per second, depending on the callers; see docs/planning.md.
+# docs/planning.md says how many requests per second this carries.
 resources:
   requests: {cpu: 600m, memory: 1Gi}
   limits: {memory: 1Gi}
