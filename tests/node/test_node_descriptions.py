@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
+from dataclasses import replace
 
 import pytest
 from node_bench import (
@@ -30,9 +31,10 @@ from chaos.benches.virtual_time import advance, settle
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import BeginWait, EndWait, ExpireRequests, Pulse
 from rendezvous_raft.node import descriptions, request_stream
-from rendezvous_raft.node.calls import DescriptionQuery, RequestDescription
+from rendezvous_raft.node.calls import BranchDescription, DescriptionQuery, RequestDescription
 from rendezvous_raft.node.descriptions import REGIONS_DESCRIBED_MAX
 from rendezvous_raft.node.subscriptions import Subscriptions
+from rendezvous_raft.protocol.consensus import SharedLimit
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import BranchId, LeaseId, Status, Verdict
 
@@ -528,3 +530,39 @@ async def test_a_watch_shows_new_waits_of_other_nodes_but_not_their_renewals(ben
     bench.elsewhere(lease)
     assert not (await watch.next_after(lambda: bench.elsewhere(EndWait(b"e", "lease")))).waiters
     await watch.close()
+
+
+@pytest.mark.parametrize("region", ["", "eu", "us"])
+async def test_a_lean_description_has_what_a_reader_needs(bench: NodeBench, region: str) -> None:
+    # semantics: Q1
+    others = branch("other", "us", service="other")
+    bench.opened(branch("half", "eu", "us"), others, branch("done", "us"), branch("global"))
+    bench.elsewhere(bench.closing(close("half", "eu"), close("done", "us")))
+    bench.elsewhere(BeginWait(b"w", "lease", R1, "other", scope(zone="z"), 1_000))
+    wanted, required = scope("post", region=region), (BranchId("other"), BranchId("late"))
+    whole = await bench.describe(wanted, required_branches=required)
+    lean = await bench.describe(wanted, required_branches=required, is_lean=True)
+
+    def without_times(one: BranchDescription) -> BranchDescription:
+        regions = tuple(replace(part, closed_at_ms=None) for part in one.regions)
+        return replace(one, registered_at_ms=0, regions=regions)
+
+    own = [without_times(one) for one in whole.branches if one.service == "post"]
+    assert (len(own), list(lean.branches)) == (3, own)
+    assert (lean.revision, lean.missing_branches) == (whole.revision, ("late",))
+    assert (len(whole.waiters), lean.waiters) == (1, ())
+
+
+async def test_descriptions_rarely_build_the_status_of_the_cluster(
+    bench: NodeBench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bench.opened(branch("b", "eu", monitored=False))
+    agreed = SharedLimit(name="open_ttl_ms", value=7_000, member="n2")
+    status, built = replace(bench.engine.status(), adopted_limits=(agreed,)), []
+    await bench.describe()
+    await advance(descriptions.LIMITS_FRESH_S)
+    monkeypatch.setattr(bench.engine, "status", lambda: built.append(status) or status)
+    await bench.describe(is_lean=True)
+    assert not built
+    assert [(await bench.describe()).expires_in_s for _ in range(3)] == [7, 7, 7]
+    assert len(built) == 1

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
-from dataclasses import replace
 from functools import lru_cache
 from operator import attrgetter
 from typing import TYPE_CHECKING, TypeAlias, cast
@@ -419,23 +418,36 @@ def freshness(request: ReadFields) -> Freshness:
     return Freshness(consistency, Revision(min_revision), request.cluster_identity)
 
 
-def description_query(
-    request: pb.DescribeRequestRequest | pb.WatchRequestRequest,
-) -> DescriptionQuery:
+def description_query(request: pb.DescribeRequestRequest) -> DescriptionQuery:
     """Converts the query for a description of one request (Q1)."""
-    return DescriptionQuery(
-        request_id=known_request_id(request.request_id),
-        scope=scope(request.scope) if request.HasField("scope") else None,
-        required_branches=_required_branches(request.required_branches),
-        open_only=request.open_only,
-        freshness=freshness(request),
-    )
+    position = page_position(token) if (token := request.page_token) else 0
+    return _description_query(request, 0.0, position, is_lean=request.lean)
 
 
 def watch_query(request: pb.WatchRequestRequest, limits: NodeLimits) -> DescriptionQuery:
     """Converts the query of a watch (Q1), which may wait for an unknown request like a wait."""
     await_registration_s = _await_registration_s(request, limits.wait_timeout_ms_max / 1000)
-    return replace(description_query(request), await_registration_s=await_registration_s)
+    return _description_query(request, await_registration_s, 0, is_lean=False)
+
+
+def _description_query(
+    request: pb.DescribeRequestRequest | pb.WatchRequestRequest,
+    await_registration_s: float,
+    position: int,
+    *,
+    is_lean: bool,
+) -> DescriptionQuery:
+    required = request.required_branches
+    return DescriptionQuery(
+        known_request_id(request.request_id),
+        scope(request.scope) if request.HasField("scope") else None,
+        _required_branches(required) if required else (),
+        request.open_only,
+        freshness(request),
+        await_registration_s,
+        position,
+        is_lean,
+    )
 
 
 def services(names: Iterable[str]) -> tuple[Service, ...]:

@@ -495,6 +495,7 @@ class RequiredWrites:
                             page_token=token,
                             timeout=timeout_s,
                             refuse_if_cut_off=refuse_if_cut_off,
+                            lean=True,
                         )
                     )
                 branches += (one for one in page.branches if one.service == service)

@@ -56,6 +56,21 @@ async def test_commands_for_all_shards_do_not_pass_over_those_behind_a_gateway(w
     assert shown["request_id"] == request_id
 
 
+async def test_a_lean_description_passes_a_gateway_and_another_shard(world):
+    # semantics: Q1
+    home, _ = await world.shards("s2")
+    gateway = await world.gateway(home)
+    await world.stub(gateway).RegisterBranch(registration(request_id := id_in("s2"), "b"))
+    asked = {"request_id": request_id, "scope": {}, "refuse_if_cut_off": True}
+    for entrance in gateway, home:
+        for lean in False, True:
+            request = pb.DescribeRequestRequest(**asked, lean=lean)
+            found = await world.stub(entrance).DescribeRequest(request)
+            assert (found.branches[0].branch_id, found.HasField("expires_in")) == ("b", not lean)
+        described = await world.sdk(entrance).describe_request(request_id, lean=True)
+        assert (described.branches[0].branch_id, described.answered_at) == ("b", None)
+
+
 async def test_an_idempotency_key_gives_the_ids_that_a_node_gives(world):
     node = await world.node()
     key = [("rendezvous-idempotency-key", "order-7")]
