@@ -53,6 +53,8 @@ ROW_LENGTH = 1_000
 """The most ids or branches in one row."""
 
 _T = TypeVar("_T")
+_REVISION_AND_SEQUENCE = slice(10, 12)
+"""Their place in `_branch_fields`."""
 _KINDS = {kind.value: kind for kind in BranchKind}
 
 Row = list[object]
@@ -440,9 +442,20 @@ def _rows_of(request_id: RequestId, stored: Request | Packed, changed: _Changed)
         row = _packed_row(request_id, stored)
         return (row,) if row else _request_rows(unpack(request_id, stored), {})
     if isinstance(stored, Run):
-        run = changed.runs.get(stored, stored)
-        return _request_rows(run.member(place_in(run.request_ids, request_id)), {})
+        return (_member_row_of(changed.runs.get(stored, stored), request_id),)
     return _request_rows(stored, changed.requests)
+
+
+def _member_row_of(run: Run, request_id: RequestId) -> Row:
+    """Returns what `_request_rows` yields for a member of a run, without a copy of that member."""
+    place, branches = place_in(run.request_ids, request_id), []
+    for one in run.columns:
+        fields = _branch_fields(one)
+        fields[0] = one.branch_ids[place]
+        fields[_REVISION_AND_SEQUENCE] = one.revisions[place], one.sequences[place]
+        branches.append(fields)
+    head = request_id, run.at_ms, run.sequences[place], run.last_activity_ms
+    return ["request", *head, [], branches]
 
 
 def _run_row(run: Run) -> Row:
