@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 
 from rendezvous_raft.admin.failures import reason_at
@@ -15,11 +16,15 @@ from rendezvous_raft.admin.members import (
     target_for,
 )
 from rendezvous_raft.admin.target import Target
+from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.descriptions import BranchDescription, RequestDescription
 from rendezvous_raft.errors import (
+    DeadlineExceeded,
+    NoLeader,
     RendezvousError,
 )
 from rendezvous_raft.protocol.shard_map import HOME, shard_of
+from rendezvous_raft.types import Consistency
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +63,25 @@ class RequestReport:
     def silent(self) -> tuple[str, ...]:
         """Names or addresses of the nodes that did not answer."""
         return tuple(node.name or node.grpc_address for node in self.nodes if node.problem)
+
+
+@asynccontextmanager
+async def naming_cut_off(client: AsyncClient, request_id: str) -> AsyncIterator[None]:
+    """Turns a timeout into `NoLeader` if the node is cut off, because more time would not help."""
+    try:
+        yield
+    except DeadlineExceeded as error:
+        local = None
+        with suppress(RendezvousError):  # the timeout is then all that is known
+            local = await client.describe_request(
+                request_id, consistency=Consistency.LOCAL, timeout=ASK_TIMEOUT_S
+            )
+        if local is None or not local.cut_off:
+            raise
+        raise NoLeader(
+            f"{local.node} is cut off from its cluster ({local.cut_off}), which may have lost its"
+            " quorum; --consistency local shows what the node last knew"
+        ) from error
 
 
 async def report_of_all_nodes(

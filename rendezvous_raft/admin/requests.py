@@ -147,7 +147,9 @@ class Selection:
     def closes(self, description: RequestDescription) -> list[CloseSpec]:
         """Returns the closes for the selected branches of a description."""
         return [
-            CloseSpec(branch.branch_id, self.region, not self.region, description.request_id)
+            CloseSpec(
+                branch.branch_id, self.region, not self.region, description.request_id, by_hand=True
+            )
             for branch in description.branches
             if self._includes(branch)
         ]

@@ -316,7 +316,9 @@ def close(
     """
     if [bool(region), all_regions, is_global].count(True) != 1:
         raise click.UsageError("give one of --region NAME, --all-regions and --global")
-    closes = [CloseSpec(branch_id, region or "", all_regions) for branch_id in branch_ids]
+    closes = [
+        CloseSpec(branch_id, region or "", all_regions, by_hand=True) for branch_id in branch_ids
+    ]
     if len(closes) == 1:
         _close_one(ctx, closes[0], await_registration=await_registration, timeout_s=timeout)
     elif not _close_several(ctx, closes, await_registration=await_registration, timeout_s=timeout):
@@ -334,6 +336,7 @@ def _close_one(
                 spec.branch_id,
                 region=spec.region,
                 all_regions=spec.all_regions,
+                by_hand=spec.by_hand,
                 await_registration=await_registration,
                 timeout=timeout_s,
             )

@@ -9,7 +9,7 @@ from functools import partial
 import click
 
 from rendezvous_raft.admin.json_values import fields_of, to_json
-from rendezvous_raft.admin.request_report import RequestReport, report_of_all_nodes
+from rendezvous_raft.admin.request_report import RequestReport, naming_cut_off, report_of_all_nodes
 from rendezvous_raft.admin.requests import (
     CloseOutcome,
     ListFilter,
@@ -130,7 +130,7 @@ def show(
     session = session_of(ctx)
 
     async def work() -> RequestReport:
-        async with session.connect(session.endpoints) as client:
+        async with session.connect(session.endpoints) as client, naming_cut_off(client, request_id):
             description = await client.describe_request(
                 request_id,
                 open_only=open_only,

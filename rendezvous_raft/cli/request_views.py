@@ -10,7 +10,7 @@ import datetime as dt
 import enum
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import click
 
@@ -23,7 +23,7 @@ from rendezvous_raft.client.descriptions import (
     ScopeDescription,
     WaiterDescription,
 )
-from rendezvous_raft.types import BranchKind, Status, Verdict
+from rendezvous_raft.types import BranchKind, Ending, Status, Verdict
 
 DEPTH_MAX = 8
 """Deeper branches are not indented further."""
@@ -43,6 +43,12 @@ VERDICT_TEXTS = {
     Verdict.RELEASED_EARLY: "being closed, not committed yet (R6)",
 }
 """What a wait makes of a branch, with the rule of docs/semantics-rules.txt that decides it."""
+ENDING_TEXTS = {
+    Ending.WITHDRAWN: ("WITHDRAWN", "by its writer or by hand; no monitor has confirmed the write"),
+    Ending.BY_HAND: ("CLOSED BY HAND", "no monitor has confirmed the write"),
+    Ending.UNCONFIRMED: ("ENDED", "perhaps by hand, and not by a monitor"),
+}
+"""The word that replaces `closed`, and what it means."""
 
 
 # The tree
@@ -135,7 +141,11 @@ def region_lines(
         if part.closed_at is not None:
             seconds = (part.closed_at - branch.registered_at).total_seconds()
             after = f" after {duration_text(seconds)}"
-        yield f"{indent}{place}  {styled('closed')}{after}"
+        if part.ending is not None:
+            word, meaning = ENDING_TEXTS[part.ending]
+            yield from joined(f"{indent}{place}  {styled(word)}{after}", meaning)
+        else:  # No monitor confirms the write of an unmonitored branch.
+            yield f"{indent}{place}  {styled('closed') if branch.monitored else 'closed'}{after}"
         return
     age = duration_text(_seconds_since(branch.registered_at, report.description))
     yield from joined(
@@ -152,6 +162,8 @@ def _subscribers(report: RequestReport, branch: BranchDescription, part: RegionS
     nodes = ", ".join(report.answered)
     if part.subscribers:
         return f"{_subscriber_count(part.subscribers)} at {nodes}"
+    if report.description.cut_off:
+        return click.style(f"monitors unknown: {report.description.node} is cut off", fg="red")
     if not report.all_nodes:
         return click.style(f"NO SUBSCRIBER at {nodes}", fg="red")
     if report.silent:
@@ -189,6 +201,8 @@ def _waiter(waiter: WaiterDescription) -> Iterator[str]:
         f"blocked by {name}, which is not registered yet"
         for name in waiter.missing_branches[:BLOCKERS_MAX]
     ]
+    if (more := len(waiter.missing_branches) - BLOCKERS_MAX) > 0:
+        reasons.append(f"blocked by {more} more required branch{'' if more == 1 else 'es'}")
     if waiter.awaits_registration:
         reasons.append("blocked until the request uses its service, region or tag")
     yield from (f"      {line}" for line in reasons)
@@ -196,6 +210,13 @@ def _waiter(waiter: WaiterDescription) -> Iterator[str]:
 
 def coverage_lines(report: RequestReport) -> Iterator[str]:
     """Yields which nodes' waits and subscribers are included in the report."""
+    if reason := report.description.cut_off:
+        yield from wrapped(
+            f"{report.description.node} is cut off from its cluster ({reason}), so this may be out"
+            " of date, and lack monitors and waits. If the cluster has lost its quorum, no branch"
+            " can be closed: see `rendezvous cluster status`.",
+            "",
+        )
     for node in report.nodes:
         if node.problem:
             name = node.name or node.grpc_address
@@ -271,6 +292,7 @@ def joined(first: str, second: str) -> Iterator[str]:
 def styled(word: str) -> str:
     """Returns a status word in its color."""
     colors = {"OPEN": "yellow", "BLOCKED": "yellow", "closed": "green", "settled": "green"}
+    colors |= {word: "magenta" for word, _ in ENDING_TEXTS.values()}
     return click.style(word, fg=colors.get(word))
 
 
@@ -298,6 +320,11 @@ def request_tables(request: RequestDescription) -> list[Table]:
             rows = tuple(
                 (*row, branch.writer, ", ".join(branch.ended_by))
                 for row, branch in zip(rows, request.branches, strict=True)
+            )
+        if any(part.ending for branch in request.branches for part in branch.regions):
+            headings += ("ending",)
+            rows = tuple(
+                (*row, _endings(branch)) for row, branch in zip(rows, request.branches, strict=True)
             )
         tables.append(Table(headings, rows, title="branches"))
     if request.waiters:
@@ -329,6 +356,14 @@ def _branch_row(branch: BranchDescription) -> tuple[str, ...]:
             for part in branch.regions
             if part.status is Status.OPEN
         ),
+    )
+
+
+def _endings(branch: BranchDescription) -> str:
+    return ", ".join(
+        f"{part.region or _no_region(branch.kind)}={part.ending.value}"
+        for part in branch.regions
+        if part.ending is not None
     )
 
 
@@ -399,6 +434,7 @@ class RequestChange:
     verdict: Verdict | None = None
     scope: ScopeDescription | None = None
     """Scope of a wait."""
+    ending: Ending | None = None
 
 
 def changes(before: RequestDescription, after: RequestDescription) -> list[RequestChange]:
@@ -449,9 +485,10 @@ def _region_changes(
 ) -> Iterator[RequestChange]:
     if part.status is Status.CLOSED:
         if was is None or was.status is Status.OPEN:
-            yield _of_branch(
+            closed = _of_branch(
                 ChangeKind.CLOSED, after, branch, region=part.region, at=part.closed_at
             )
+            yield replace(closed, ending=part.ending)
     elif was is not None and was.subscribers != part.subscribers:
         yield _of_branch(
             ChangeKind.SUBSCRIBERS,
@@ -527,7 +564,8 @@ def _change_text(change: RequestChange) -> str:
             places = f"in {', '.join(change.regions)}" if change.regions else everywhere
             return f"OPEN  {branch}  {places}"
         case ChangeKind.CLOSED:
-            return f"closed  {branch}  {place}"
+            word = "closed" if change.ending is None else ENDING_TEXTS[change.ending][0]
+            return f"{word}  {branch}  {place}"
         case ChangeKind.VERDICT:
             return f"now  {branch}  {VERDICT_TEXTS[change.verdict]}"
         case ChangeKind.SUBSCRIBERS:

@@ -11,7 +11,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from rendezvous_raft.types import BranchKind, Role, Standing, Status, SubscriptionEventKind, Verdict
+from rendezvous_raft.types import (
+    BranchKind,
+    Ending,
+    Role,
+    Standing,
+    Status,
+    SubscriptionEventKind,
+    Verdict,
+)
 
 if TYPE_CHECKING:
     from rendezvous_raft.tls.protection import SecurityStatus
@@ -51,6 +59,9 @@ class RegionStatus:
     subscribers: int = 0
     """Subscriptions on the answering node that receive the branch, while it is open. If no node has
     one, no monitor will close the branch."""
+    ending: Ending | None = None
+    """How the branch was closed, if that does not show that the data has arrived. None: it is open,
+    or its close was an ordinary one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +164,9 @@ class RequestDescription:
     cluster_identity: str = ""
     next_page_token: str = ""
     """Pass it as `page_token` to get the next branches. Empty: there are no more."""
+    cut_off: str = ""
+    """Why the answering node is cut off from its cluster. Empty: it is not. The description may
+    then be out of date, and the node has sent its subscribers and most waits to other nodes."""
 
 
 @dataclass(frozen=True, slots=True)

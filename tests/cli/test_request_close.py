@@ -39,7 +39,7 @@ def test_what_is_open_is_closed_everywhere(invoke: Invoke, cluster: FakeCluster)
     looked = cluster.called("describe_request")
     assert (looked["open_only"], looked["consistency"]) == (True, Consistency.LINEARIZABLE)
     (closes,) = cluster.called("close_branches")["args"]
-    assert closes == [CloseSpec("b1", "", True, "r1"), CloseSpec("g1", "", True, "r1")]
+    assert closes == [CloseSpec(name, "", True, "r1", by_hand=True) for name in ("b1", "g1")]
 
 
 def test_only_what_was_chosen_is_closed(invoke: Invoke, cluster: FakeCluster) -> None:
@@ -49,7 +49,7 @@ def test_only_what_was_chosen_is_closed(invoke: Invoke, cluster: FakeCluster) ->
     cluster.answers["close_branches"] = results.CloseBranchesResult((CLOSED,), 43)
     outcome = invoke("request close r1 --service post-storage --region us --yes -o json")
     (closes,) = cluster.called("close_branches")["args"]
-    assert closes == [CloseSpec("b1", "us", False, "r1")]
+    assert closes == [CloseSpec("b1", "us", False, "r1", by_hand=True)]
     assert json.loads(outcome.stdout) == {
         "request_id": "r1",
         "closed": ["b1"],

@@ -208,7 +208,9 @@ def test_several_branches_are_closed_each_with_an_answer(
     outcome = invoke(f"{line} -o json")
     assert outcome.exit_code == ExitCode.FAILED
     call: dict[str, Any] = cluster.called("close_branches")
-    assert call["args"] == ([CloseSpec(name, "", True) for name in ("b1", "b2", "b3")],)
+    assert call["args"] == (
+        [CloseSpec(name, "", True, by_hand=True) for name in ("b1", "b2", "b3")],
+    )
     assert call["await_registration"] == 1
     shown = json.loads(outcome.stdout)["results"]
     assert [entry["closed"] for entry in shown] == [True, False, False]

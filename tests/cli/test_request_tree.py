@@ -18,7 +18,7 @@ from rendezvous_raft.cli.request_wait import explanation_lines
 from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.client import descriptions
 from rendezvous_raft.errors import DeadlineExceeded, NoLeader
-from rendezvous_raft.types import BranchKind, Status, Verdict
+from rendezvous_raft.types import BranchKind, Ending, Status, Verdict
 
 SCOPE = descriptions.ScopeDescription(("post-storage",), "us", "", "", "reader", True)
 
@@ -230,6 +230,38 @@ def test_plain_columns_name_the_writer_and_who_has_ended_a_branch() -> None:
     found, without = (request_tables(description(branches=branches[i:]))[1] for i in (0, 1))
     assert found.headings == (*without.headings, "registered by", "ended by")
     assert [row[-2:] for row in found.rows] == [("app", "alice, app"), ("", "")]
+
+
+@pytest.mark.parametrize("ending", Ending)
+def test_only_the_close_of_a_monitor_is_green(ending: Ending) -> None:
+    ended = dataclasses.replace(part("eu", open_=False), ending=ending)
+    shown = description(branches=(branch("b1", regions=(ended, part("us", open_=False))),))
+    lines = tree_lines(RequestReport.of_one_node(shown))
+    (green,) = [line for line in lines if click.style("closed", fg="green") in line]
+    assert green.split()[0] == "us"
+    assert "monitor" in " ".join(lines).partition(" eu ")[2].partition(" us ")[0]
+
+
+def test_a_node_that_is_cut_off_does_not_blame_the_monitors() -> None:
+    missing = tuple(f"m{n}" for n in range(5))
+    waiter = dataclasses.replace(description().waiters[0], missing_branches=missing)
+    shown = description(cut_off="this node has no leader", waiters=(waiter,))
+    text = " ".join(plain(RequestReport.of_one_node(shown)))
+    assert "NO SUBSCRIBER" not in text
+    for wanted in "(this node has no leader)", "out of date", "quorum", "2 more required branches":
+        assert wanted in text
+
+
+def test_a_timeout_at_a_node_that_is_cut_off_names_that_cause(
+    invoke: Invoke, cluster: FakeCluster
+) -> None:
+    cluster.answers["describe_request"] = [
+        DeadlineExceeded("late"),
+        description(cut_off="no leader"),
+    ]
+    result = invoke("request show r1")
+    assert result.exit_code == ExitCode.UNREACHABLE
+    assert "n2 is cut off from its cluster (no leader)" in " ".join(result.stderr.split())
 
 
 def seen_by(node: str, **changes: object) -> descriptions.RequestDescription:

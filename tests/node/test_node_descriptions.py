@@ -29,14 +29,26 @@ from node_bench import (
 
 from chaos.benches.virtual_time import advance, settle
 from rendezvous_raft import errors
-from rendezvous_raft.core.commands import BeginWait, EndWait, ExpireRequests, Pulse
+from rendezvous_raft.core.commands import (
+    BeginWait,
+    Close,
+    CloseBranches,
+    EndWait,
+    ExpireRequests,
+    Pulse,
+)
 from rendezvous_raft.node import descriptions, request_stream
-from rendezvous_raft.node.calls import BranchDescription, DescriptionQuery, RequestDescription
+from rendezvous_raft.node.calls import (
+    BranchDescription,
+    DescriptionQuery,
+    RequestDescription,
+)
 from rendezvous_raft.node.descriptions import REGIONS_DESCRIBED_MAX
+from rendezvous_raft.node.endings import mark_by_hand
 from rendezvous_raft.node.subscriptions import Subscriptions
 from rendezvous_raft.protocol.consensus import SharedLimit
 from rendezvous_raft.protocol.limits import NodeLimits
-from rendezvous_raft.types import BranchId, LeaseId, Status, Verdict
+from rendezvous_raft.types import BranchId, Ending, LeaseId, Status, Verdict
 
 
 def verdicts(found: RequestDescription) -> dict[str, Verdict | None]:
@@ -566,3 +578,53 @@ async def test_descriptions_rarely_build_the_status_of_the_cluster(
     assert not built
     assert [(await bench.describe()).expires_in_s for _ in range(3)] == [7, 7, 7]
     assert len(built) == 1
+
+
+W, H, U = Ending.WITHDRAWN, Ending.BY_HAND, Ending.UNCONFIRMED
+ALL = ""
+
+
+@pytest.mark.parametrize(
+    ("closes", "endings", "names"),
+    [
+        ([("eu", "", False)], [None, None, None], ()),
+        ([(ALL, "", False)], [W, W, W], ()),
+        ([("eu", "", False), (ALL, "app", False)], [W, None, W], ("app",)),
+        ([("eu", "", False), ("ap", "", True)], [H, None, None], ()),
+        ([("eu", "", False), (ALL, "alice", True)], [H, None, H], ("alice",)),
+        ([("ap", "al", True), ("us", "al", True), ("eu", "", False)], [H, None, H], ("al",)),
+        ([("ap", "al", True), ("eu", "", False), (ALL, "app", False)], [H, None, W], ("al", "app")),
+        ([("ap", "alice", False), ("eu", "", False)], [U, U, None], ("alice",)),
+    ],
+)
+async def test_a_description_tells_other_closes_from_those_of_monitors(
+    bench: NodeBench, closes, endings, names
+) -> None:
+    # semantics: Q1.2
+    await bench.pulses(1)
+    bench.opened(branch("b", "ap", "eu", "us"))
+    for at_ms, (region, name, by_hand) in enumerate(closes, start=1):
+        made = (Close("b", region, all_regions=not region),)
+        caller = name + (mark_by_hand(made) if by_hand else "")
+        bench.elsewhere(CloseBranches(bench.ids.command_id(), made, at_ms, caller))
+    (found,) = (await bench.describe()).branches
+    assert ([part.ending for part in found.regions], found.ended_by) == (endings, names)
+
+
+async def test_unused_names_are_a_reason_only_if_they_block_the_wait(
+    bench: NodeBench,
+) -> None:
+    # semantics: Q1, R4
+    bench.opened(branch("b", "eu"))
+    await bench.blocked(bench.wait(scope("post"), await_s=5))
+    await bench.blocked(bench.wait(scope("other"), required=("late",), await_s=5))
+    await bench.blocked(bench.wait(scope("post", "other"), await_s=5))
+    waiters = (await bench.describe()).waiters
+    assert [one.awaits_registration for one in waiters] == [False, False, True]
+
+
+async def test_a_description_says_that_its_node_is_cut_off(bench: NodeBench) -> None:
+    bench.opened(branch("b", "eu"))
+    assert not (await bench.describe()).cut_off
+    bench.engine.cut_off = "no leader"
+    assert (await bench.describe()).cut_off == "no leader"

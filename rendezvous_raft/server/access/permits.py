@@ -153,7 +153,7 @@ class Permit:
         guarded = replace(
             closing,
             guard=rights if enforces else None,
-            caller="" if is_routine else self.stored_name,
+            caller=("" if is_routine else self.stored_name) + closing.caller,
         )
         try:
             result, at = await node.close_branches(guarded, deadline_s=deadline_s)

@@ -16,7 +16,7 @@ from google.protobuf.duration_pb2 import Duration
 from routing_world import failure_of, id_in, metric, page, registration, waits_at
 from support.waiting import until
 
-from rendezvous_raft import InvalidArgument, SubscriptionEventKind
+from rendezvous_raft import Ending, InvalidArgument, SubscriptionEventKind
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.server.gateway.settings import GatewayConfig
@@ -69,6 +69,17 @@ async def test_a_lean_description_passes_a_gateway_and_another_shard(world):
             assert (found.branches[0].branch_id, found.HasField("expires_in")) == ("b", not lean)
         described = await world.sdk(entrance).describe_request(request_id, lean=True)
         assert (described.branches[0].branch_id, described.answered_at) == ("b", None)
+
+
+async def test_a_close_by_hand_keeps_its_mark_on_the_way_to_its_shard(world):
+    # semantics: Q1.2
+    home, _ = await world.shards("s2")
+    client, request_id = world.sdk(await world.gateway(home)), id_in("s2")
+    await client.register_branch("s", regions=["eu", "us"], branch_id="b", request_id=request_id)
+    await client.close_branch("b", "eu", by_hand=True)
+    await client.close_branch("b", "us")
+    (branch,) = (await client.describe_request(request_id)).branches
+    assert [part.ending for part in branch.regions] == [Ending.BY_HAND, None]
 
 
 async def test_an_idempotency_key_gives_the_ids_that_a_node_gives(world):

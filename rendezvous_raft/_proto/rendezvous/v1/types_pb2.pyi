@@ -204,6 +204,38 @@ register such branches.
 """
 Global___BranchKind: _TypeAlias = BranchKind  # noqa: Y015
 
+class _Ending:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _EndingEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Ending.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ENDING_UNSPECIFIED: _Ending.ValueType  # 0
+    """The branch is open, or its close was an ordinary one. For a monitored branch, that is the close
+    of a monitor.
+    """
+    ENDING_WITHDRAWN: _Ending.ValueType  # 1
+    """The monitored branch was closed in all regions at once, as a writer does after a failed write."""
+    ENDING_BY_HAND: _Ending.ValueType  # 2
+    """The close had `by_hand`."""
+    ENDING_UNCONFIRMED: _Ending.ValueType  # 3
+    """Somebody other than its monitors has closed the branch in some region, which may be this one."""
+
+class Ending(_Ending, metaclass=_EndingEnumTypeWrapper):
+    """How a branch was closed in a region, if that close does not show that the data has arrived."""
+
+ENDING_UNSPECIFIED: Ending.ValueType  # 0
+"""The branch is open, or its close was an ordinary one. For a monitored branch, that is the close
+of a monitor.
+"""
+ENDING_WITHDRAWN: Ending.ValueType  # 1
+"""The monitored branch was closed in all regions at once, as a writer does after a failed write."""
+ENDING_BY_HAND: Ending.ValueType  # 2
+"""The close had `by_hand`."""
+ENDING_UNCONFIRMED: Ending.ValueType  # 3
+"""Somebody other than its monitors has closed the branch in some region, which may be this one."""
+Global___Ending: _TypeAlias = Ending  # noqa: Y015
+
 @_typing.final
 class Scope(_message.Message):
     """Selects the branches of a request that a wait or check considers."""
@@ -314,6 +346,7 @@ class RegionStatus(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     CLOSED_AT_FIELD_NUMBER: _builtins.int
     SUBSCRIBERS_FIELD_NUMBER: _builtins.int
+    ENDING_FIELD_NUMBER: _builtins.int
     region: _builtins.str
     """Name of the region; empty for a global or regionless branch."""
     status: Global___Status.ValueType
@@ -322,6 +355,8 @@ class RegionStatus(_message.Message):
     """Number of subscriptions at the answering node that receive this branch; 0 if it is closed or
     not monitored. Subscriptions at other nodes do not count.
     """
+    ending: Global___Ending.ValueType
+    """How the branch was closed there, unless that was an ordinary close."""
     @_builtins.property
     def closed_at(self) -> _timestamp_pb2.Timestamp:
         """When the branch was closed there, by the clock of the node that received the close; absent
@@ -335,10 +370,11 @@ class RegionStatus(_message.Message):
         status: Global___Status.ValueType = ...,
         closed_at: _timestamp_pb2.Timestamp | None = ...,
         subscribers: _builtins.int = ...,
+        ending: Global___Ending.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["closed_at", b"closed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_at", b"closed_at", "region", b"region", "status", b"status", "subscribers", b"subscribers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_at", b"closed_at", "ending", b"ending", "region", b"region", "status", b"status", "subscribers", b"subscribers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
